@@ -497,7 +497,7 @@ class Reactor:
             # `poll` rounds up to whole milliseconds, so the loop does not spin before a deadline.
             found = poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000))
         if wake == self._front_wake:  # how soon clients of an event loop come says nothing of how soon the mesh answers
-            self._last_full = now = monotonic()
+            self._last_full = self.last_pump = now = monotonic()
             self.spinning.waited(inf if self._watched in dict(found) else now - begun)
         for fd, _ in found:
             if fd == wake:
