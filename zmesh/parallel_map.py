@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from zmesh import api
 from zmesh._tracebacks import SHOWN, shorten
-from zmesh.exceptions import MeshError, SerializationError
+from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
 from zmesh.options.limits import check_whole
 from zmesh.progress_bar import shown
 from zmesh.remote_function import RemoteFunction, remote
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from zmesh.face_types import Sizes
 
 R = TypeVar("R")
+Chunk = tuple[int, list[Any]]  # (index of its first item, its items)
 
 
 def _run_chunk(function: Callable[..., Any], items: list[Any]) -> tuple[float, list[Any], Any]:
@@ -156,6 +157,8 @@ def map(  # noqa: A001  # the name and meaning of the builtin
     Raises:
         TaskError: the function raised, after the results of all earlier items were yielded. A note on the error names
             the item.
+        WorkerDiedError: the same for an item of which the worker died. To find it, the items of its chunk run once
+            more, one by one, unless `max_retries` is 0.
         ConfigError: `chunksize` or `buffersize` is less than 1, or tqdm is not installed.
 
     Example:
@@ -237,28 +240,30 @@ def _results(
     window = _window(buffersize)
     held = api.put(plain)  # pickled once, not with each chunk
     chunks = _Chunks(items, sizer)
-    under_way: dict[Any, tuple[int, int]] = {}  # {ref of a chunk: (index of its first item, number of items)}, in order
+    under_way: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
     failure: BaseException | None = None
     try:
         while True:
             if failure is None:
-                for chunk in itertools.islice(chunks, window - len(under_way)):
-                    refs, failure = _submit(runner, held, chunk, chunks.taken - len(chunk))
+                for chunk in itertools.islice(chunks, max(0, window - len(under_way))):
+                    refs, failure = _submit(runner, held, [chunk], chunks.taken - len(chunk))
                     under_way |= refs
                     if failure is not None:
                         break
             if not under_way:
                 break
             ref = next(iter(under_way)) if ordered else api.wait(list(under_way))[0][0]
-            first, count = under_way.pop(ref)
+            first, chunk = under_way.pop(ref)
             before = failure
             try:
                 seconds, results, failed = api.get(ref)
             except MeshError as error:  # the worker died, most likely
-                where = f"item {first:,}" if count == 1 else f"one of items {first:,} to {first + count - 1:,}"
-                failure = _noted(error, f"{where} of the input")
+                if isinstance(error, WorkerDiedError) and len(chunk) > 1 and runner._options.max_retries:
+                    under_way = _submit(runner, held, _singles(chunk), first)[0] | under_way  # to find the item
+                else:
+                    failure = _noted(error, _told(first, chunk))
             else:
-                sizer.took(seconds, count)
+                sizer.took(seconds, len(chunk))
                 yield from results
                 if failed is not None:
                     from zmesh.runtime.values import task_errors
@@ -276,16 +281,28 @@ def _results(
         raise
 
 
-def _submit(runner: Any, held: Any, chunk: Any, first: int) -> tuple[dict[Any, tuple[int, int]], Exception | None]:
-    """Submit a chunk, or if an item cannot be pickled, those before it, one by one.
+def _singles(chunk: list[Any]) -> list[list[Any]]:
+    return [[item] for item in chunk]
+
+
+def _told(first: int, chunk: list[Any]) -> str:
+    """Return which items these are, for an error."""
+    import reprlib
+
+    if len(chunk) == 1:
+        return f"item {first:,} of the input: {reprlib.repr(chunk[0])}"
+    return f"one of items {first:,} to {first + len(chunk) - 1:,} of the input"
+
+
+def _submit(runner: Any, held: Any, parts: list[list[Any]], first: int) -> tuple[dict[Any, Chunk], Exception | None]:
+    """Submit chunks that follow each other, or if an item cannot be pickled, those before it, one by one.
 
     Returns:
-        ({ref: (index of its first item, number of items)}, the error or None).
+        ({ref: chunk}, the error or None).
     """
     from zmesh.core.records import WAITED
 
-    refs: dict[Any, tuple[int, int]] = {}
-    parts = [chunk]
+    refs: dict[Any, Chunk] = {}
     while parts:
         part = parts.pop(0)
         try:
@@ -294,10 +311,10 @@ def _submit(runner: Any, held: Any, chunk: Any, first: int) -> tuple[dict[Any, t
             if len(part) == 1:
                 _noted(error, f"item {first:,} of the input")
                 return refs, error
-            parts = [part[index : index + 1] for index in range(len(part))]
+            parts = _singles(part)
             continue
         ref._entry.waiter = WAITED  # no warning about unread results if the caller stops early
-        refs[ref] = first, len(part)
+        refs[ref] = first, part
         first += len(part)
     return refs, None
 

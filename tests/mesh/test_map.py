@@ -87,6 +87,9 @@ def test_a_worker_that_dies_is_said_to_have_had_which_items() -> None:
     found, error = taken(zmesh.map(fragile, range(100), chunksize=10), WorkerDiedError)
     assert found == list(range(20))
     assert "one of items 20 to 29 of the input" in error.__notes__[0]
+    found, error = taken(zmesh.map(fragile.options(max_retries=1), range(100), chunksize=10), WorkerDiedError)
+    assert found == list(range(25))
+    assert "item 25 of the input: 25" in error.__notes__[0]
 
 
 def test_an_item_that_may_be_tried_again_is_alone(tmp_path: pathlib.Path) -> None:
