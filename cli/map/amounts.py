@@ -38,11 +38,11 @@ def load_of(text: str) -> float:
 
 
 def seconds_of(flag: str, text: str) -> float:
-    """Return the seconds of 10, 1.5m, 2h or 1d."""
-    found = re.fullmatch(r"(\d*\.?\d+)([smhd]?)", text)
-    if found is None:
-        raise ConfigError(f"{flag} {text} is no time: use e.g. 10, 1.5m, 2h, 1d")
-    return float(found[1]) * _UNITS[found[2]]
+    """Return the seconds of 10, 1.5m, 1h30m or 1d."""
+    part = r"(\d*\.?\d+)([smhd]|\Z)"
+    if not re.fullmatch(f"(?:{part})+", text):
+        raise ConfigError(f"{flag} {text} is no time: use e.g. 10, 1.5m, 1h30m, 1d")
+    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(part, text))
 
 
 def timeout_of(text: str | None) -> tuple[float | None, float | None]:
@@ -55,9 +55,10 @@ def timeout_of(text: str | None) -> tuple[float | None, float | None]:
 
 
 def size_of(text: str) -> int:
-    """Return the bytes of 1M, 64k, 2GB: powers of 1024; of 1000 with a small letter, as GNU parallel has it."""
+    """Return the bytes of 1M, 64k, 2GiB: powers of 1024; of 1000 with a small letter, as GNU parallel has it."""
     factors = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
     number = text.rstrip("Bb")
+    number = number[:-1].upper() if number.endswith("i") else number
     factor = factors.get(number[-1:], 1)
     try:
         return int(float(number[:-1] if factor > 1 else number) * factor)

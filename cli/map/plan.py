@@ -1,11 +1,12 @@
 """Which jobs a command line of `zmesh map` asks for."""
 
+import itertools
 import os
 import pickle
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import zmesh
 from zmesh.exceptions import ConfigError
@@ -20,6 +21,8 @@ from .jobs.worker import copy_of
 from .runner import Job
 from .settings import Settings
 from .shown import joblog
+
+T = TypeVar("T")
 
 _NOTHING = [""]  # stands where an argument would, in the command of a block
 _ESCAPES = {"n": "\n", "t": "\t", "0": "\0", "r": "\r", "\\": "\\"}
@@ -64,7 +67,7 @@ class Plan:
             repeat=repeat and not given.several,
             append=not pipe,
         )
-        tag = _printed(given.tagstring) if given.tagstring is not None else "{}" if given.tag else None
+        tag = _printed(given.tagstring) if given.tagstring else "{}" if given.tag else None
         self._tag = None if tag is None else self._plain(tag)
         self._needed = [self._plain(name) for name in (*given.transferfile, *(["{}"] if given.trc else []))]
         self._made = [self._plain(name) for name in (*given.returned, *given.trc)]
@@ -103,11 +106,7 @@ class Plan:
         """Yield a job for each group of arguments."""
         commands, warned = self._commands, False
         if self._given.shuf:
-            import random
-
-            kept = list(commands)
-            random.shuffle(kept)
-            commands = iter(kept)
+            commands = iter(shuffled(commands))
         for number, arguments in commands:
             text = self.template.fill(arguments, number)
             if "\0" in text:
@@ -186,9 +185,14 @@ class Plan:
     def _parts(self) -> Iterator[Job]:
         if self._given.max_replace_args or self._given.max_args or self._given.max_lines:
             raise ConfigError("--pipepart cuts by size, not by -N records or -L lines: use --block, or --pipe")
-        if len(self._files) != 1:
-            raise ConfigError("--pipepart cuts up one file: name it with -a FILE")
-        path = os.path.abspath(self._files[0])
+        if not self._files:
+            raise ConfigError("--pipepart cuts up a file: name it with -a FILE")
+        each = [self._parts_of(os.path.abspath(name)) for name in self._files]
+        for number, part in enumerate(itertools.chain(*each), 1):
+            if not self._was_done(number):
+                yield self._block_job(number, part, len(part.header) + part.length)
+
+    def _parts_of(self, path: str) -> Iterator[Part]:
         try:
             found = os.stat(path)
         except OSError as error:
@@ -200,11 +204,8 @@ class Plan:
             size = found.st_size // (-size * self._slots) + 1
         with open(path, "rb") as file:
             header, _ = self._take_header(file)
-        for number, (begin, length) in enumerate(blocks.parts(path, size, self._records, begin=len(header)), 1):
-            if self._was_done(number):
-                continue
-            part = Part(path, begin, length, found.st_size, found.st_mtime_ns, header)
-            yield self._block_job(number, part, len(header) + length)
+        places = blocks.parts(path, size, self._records, begin=len(header))
+        return (Part(path, begin, length, found.st_size, found.st_mtime_ns, header) for begin, length in places)
 
     def _was_done(self, number: int) -> bool:
         """Return whether a block was done before: the commands of all are alike, so its number counts."""
@@ -238,6 +239,15 @@ def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[
         meanwhile=meanwhile,
     )
     return read([*(Source(file=name) for name in given.arg_file), *sources], how)
+
+
+def shuffled(items: Iterable[T]) -> list[T]:
+    """Return all, in random order."""
+    import random
+
+    kept = list(items)
+    random.shuffle(kept)
+    return kept
 
 
 def _printed(text: str) -> str:

@@ -1,10 +1,12 @@
 """--py and --call: Python for each line, in workers that stay warm."""
 
+import ast
 import builtins
 import functools
 import importlib
 import itertools
 import os
+import re
 import sys
 import types
 from collections.abc import Callable, Iterator, Sequence
@@ -16,39 +18,55 @@ from zmesh.exceptions import ConfigError
 from .amounts import share_of, slots_of
 from .arguments.inputs import Inputs, Record, split_command_line
 from .halt import FAILED_MAX
-from .jobs.lines import each
-from .plan import read_inputs
+from .jobs.lines import NAMES, Expression, each
+from .plan import read_inputs, shuffled
 from .settings import FLAGS, WITH_PYTHON, Settings, changed
 from .shown.output import streams
-
-NAMES = ("x", "line", "_")  # of the argument, in an expression
 
 
 def expression(text: str) -> Callable[[Any], Any]:
     """Return the function of --py: `x` is its argument, and modules need no import.
 
     Raises:
-        ConfigError: it is no expression.
+        ConfigError: it is no expression, or a module that it names cannot be imported.
     """
     try:
-        code = compile(text, "--py", "eval")
+        tree = ast.parse(text.strip(), "--py", "eval")
     except SyntaxError as error:
-        raise ConfigError(f"--py {text}: {error.msg}, at character {error.offset}") from None
-    names = dict(_modules(code))
-    return lambda value: eval(code, names | dict.fromkeys(NAMES, value))
+        raise ConfigError(f"--py {text}: {error.msg}, at character {error.offset or len(text)}") from None
+    bound = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    bound |= {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)} | {*NAMES, *vars(builtins)}
+    dotted = {ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Name | ast.Attribute)}
+    paths = [path for path in sorted(dotted) if re.fullmatch(r"[\w.]+", path) and path.split(".")[0] not in bound]
+    return Expression(text.strip(), [path for path in paths if _is_module(path)])
 
 
-def _modules(code: types.CodeType) -> Iterator[tuple[str, Any]]:
-    """Import what an expression names, so that math.sqrt(float(x)) works as it stands."""
-    for name in code.co_names:
-        if name not in NAMES and not hasattr(builtins, name):
-            try:
-                yield name, importlib.import_module(name)
-            except ImportError:
-                continue  # an attribute, or a mistake that the first line tells
-    for inner in code.co_consts:
-        if isinstance(inner, types.CodeType):
-            yield from _modules(inner)
+def _is_module(path: str) -> bool:
+    """Return whether dotted names are those of a module. Else they are an attribute, or the first line tells more."""
+    try:
+        _imported(path, "--py")
+    except ModuleNotFoundError:
+        return False
+    return True
+
+
+def _imported(name: str, flag: str) -> types.ModuleType:
+    """Return a module, which may lie in this directory.
+
+    Raises:
+        ModuleNotFoundError: there is none of that name.
+        ConfigError: its code has failed.
+    """
+    if "" not in sys.path:
+        sys.path.insert(0, "")  # as with python -m
+    try:
+        return importlib.import_module(name)
+    except SystemExit:
+        raise ConfigError(f'{flag}: importing {name} exits: put that under `if __name__ == "__main__":`') from None
+    except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
+            raise
+        raise ConfigError(f"{flag}: importing {name} failed with {type(error).__name__}: {error}") from None
 
 
 def named(text: str) -> Callable[[Any], Any]:
@@ -57,13 +75,11 @@ def named(text: str) -> Callable[[Any], Any]:
     Raises:
         ConfigError: there is none.
     """
-    module, colon, name = text.partition(":")
-    if not colon or not name:
+    module, _, name = text.partition(":")
+    if not module or not name:
         raise ConfigError(f"--call {text}: say MODULE:FUNCTION, e.g. os.path:getsize")
-    if "" not in sys.path:
-        sys.path.insert(0, "")  # modules beside the user, as with python -m
     try:
-        found: Any = functools.reduce(getattr, name.split("."), importlib.import_module(module))
+        found: Any = functools.reduce(getattr, name.split("."), _imported(module, "--call"))
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"--call {text}: {error}") from None
     if not callable(found):
@@ -117,16 +133,20 @@ def run_lines(words: Sequence[str], given: Settings) -> int:
     if command:
         raise ConfigError(f"--py and --call run no command: {' '.join(command)!r} is one. Arguments follow :::")
     if others := [name for name in changed(given) if name not in WITH_PYTHON]:
-        flags = ", ".join(FLAGS[name].names[-1] for name in others)
+        flags = ", ".join("/".join(FLAGS[name].names[:2]) for name in others)
         raise ConfigError(f"--py and --call know no {flags}: these are for commands")
+    if given.py is not None and given.call is not None:
+        raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
     do = expression(given.py) if given.py is not None else named(given.call or "")
     function = each(do, as_json=given.json, many=given.batch is not None)
     found = read_inputs(sources, given)
+    if given.shuf:
+        found.records = iter(shuffled(found.records))
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = slots_of(given.jobs, cpus)
     return run(
         out,
-        zmesh.remote(function).options(num_cpus=share_of(slots, cpus), name="line"),
+        zmesh.remote(function).options(num_cpus=share_of(slots, cpus), name="Python", max_retries=1),
         found,
         keep_order=given.keep_order,
         batch=given.batch,

@@ -1,6 +1,7 @@
 """--results: the output of each job in files of its own, or as a row of a table."""
 
 import itertools
+import json
 import os
 import re
 from collections.abc import Sequence
@@ -26,8 +27,12 @@ class Folders:
         """Write the files of a job."""
         named = [(self._names[at] if at < len(self._names) else str(at + 1), one) for at, one in enumerate(arguments)]
         levels = itertools.chain.from_iterable(sorted(named) if self._names else named)
-        folder = Path(self._directory, *(_cut(level.translate(_IN_NAMES)) for level in levels))
+        folder = Path(self._directory, *(_cut(_escaped(level)) for level in levels))
         _write_folder(entry, out, err, folder)
+
+
+def _escaped(text: str) -> str:
+    return text.translate(_IN_NAMES)
 
 
 def _cut(name: str) -> str:
@@ -46,7 +51,7 @@ class Files:
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the files of a job."""
-        name = self._template.fill([one.translate(_IN_NAMES) for one in arguments], entry.number)
+        name = self._template.fill(arguments, entry.number)
         path = Path(name)
         if name.endswith("/"):
             _write_folder(entry, out, err, path)
@@ -83,7 +88,7 @@ class Table:
             columns = [self._names[at] if at < len(self._names) else f"V{at + 1}" for at in range(len(arguments))]
             self._write([*HEADER.rstrip("\n").split("\t"), *columns, "Stdout", "Stderr"])
         fields = (entry.number, entry.host, f"{entry.began:.3f}", f"{entry.seconds:.3f}", entry.sent, entry.received)
-        said = [b"".join(parts(data)).decode(errors="surrogateescape") for data in (out, err)]
+        said = _texts(out, err)
         with naming(self._file.name):
             self._write([*map(str, (*fields, entry.code, entry.signal)), entry.command, *arguments, *said])
             self._file.flush()
@@ -97,7 +102,24 @@ class Table:
         self._file.write(self._between.join(shown) + "\n")
 
 
-Results = Folders | Files | Table
+class JsonLines:
+    """--results FILE.json: a line for each job, with the columns of a Table; "V" has the arguments."""
+
+    def __init__(self, path: str) -> None:
+        self._file: TextIO = open(path, "w")  # noqa: SIM115  # as long as we run
+
+    def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
+        """Write the line of a job."""
+        row = dict(zip([*HEADER.split(), "V", "Stdout", "Stderr"], (*entry, arguments, *_texts(out, err)), strict=True))
+        with naming(self._file.name):
+            print(json.dumps(row), file=self._file, flush=True)
+
+
+def _texts(*written: Data) -> list[str]:
+    return [b"".join(parts(data)).decode(errors="surrogateescape") for data in written]
+
+
+Results = Folders | Files | Table | JsonLines
 
 
 def results_of(where: str, names: Sequence[str]) -> Results:
@@ -105,5 +127,5 @@ def results_of(where: str, names: Sequence[str]) -> Results:
     if where.endswith((".csv", ".tsv")):
         return Table(where, names)
     if "{" in where:
-        return Files(Template([where], names=names, quoting="nothing", append=False))
-    return Folders(where, names)
+        return Files(Template([where], names=names, quoting="nothing", append=False, escape=_escaped))
+    return JsonLines(where) if where.endswith(".json") else Folders(where, names)

@@ -155,7 +155,7 @@ class Settings:
         RECORD,
         "--results",
         metavar="WHERE",
-        help="Write output to a folder a job, to files as 'out_{1}', or a row a job to a .csv or .tsv.",
+        help="Write output to a folder a job, to files as 'out_{1}', or a row a job to a .csv, .tsv, .json.",
     )
     retry_failed: bool = flag(RECORD, "--retry-failed", help="Run the commands again that failed, as the log has them.")
 
@@ -163,7 +163,7 @@ class Settings:
         PIPE, "--pipe", "--spreadstdin", help="Cut standard input into blocks; each is the input of a job."
     )
     pipe_part: bool = flag(
-        PIPE, "--pipepart", "--pipe-part", help="The same with the file of -a, read by the jobs: faster."
+        PIPE, "--pipepart", "--pipe-part", help="The same with the files of -a, read by the jobs: faster."
     )
     block: str = flag(
         PIPE,
@@ -236,7 +236,7 @@ FLAGS: dict[str, Flag] = {name: one for name, one in vars(Settings).items() if i
 # What --py and --call know besides flags of their own.
 WITH_PYTHON = (
     *("arg_file", "null", "delimiter", "colsep", "trim", "header", "link", "no_run_if_empty", "jobs", "keep_order"),
-    *("py", "call", "json", "batch", "plain"),
+    *("py", "call", "json", "batch", "plain", "shuf"),
 )
 
 

@@ -16,6 +16,7 @@ from zmesh.exceptions import ConfigError
 
 from .amounts import load_of, share_of, size_of, slots_of
 from .jobs import process, worker
+from .jobs.inherited import Inherited
 from .jobs.task import INSIDE, Ended, Surroundings, Task
 from .settings import Settings
 
@@ -31,7 +32,7 @@ class Place:
 
     def __init__(self, words: Sequence[str], given: Settings) -> None:
         self._given = given
-        self.live = (given.line_buffer and not given.results) or given.ungroup  # live output is not kept
+        self.live = (given.line_buffer or given.ungroup) and not given.results  # live output is not kept
         self.ended = Ended()
         carried = {name for names in given.env for name in names.split(",")}
         self._around = surroundings(
@@ -133,6 +134,7 @@ def surroundings(directory: str | None = None, **more: Any) -> Surroundings:
         node=zmesh.get_runtime_context().get_node_id(),
         directory=directory,
         environment=dict(os.environb),
+        inherited=Inherited.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
         **more,
     )

@@ -234,6 +234,10 @@ RUNS: list[tuple[str, bytes]] = [
     ("-k 'exit 1' ::: $(seq 120)", b""),
     ("-k --timeout 3 'sleep {}; echo {}' ::: 0 99", b""),
     ("-k --timeout 0 echo ::: 1 2", b""),
+    ("-k --timeout 1m3s --tagstring '' echo ::: 1 2", b""),
+    ("-k -C '|' echo {1}-{2}-{-1}", b"a|b\n"),
+    ("-k --pipepart -a numbers -a numbers --block 100 wc", b""),
+    ("-k --pipe --block 1Ki wc", NUMBERS * 100),
     ("-k --wd / pwd ::: 1", b""),
     ("-k --nice 5 'nice; echo {}' ::: 1", b""),
 ]

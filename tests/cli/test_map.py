@@ -20,6 +20,7 @@ import pytest
 from cli.map.arguments.blocks import Records, by_count, by_size, parts
 from cli.map.arguments.template import Template
 from cli.map.halt import Halt
+from cli.map.jobs.inherited import Inherited
 from cli.map.jobs.process import Process
 from cli.map.jobs.task import PART_BYTES, TIMED_OUT, Ended, Outcome, Surroundings, Task
 from cli.map.runner import HELD_BYTES, Job, Manner, Runner
@@ -59,6 +60,10 @@ def zmesh(*words: str, text: str = "", **more: Any) -> Any:
         (["--json", "--py", "len(x)"], '"\\ud800"\n', "1\n"),
         (["--py", "print(x) or x * 2"], "a\nb\n", "a\naa\nb\nbb\n"),
         (["--py", "(sign for sign in x)"], "ab\n", "a\nb\n"),
+        (["--py", " xml.etree.ElementTree.fromstring(x).tag"], "<a/>\n", "a\n"),
+        (["--py", "[this for this in x] + [x.count(x)]"], "a\n", "['a', 1]\n"),  # `import this` would print
+        (["--py", "base64.b64encode(x.encode())"], "a\n", "YQ==\n"),
+        (["--py", "asyncio.sleep(0, x)", "--shuf"], "a\n", "a\n"),
     ],
 )
 def test_python_for_each_line(words: list[str], text: str, out: str) -> None:
@@ -86,6 +91,9 @@ def test_each_part_of_a_file_begins_with_its_header(tmp_path: Path) -> None:
     ("words", "text", "said"),
     [
         (["--py", "x", "--timeout", "1", "--tag"], "", "know no --timeout, --tag"),
+        (["--py", "x", "-N2"], "", "know no -N"),
+        (["--py", "x", "--call", "os:stat"], "", "not both"),
+        (["--timeout", "1h30x", "echo"], "", "is no time"),
         (["--json", "cat"], "", "belong to --py"),
         (["--colsep", "(", "echo"], "a\n", "--colsep ( is no regular expression"),
         (["--pipe", "--block", "0", "cat"], "", "a block has 1 byte at least"),
@@ -113,7 +121,7 @@ def test_a_job_that_takes_too_long_is_named() -> None:
 
 
 def test_a_job_that_always_has_output_is_ended_in_time() -> None:
-    around = Surroundings(at_home=True, environment=dict(os.environb))
+    around = Surroundings(at_home=True, environment=dict(os.environb), inherited=Inherited.of_this_process())
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb"), Process(Task("yes", timeout=0.05), around, writer, writer) as process:
         give_up = time.monotonic() + 5
@@ -160,9 +168,57 @@ def test_a_job_is_done_in_whatever_place_it_ran(tmp_path: Path, flags: list[str]
     assert zmesh(*words, "-j1", *flags, text="a\nb\nc\n").stdout == "c\n"
 
 
-def test_results_have_the_output_also_with_line_buffer(tmp_path: Path) -> None:
-    zmesh("map", "--line-buffer", "--results", "out", "echo", ":::", "a", cwd=tmp_path)
+@pytest.mark.parametrize("flag", ["--line-buffer", "-u"])
+def test_results_have_the_output_also_if_it_would_be_shown_live(tmp_path: Path, flag: str) -> None:
+    zmesh("map", flag, "--results", "out", "echo", ":::", "a", cwd=tmp_path)
     assert (tmp_path / "out/1/a/stdout").read_text() == "a\n"
+
+
+def test_results_are_named_by_parts_of_a_path(tmp_path: Path) -> None:
+    zmesh("map", "--results", "out/{/.}.txt", "echo", ":::", "x/a.b", cwd=tmp_path)
+    assert (tmp_path / "out/a.txt").read_text() == "x/a.b\n"
+
+
+def test_results_may_be_lines_of_json(tmp_path: Path) -> None:
+    zmesh("map", "-k", "--results", "out.json", "echo {}; exit {}", ":::", "0", "3", cwd=tmp_path)
+    rows = map(json.loads, (tmp_path / "out.json").read_text().splitlines())
+    assert [(row["V"], row["Exitval"], row["Stdout"]) for row in rows] == [(["0"], 0, "0\n"), (["3"], 3, "3\n")]
+
+
+def test_python_may_name_a_module_of_this_directory(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("def twice(x): return 2 * x")
+    assert zmesh("map", "--py", "mine.twice(x)", text="a\n", cwd=tmp_path).stdout == "aa\n"
+
+
+@pytest.mark.parametrize("words", [["--call", "mine:f"], ["--py", "mine.f(x)"]])
+@pytest.mark.parametrize(("code", "said"), [("def f() ::", "SyntaxError"), ("raise SystemExit", "mine exits")])
+def test_a_module_that_fails_is_told_in_one_line(tmp_path: Path, words: list[str], code: str, said: str) -> None:
+    (tmp_path / "mine.py").write_text(code)
+    done = zmesh("map", *words, text="a\n", cwd=tmp_path)
+    assert (done.returncode, done.stderr.count("\n")) == (2, 1)
+    assert said in done.stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "nice -n 5 MAP 'nice #' ::: a b c",
+        "taskset -c 0 MAP 'nproc #' ::: a",
+        "ulimit -S -v 8000000 -s 4096; MAP 'ulimit -v -s #' ::: a",
+        "MAP -k cat ::: <(echo a) <(echo b)",
+        "MAP -j1 'echo {} >&3' ::: a b 3> three; cat three",
+    ],
+)
+def test_jobs_inherit_what_children_of_the_caller_would(tmp_path: Path, line: str) -> None:
+    """A loop of the shell stands for the children."""
+    loop = tmp_path / "loop"
+    each = 'for x in "${@:3}"; do eval "${command/"{}"/$x}"; done'
+    loop.write_text(f'[[ $1 = -* ]] && shift; command=$1; [[ $1 = *{{}}* ]] || command="$1 {{}}"; {each}')
+    ours, theirs = (
+        subprocess.check_output(["bash", "-c", line.replace("MAP", runs)], cwd=tmp_path, timeout=60)
+        for runs in (f"{ZMESH} map", f"bash {loop}")
+    )
+    assert ours == theirs != b""
 
 
 def test_results_whose_name_ends_in_a_slash_are_folders(tmp_path: Path) -> None:
@@ -179,10 +235,11 @@ def test_functions_of_the_calling_shell_are_there(tmp_path: Path) -> None:
 
 
 def test_a_line_that_ends_its_worker_is_named() -> None:
-    done = zmesh("map", "-k", "--py", "x if x == 'a' else os._exit(1)", text="a\nb\n")
-    assert (done.returncode, done.stdout) == (1, "a\n")
+    lines = [f"{number}\n" for number in range(1000)]
+    done = zmesh("map", "-k", "--py", "x if x != '500' else os._exit(1)", text="".join(lines))
+    assert (done.returncode, done.stdout) == (1, "".join(lines[:500]))
     assert "exit code 1" in done.stderr
-    assert "item 1 of the input" in done.stderr
+    assert "item 500 of the input: '500'" in done.stderr
 
 
 def test_a_run_goes_on_whatever_lines_have_come_or_gone(tmp_path: Path) -> None:

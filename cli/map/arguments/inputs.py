@@ -147,6 +147,8 @@ def _records(source: Source, how: Reading) -> Iterator[Record]:
         between = re.compile(how.columns)
     except re.error as error:
         raise ConfigError(f"--colsep {how.columns} is no regular expression: {error}; write \\( for a (") from None
+    if between.fullmatch(""):  # Perl cuts off nothing empty at the beginning
+        between = re.compile(rf"(?:{how.columns})(?<!\A)")
     return (between.split(text) for text in texts)
 
 

@@ -54,6 +54,7 @@ class Template:
             an argument, as in `{} --all`, all arguments are text for the shell.
         repeat: with several arguments, repeat the word around `{}` for each of them, as -X and -N do.
         append: without any place for arguments, they stand at the end.
+        escape: changes each value, after `{/}` and its like, if `quoting` does not.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Template:
         quoting: str = "arguments",
         repeat: bool = False,
         append: bool = True,
+        escape: Callable[[str], str] = str,
     ) -> None:
         if any(re.search(r"\{=.*=\}", word) for word in words):
             raise ConfigError("{= ... =} is Perl, which zmesh does not run: let the command change its argument")
@@ -79,7 +81,7 @@ class Template:
             words = [*words, marker]
         text = f" {self._break}".join(places.sub(lambda place: place[0].replace(" ", _BLANK), word) for word in words)
         program = re.split(r"[ \t\n=]", text, maxsplit=1)[0]
-        self._quote: Callable[[str], str] = quote if quoting == "arguments" and not places.search(program) else str
+        self._quote = quote if quoting == "arguments" and not places.search(program) else escape
         # What is repeated ends at spaces, also within a word.
         self._pieces = [self._cut(places.split(piece.replace(_BLANK, " "))) for piece in text.split(" ")]
         self._repeated = [repeat and any(which == "" for which, _ in places) for _, places in self._pieces]

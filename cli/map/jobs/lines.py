@@ -1,19 +1,44 @@
 """What a worker does with the lines of --py and --call."""
 
 import functools
+import importlib
 import io
 import json
+import os
 import reprlib
 import sys
 import types
 from collections.abc import Callable
 from typing import Any
 
+NAMES = ("x", "line", "_")  # of the argument, in an expression
+
+
+class Expression:
+    """The function of --py.
+
+    Args:
+        modules: those that it names, such as `urllib` and `urllib.parse`. Each process imports them at its first line.
+    """
+
+    def __init__(self, text: str, modules: list[str]) -> None:
+        self._text, self._modules = text, modules
+
+    @functools.cached_property
+    def _ready(self) -> tuple[types.CodeType, dict[str, Any]]:
+        imported = {name: importlib.import_module(name) for name in self._modules}
+        return compile(self._text, "--py", "eval"), {name: one for name, one in imported.items() if "." not in name}
+
+    def __call__(self, value: Any) -> Any:
+        """Return its value for a line."""
+        code, names = self._ready
+        return eval(code, names | dict.fromkeys(NAMES, value))
+
 
 def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callable[[Any], tuple[str, str]]:
     """Return what a worker does with an input: (the lines to write, what went wrong). None writes no line.
 
-    What the function prints stands before its result.
+    What the function prints stands before its result. Bytes are written as they are.
 
     Args:
         as_json: input and results are JSON.
@@ -21,7 +46,7 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
     """
 
     printed = io.StringIO()
-    show = functools.partial(json.dumps, default=_plain, ensure_ascii=False) if as_json else str
+    show = functools.partial(json.dumps, default=_plain, ensure_ascii=False) if as_json else _text
     kinds = (types.GeneratorType, list, tuple) if many else types.GeneratorType  # of results that are several lines
 
     def one(given: Any) -> tuple[str, str]:
@@ -29,6 +54,10 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
         try:
             value = given if not as_json else [json.loads(text) for text in given] if many else json.loads(given)
             result = function(value)
+            if isinstance(result, types.CoroutineType):
+                import asyncio
+
+                result = asyncio.run(result)
             plain = getattr(result, "tolist", None)  # of numpy, and its like
             result = result if plain is None else plain()
             several = isinstance(result, kinds)
@@ -40,6 +69,10 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
             sys.stdout = before
 
     return one
+
+
+def _text(value: Any) -> str:
+    return os.fsdecode(value) if isinstance(value, bytes) else str(value)
 
 
 def _taken(printed: io.StringIO) -> str:

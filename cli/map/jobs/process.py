@@ -38,12 +38,16 @@ class Process:
             read: tuple[Any, ...] = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
         else:
             read = (os.POSIX_SPAWN_DUP2, self._input.reader, 0)
+        variables = {
+            b"PARALLEL_SEQ": b"%d" % task.number,
+            b"PARALLEL_JOBSLOT": b"%d" % task.slot,
+            b"PARALLEL_TMP": os.fsencode(f"{around.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # a name, no file
+        }
+        opened = around.inherited.openings(task.command) if around.at_home else []
         self._pid = around.shell_here.start(
             task.command,
-            {b"PARALLEL_SEQ": b"%d" % task.number, b"PARALLEL_JOBSLOT": b"%d" % task.slot}
-            | ({INSIDE: b"1"} if around.holds_cpu else {}),
-            around.nice,
-            file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2)],
+            variables | ({INSIDE: b"1"} if around.holds_cpu else {}),
+            file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *opened],
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )

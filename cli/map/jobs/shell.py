@@ -8,7 +8,7 @@ import os
 import re
 import signal
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 ASK_FROM = 2  # jobs with the same program, beside the very first; to ask costs as much as two of them
@@ -33,19 +33,20 @@ class Shell:
     Args:
         path: of the shell.
         environment: of the program that starts it: bytes, as texts would be encoded again for each job.
+        launcher: the words of programs that start the shell, such as `nice`.
     """
 
-    def __init__(self, path: str, environment: Mapping[bytes, bytes]) -> None:
-        self._path, self._environment = path, environment
+    def __init__(self, path: str, environment: Mapping[bytes, bytes], launcher: Sequence[str] = ()) -> None:
+        self._path, self._environment, self._launcher = path, environment, launcher
         self._asked: dict[str, Program | None] = {}  # {name as it was typed: None if the shell is needed}
         self._seen: Counter[str] = Counter()  # jobs with a program that was not asked about yet
         self._begun = False
 
-    def start(self, command: str, variables: Mapping[bytes, bytes], nice: int, **how: Any) -> int:
+    def start(self, command: str, variables: Mapping[bytes, bytes], **how: Any) -> int:
         """Start a command, as os.posix_spawn does; returns the process ID."""
         is_first, self._begun = not self._begun, True  # the first output waits for nothing that serves later ones
         if (
-            not (nice or is_first)
+            not (self._launcher or is_first)
             and (found := re.fullmatch(_SIMPLE, command))
             and (program := self._program(found[1], found[2], variables))
         ):
@@ -54,10 +55,8 @@ class Shell:
                 return os.posix_spawn(program.path, words, {**program.environment, **variables}, **how)
             except OSError:
                 pass  # the shell says what is wrong, or can do what the kernel cannot
-        words = [self._path, "-c", command]
-        if nice:
-            words = ["/usr/bin/nice", "-n", str(nice), *words]
-        return os.posix_spawn(words[0], words, {**self._environment, **variables}, **how)
+        words = [*self._launcher, self._path, "-c", command]
+        return os.posix_spawnp(words[0], words, {**self._environment, **variables}, **how)
 
     def _program(self, name: str, arguments: str, variables: Mapping[bytes, bytes]) -> Program | None:
         """Return the program that the shell would become; None if it would do more, or that is not known yet."""

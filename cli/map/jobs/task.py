@@ -13,6 +13,8 @@ import msgpack
 
 import zmesh
 
+from .inherited import Inherited
+
 if TYPE_CHECKING:
     from .shell import Shell
 
@@ -102,6 +104,7 @@ class Surroundings:
     node: str  # of that program; its whole environment is set there only
     directory: str
     environment: Mapping[bytes, bytes]
+    inherited: Inherited
     carried: frozenset[bytes] = frozenset()  # what of it is set on other nodes too
     shell: str = "/bin/sh"
     nice: int = 0
@@ -132,7 +135,8 @@ class Surroundings:
         if not self.at_home:
             carried = {name: environment[name] for name in self.carried if name in environment}
             environment = dict(os.environb) | carried
-        return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment)
+        launcher = self.inherited.launcher(self.nice, at_home=self.at_home)
+        return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment, launcher)
 
     @functools.cached_property
     def _ended(self) -> int:
