@@ -263,7 +263,8 @@ def test_aggregates_leave_out_what_is_missing_unless_told_otherwise() -> None:
         ("a", 1.0), ("a", None), ("a", 3.0), (None, 5.0), ("b", None), ("a", float("nan")))])  # fmt: skip
     rows = source.groupby("g").aggregate(
         agg.Count(), agg.Count("x", ignore_nulls=True), agg.Sum("x"), agg.Mean("x"), agg.Max("x", ignore_nulls=False),
-        agg.AbsMax("x", alias_name="most"), agg.Quantile("x", q=0.5), agg.Unique("x"), agg.Std("x"),
+        agg.AbsMax("x", alias_name="most"), agg.Quantile("x", q=0.5), agg.Std("x"),
+        agg.Unique("x", ignore_nulls=True),
     ).take_all()  # fmt: skip
     a, b, none = rows
     assert (a["g"], a["count()"], a["count(x)"], a["sum(x)"], a["mean(x)"]) == ("a", 4, 2, 4.0, 2.0)
@@ -467,7 +468,7 @@ def test_parquet_comes_back_with_the_names_of_directories(tmp_path: pathlib.Path
     rows = [{"n": 1, "kind": None}, {"n": 2, "kind": "a b"}]
     data.from_items(rows).write_parquet(tmp_path / "missing", partition_cols="kind")  # type: ignore[arg-type]
     assert data.read_parquet(tmp_path / "missing").sort("n").take_all() == rows
-    assert back.select_columns(["n"]).select_columns(["n"]).sum() == {"sum(n)": 45}
+    assert back.select_columns(["n"]).select_columns(["n"]).sum() == 45
     with pytest.raises(KeyError, match="has no column 'price': it has 'n', 'x'"):
         data.read_parquet(back.input_files()).select_columns("price").take_all()
     few = data.read_parquet(str(tmp_path / "out"), columns=["n"], include_paths=True).take(1)[0]
@@ -879,9 +880,9 @@ def test_what_is_broken_is_left_out_and_listed(tmp_path: pathlib.Path, monkeypat
     (tmp_path / "a.csv").write_text("n,m\n1,2\n3\n5,6\n")
     (tmp_path / "a.json").write_text('{"n": 1}\n{"n"\n{"n": 5}\n')
     for source, total, row in (
-        (data.read_parquet(tmp_path / "out", on_error="skip"), {"sum(id)": 3}, None),
+        (data.read_parquet(tmp_path / "out", on_error="skip"), 3, None),
         (data.read_csv(tmp_path / "a.csv", on_error="skip"), {"sum(n)": 6, "sum(m)": 8}, 3),
-        (data.read_json(tmp_path / "a.json", on_error="skip"), {"sum(n)": 6}, 1),
+        (data.read_json(tmp_path / "a.json", on_error="skip"), 6, 1),
     ):
         done = source.materialize()
         assert done.sum() == total

@@ -1,5 +1,6 @@
 """Datasets in the process of the test, with rows that are rare: none at all, without values, with odd arrays."""
 
+import datetime
 import pathlib
 
 import numpy as np
@@ -161,13 +162,13 @@ def test_objects_are_not_sorted_or_aggregated_by_their_pickles() -> None:
 
 @pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("descending", [False, True])
-def test_a_sort_in_parts_takes_nan_for_the_greatest_number(descending: bool) -> None:
+def test_a_sort_in_parts_puts_nan_last(descending: bool) -> None:
     rng = np.random.default_rng(0)
     values = rng.random(600)
     values[:100] = np.nan  # most of one block
     source = data.from_numpy(values).repartition(4)
     found = [row["data"] for row in source.sort("data", descending).take_all()]
-    np.testing.assert_array_equal(found, np.sort(values)[:: -1 if descending else 1])
+    np.testing.assert_array_equal(found, -np.sort(-values) if descending else np.sort(values))
 
 
 def test_a_column_without_values_in_one_block_is_like_any_other() -> None:
@@ -188,3 +189,61 @@ def test_a_column_without_values_in_one_block_is_like_any_other() -> None:
     ):
         assert [row["new"] for row in source.with_column("new", expression).take_all()] == values, expression
     assert source.filter(expr=col("b")).count() == 1
+
+
+@pytest.mark.usefixtures("small_parts")
+@pytest.mark.parametrize("descending", [False, True])
+def test_nan_comes_after_all_numbers_and_before_nulls(descending: bool) -> None:
+    values = [None if n % 10 == 0 else float("nan") if n % 3 == 0 else n - 200.0 for n in range(400)]
+    found = data.from_items([{"x": x} for x in values], override_num_blocks=4).sort("x", descending=descending)
+    numbers = sorted((x for x in values if x is not None and x == x), reverse=descending)
+    assert [str(row["x"]) for row in found.take_all()] == [*map(str, numbers), *["nan"] * 120, *["None"] * 40]
+
+
+def test_whole_numbers_beside_nulls_stay_as_they_are_in_pandas() -> None:
+    pytest.importorskip("pandas", reason="needs pandas")
+    rows = [{"id": 2**53 + 1}, {"id": None}]
+    same = data.from_items(rows, override_num_blocks=1).map_batches(lambda frame: frame, batch_format="pandas")
+    assert same.take_all() == rows
+
+
+@pytest.mark.parametrize("aggregate", [agg.Sum("x"), agg.Std("x"), agg.Quantile("x"), agg.AsList("x")], ids=repr)
+def test_groups_of_no_rows_have_their_columns(aggregate: agg.Aggregate) -> None:
+    sales = data.from_items([{"id": 1, "x": 1.0}])
+    for none in sales.filter(expr=col("x") > 5), sales.limit(0):
+        joined = sales.select_columns("id").join(none.groupby("id").aggregate(aggregate), "left_outer", on="id")
+        assert joined.take_all() == [{"id": 1, aggregate.name: None}]
+        assert none.aggregate(aggregate) == {aggregate.name: None}
+
+
+def test_lists_have_the_nulls_and_the_only_column_needs_no_name() -> None:
+    rows = data.from_items([{"x": 1}, {"x": None}])
+    assert rows.aggregate(agg.AsList("x"), agg.Unique("x")) == {"list(x)": [1, None], "unique(x)": [1, None]}
+    assert rows.sum() == 1
+
+
+def test_null_and_the_text_for_it_share_a_directory(tmp_path: pathlib.Path) -> None:
+    table = pa.table({"key": ["__HIVE_DEFAULT_PARTITION__", None], "x": [1, 2]})
+    data.from_arrow(table).repartition(1).write_parquet(tmp_path, partition_cols=["key"])
+    assert data.read_parquet(tmp_path).sum("x") == 3
+
+
+def test_a_line_that_is_no_text_is_skipped_alone(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.txt").write_bytes(b"a\n\xff\nb\n")
+    lines = data.read_text(tmp_path, on_error="skip")
+    assert lines.take_all() == [{"text": "a"}, {"text": "b"}]
+    assert [one["row"] for one in lines.errors()] == [2]
+
+
+def test_functions_of_texts_times_and_lists() -> None:
+    row = {"text": "AbA", "time": datetime.datetime(2020, 1, 2, 3), "numbers": [1, None, 2]}
+    text = col("text").str
+    wanted = [
+        *((text.strip("A"), "b"), (text.lstrip(), "AbA"), (text.lpad(4, "0"), "0AbA"), (text.repeat(2), "AbAAbA")),
+        *((text.pad(5, "-", side="both"), "-AbA-"), (text.contains("B", ignore_case=True), True)),
+        *((text.replace_regex("^A", "x"), "xbA"), (text.extract("(?P<low>[a-z])").struct["low"], "b")),
+        (col("time").dt.floor("day"), datetime.datetime(2020, 1, 2)),
+        (col("numbers").list.sort(order="descending"), [2, 1, None]),
+    ]
+    (found,) = data.from_items([row]).with_columns({repr(one): one for one, _ in wanted}).take_all()
+    assert [found[repr(one)] for one, _ in wanted] == [value for _, value in wanted]

@@ -100,10 +100,13 @@ class Quantile(Aggregate):
 
 
 class Unique(Aggregate):
-    """The list of unlike values."""
+    """The list of unlike values; by default null is one of them."""
 
     kind = "unique"
     is_mergeable = False
+
+    def __init__(self, on: str | None = None, ignore_nulls: bool = False, alias_name: str | None = None) -> None:
+        super().__init__(on, ignore_nulls, alias_name)
 
 
 class CountDistinct(Aggregate):
@@ -114,10 +117,13 @@ class CountDistinct(Aggregate):
 
 
 class AsList(Aggregate):
-    """The list of all values."""
+    """The list of all values; by default with the nulls."""
 
     kind = "list"
     is_mergeable = False
+
+    def __init__(self, on: str | None = None, alias_name: str | None = None, ignore_nulls: bool = False) -> None:
+        super().__init__(on, ignore_nulls, alias_name)
 
 
 class AggregateFn:

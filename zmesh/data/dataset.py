@@ -288,11 +288,11 @@ class Dataset:
 
     def _told(self, kind: Any, on: Any, options: dict[str, Any]) -> Any:
         found = self.aggregate(*aggregates_for(kind, on, self.columns() if on is None else None, options))
-        return next(iter(found.values()), None) if isinstance(on, str) else found
+        return next(iter(found.values()), None) if len(found) == 1 else found
 
     @shortened
     def sum(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the sum of a column; of several, or of all, {"sum(name)": sum}."""
+        """Return the sum of a column, or of the only one; of several, or of all, {"sum(name)": sum}."""
         return self._told(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
 
     def min(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:

@@ -193,7 +193,7 @@ class Expr:
     @property
     def struct(self) -> "_Functions":
         """What dicts hold, e.g. `col("user").struct["age"]`."""
-        return _Functions(self, "struct", {"field": pc.struct_field})
+        return _Functions(self, "struct", {"field": pc.struct_field, "field_by_index": pc.struct_field})
 
     def __getattr__(self, name: Text) -> Any:
         if name in _OF_NUMBERS:
@@ -214,7 +214,8 @@ class _Functions:
         function = self._names.get(name)
         if function is None:
             raise AttributeError(f".{self._space} has no {name!r}: there are {', '.join(self._names)}")
-        return lambda *args: self._value._call(function, f"{self._space}.{name}".lstrip("."), *args)
+        called = f"{self._space}.{name}".lstrip(".")
+        return lambda *args, **named: self._value._call(partial(function, **named), called, *args)
 
     def __getitem__(self, key: Any) -> Expr:
         if isinstance(key, slice):
@@ -222,19 +223,38 @@ class _Functions:
         return self.field(key) if self._space == "struct" else self.get(key)
 
 
+def _stripped(side: str, value: Any, characters: str | None = None) -> Any:
+    if characters is None:
+        return getattr(pc, f"utf8_{side}trim_whitespace")(value)
+    return getattr(pc, f"utf8_{side}trim")(value, characters)
+
+
+def _padded(value: Any, width: int, fillchar: str = " ", side: str = "right") -> Any:
+    return {"left": pc.utf8_lpad, "right": pc.utf8_rpad, "both": pc.utf8_center}[side](value, width, fillchar)
+
+
+def _rounded(how: str, value: Any, unit: str) -> Any:
+    return getattr(pc, f"{how}_temporal")(value, unit=unit)
+
+
+_TESTS = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable", "space", "title", "upper")
 _OF_TEXTS = {
-    "upper": pc.utf8_upper, "lower": pc.utf8_lower, "len": pc.utf8_length, "strip": pc.utf8_trim_whitespace,
-    "lstrip": pc.utf8_ltrim_whitespace, "rstrip": pc.utf8_rtrim_whitespace, "starts_with": pc.starts_with,
-    "ends_with": pc.ends_with, "contains": pc.match_substring, "match": pc.match_like, "replace": pc.replace_substring,
-    "capitalize": pc.utf8_capitalize, "title": pc.utf8_title, "reverse": pc.utf8_reverse,
-    "slice": pc.utf8_slice_codeunits, "count": pc.count_substring, "find": pc.find_substring,
-    "split": pc.split_pattern, "is_alpha": pc.utf8_is_alpha, "is_digit": pc.utf8_is_digit,
+    **{name: getattr(pc, f"utf8_{name}") for name in ("upper", "lower", "capitalize", "title", "swapcase", "reverse")},
+    **{name: getattr(pc, f"utf8_{name}") for name in ("lpad", "rpad", "center", "replace_slice", "split_whitespace")},
+    **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _TESTS},
+    **{f"{side}strip": partial(_stripped, side) for side in ("", "l", "r")},
+    "len": pc.utf8_length, "byte_len": pc.binary_length, "is_ascii": pc.string_is_ascii, "pad": _padded,
+    "starts_with": pc.starts_with, "ends_with": pc.ends_with, "contains": pc.match_substring, "match": pc.match_like,
+    "count": pc.count_substring, "find": pc.find_substring, "replace": pc.replace_substring, "split": pc.split_pattern,
+    "match_regex": pc.match_substring_regex, "count_regex": pc.count_substring_regex, "extract": pc.extract_regex,
+    "find_regex": pc.find_substring_regex, "replace_regex": pc.replace_substring_regex,
+    "split_regex": pc.split_pattern_regex, "slice": pc.utf8_slice_codeunits, "repeat": pc.binary_repeat,
 }  # fmt: skip
 _OF_TIMES = {
     name: getattr(pc, name)
     for name in ("year", "month", "day", "hour", "minute", "second", "strftime", "quarter", "day_of_week")
-}
-_OF_LISTS = {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice}
+} | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
+_OF_LISTS = {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice, "sort": kernels.sort_lists}
 _OF_NUMBERS = {
     "abs": pc.abs, "ceil": pc.ceil, "floor": pc.floor, "round": pc.round, "trunc": pc.trunc, "sign": pc.sign,
     "negate": pc.negate, "power": pc.power, "ln": pc.ln, "log10": pc.log10, "log2": pc.log2, "exp": pc.exp,

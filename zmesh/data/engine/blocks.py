@@ -242,6 +242,10 @@ def to_batch(table: Any, batch_format: str | None, *, writable: bool = False) ->
             name: list(to_numpy(one)) for name, one in columns.items() if is_ours(one.type) or _is_nested(one.type)
         }
         frame = table.drop_columns(list(tensors)).to_pandas(split_blocks=writable)
+        for name, one in columns.items():
+            if one.null_count and pa.types.is_integer(one.type):  # as floats, large ones would change
+                kind = f"{'U' * pa.types.is_unsigned_integer(one.type)}Int{one.type.bit_width}"
+                frame[name] = pandas.api.types.pandas_dtype(kind).__from_arrow__(one)
         if writable:
             frame = frame.copy()
         for place, name in enumerate(columns):

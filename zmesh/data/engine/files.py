@@ -255,7 +255,18 @@ def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None =
 
 def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
     """Read lines."""
-    lines = _lines(file, start, end).decode(encoding).split("\n")
+    text = _lines(file, start, end)
+    try:
+        lines = text.decode(encoding).split("\n")
+    except UnicodeDecodeError:
+        if not file.skips or "\n".encode(encoding) != b"\n":
+            raise
+        lines = []
+        for number, line in enumerate(text.split(b"\n"), 1):
+            try:
+                lines.append(line.decode(encoding))
+            except UnicodeDecodeError as error:
+                leave_out(file.path, None if start else number, error)
     if lines and not lines[-1]:
         lines.pop()
     lines = [line.removesuffix("\r") for line in lines]

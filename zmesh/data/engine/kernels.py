@@ -125,17 +125,28 @@ def write_parquet(frame: Any, stream: Any) -> None:
 
 
 def sort(table: Any, keys: Sequence[str], descending: Sequence[bool]) -> Any:
-    """Return the rows in the order of the keys; nulls are last. Equal rows keep their order."""
+    """Return the rows in the order of the keys; NaN and then nulls are last. Equal rows keep their order."""
     if not len(table):
         return table
     blocks.check_columns(table, keys)
     _check_values(table, keys)
-    if _kinds(table):  # large cells are moved once, by Arrow
-        order = _frame(table.select(list(dict.fromkeys(keys))))
-        places = order.select(pl.arg_sort_by(keys, descending=descending, nulls_last=True, maintain_order=True))
-        return table.take(places.to_series().to_arrow())
-    frame = _frame(table).rechunk()  # rows of many chunks are moved in twice the time
-    return frame.sort(keys, descending=descending, nulls_last=True, maintain_order=True)
+    has_tensors = _kinds(table)  # large cells are moved once, by Arrow
+    # Rows of many chunks are moved in twice the time.
+    frame = _frame(table.select(list(dict.fromkeys(keys))) if has_tensors else table).rechunk()
+    with_nan = _with_nan(frame.select(list({key for key, falls in zip(keys, descending, strict=True) if falls})))
+    by = [-pl.col(key) if key in with_nan else key for key in keys]  # for polars NaN is the greatest number
+    falling = [falls and key not in with_nan for key, falls in zip(keys, descending, strict=True)]
+    how = {"descending": falling, "nulls_last": True, "maintain_order": True}
+    if has_tensors:
+        return table.take(frame.select(pl.arg_sort_by(by, **how)).to_series().to_arrow())
+    return frame.sort(by, **how)
+
+
+def sort_lists(cells: Any, order: str = "ascending", null_placement: str = "at_end") -> Any:
+    """Return a column of lists, each of them sorted."""
+    frame = _frame(pa.table({"cells": cells}))
+    how = {"descending": order == "descending", "nulls_last": null_placement == "at_end"}
+    return _table(frame.select(pl.col("cells").list.sort(**how)))["cells"]
 
 
 def sample(table: Any, keys: Sequence[str], count: int, begin: float) -> list[Key]:
@@ -147,13 +158,15 @@ def sample(table: Any, keys: Sequence[str], count: int, begin: float) -> list[Ke
 
 
 def compare(one: Key, other: Key, descending: Sequence[bool]) -> int:
-    """Return -1, 0 or 1: which of two keys comes first. Nulls are last; NaN is the greatest number, as in `sort`."""
+    """Return -1, 0 or 1: which of two keys comes first. NaN and then nulls are last, as in `sort`."""
     for left, right, falls in zip(one, other, descending, strict=False):  # a border may have the first key only
         if left == right or (left != left and right != right):
             continue
         if left is None or right is None:
             return 1 if left is None else -1
-        return 1 if (left != left or left > right) != falls else -1
+        if left != left or right != right:
+            return 1 if left != left else -1
+        return 1 if (left > right) != falls else -1
     return 0
 
 
@@ -253,7 +266,7 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     names = [one.on for one in aggregates if one.on is not None]
     blocks.check_columns(table, [*keys, *names])
     _check_values(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
-    if not len(table):
+    if not (len(table) or keys):
         return pa.table({})
     frame = _frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
     wanted, with_nan = [], _with_nan(frame)
@@ -285,7 +298,7 @@ def _grouped(frame: Any, keys: Sequence[str], wanted: list[Any]) -> Any:
 
 def merged(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return the results of all groups, in the order of the keys, from what `partial` gave for all blocks."""
-    if not len(table):
+    if not table.num_columns:
         return table
     wanted, frame, names = [], _frame(table), set(table.column_names)
     for number, one in enumerate(aggregates):
@@ -317,8 +330,8 @@ def _in_order(frame: Any, keys: Sequence[str]) -> Any:
 
 def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return the results of all groups from all of their rows."""
-    if not len(table):
-        return table
+    if not (len(table) or (keys and table.num_columns)):
+        return pa.table({})
     blocks.check_columns(table, [*keys, *(one.on for one in aggregates if getattr(one, "on", None) is not None)])
     ours = [one for one in aggregates if one.kind in WHOLE]
     _check_values(table, [*keys, *(one.on for one in ours)])
@@ -338,7 +351,7 @@ def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
 def _unordered(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return what `merged` does, with the groups in the order in which they appear."""
     numbered = partial(table, keys, aggregates)
-    number = pa.array(range(len(numbered)))
+    number = pa.array(range(len(numbered)), pa.int64())
     result = merged(numbered.append_column(PLACE, number), [*keys, PLACE], aggregates)
     return result.take(pc.sort_indices(result[PLACE])).drop_columns([PLACE])
 

@@ -144,14 +144,13 @@ def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
 
 def _limited(node: Limit, settings: Settings) -> Iterator[Block]:
     missing = node.rows
-    source = blocks_of(node.input, settings, missing)
+    source = blocks_of(node.input, settings, max(1, missing))  # of no rows the columns are still wanted
     try:
-        while missing > 0:
-            block = next(source, None)
-            if block is None:
-                return
+        for block in source:
             yield block.view(0, min(missing, block.rows))
             missing -= block.rows
+            if missing <= 0:
+                return
     finally:
         source.close()  # type: ignore[attr-defined]  # it is a generator
 

@@ -162,14 +162,14 @@ class Sink:
             return [("", table)]
         if set(table.column_names) <= set(self.partition_cols):
             raise ValueError(f"partition_cols={list(self.partition_cols)} leaves no column for the files")
-        found = []
+        found: dict[str, list[Any]] = {}  # null and the text that stands for it have one directory
         for group in kernels.groups(table, self.partition_cols):
             values = [(name, group[name][0].as_py()) for name in self.partition_cols]
             folder = "/".join(
                 f"{name}={NO_VALUE if value is None else quote(str(value), safe='')}" for name, value in values
             )
-            found.append((folder, group.drop_columns(list(self.partition_cols))))
-        return found
+            found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
+        return [(folder, blocks.unite(groups)) for folder, groups in found.items()]
 
 
 def parquet(options: dict[str, Any], table: Any, stream: Any) -> None:
