@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zmesh
@@ -167,9 +168,7 @@ def test_resources_may_be_of_several_bundles_or_depend_on_the_config() -> None:
         assert [result.metrics["sum"] for result in results] == [3, 6, 3]
 
 
-@pytest.mark.parametrize(
-    "needs", [{"cpu": 1, "gpu": 3}, tune.PlacementGroupFactory([{"CPU": 1}, {"GPU": 3}]), lambda config: {"GPU": 3}]
-)
+@pytest.mark.parametrize("needs", [{"cpu": 1, "gpu": 3}, tune.PlacementGroupFactory([{"CPU": 1}, {"GPU": 3}])])
 def test_resources_that_no_host_has_are_an_error(needs: Any) -> None:
     trainable = tune.with_resources(lambda config: 1, needs)
     with pytest.raises(TaskUnschedulableError, match="GPU"):
@@ -282,3 +281,26 @@ def test_trials_that_need_nothing_run_side_by_side(tmp_path: pathlib.Path, limit
 def test_a_trial_that_needs_nothing_may_ask_for_its_resources() -> None:
     train = tune.with_resources(lambda config: {"has": tune.get_context().get_trial_resources()}, {"cpu": 0})
     assert Tuner(train).fit()[0].metrics["has"] is None
+
+
+@pytest.mark.parametrize(("reuse", "counts"), [(None, [1, 1, 1]), (True, [1, 2, 3])])
+def test_a_trial_does_not_see_what_the_one_before_has_changed(reuse: bool | None, counts: list[int]) -> None:
+    """But for the variables of its function, if the config asks for processes to be used again."""
+    calls = []
+
+    def train(config: dict[str, Any], model: dict[str, int], weights: Any) -> dict[str, float]:
+        calls.append(config)
+        model["bias"] += 1
+        weights += 1
+        return {"calls": len(calls), "sum": model["bias"] + weights[0]}
+
+    trainable = tune.with_parameters(train, model={"bias": 0}, weights=np.zeros(100_000))
+    config = TuneConfig(num_samples=3, max_concurrent_trials=1, reuse_actors=reuse)
+    results = Tuner(trainable, tune_config=config).fit()
+    assert [(one.metrics["calls"], one.metrics["sum"]) for one in results] == [(count, 2) for count in counts]
+
+
+def test_a_trial_for_whose_config_no_host_has_room_fails_alone() -> None:
+    trainable = tune.with_resources(lambda config: 1, lambda config: {"cpu": config["x"]})
+    results = Tuner(trainable, param_space={"x": tune.grid_search([1, 64, 2])}).fit()
+    assert [type(one.error) for one in results] == [type(None), TaskUnschedulableError, type(None)]

@@ -1,5 +1,6 @@
 """Searches in the thread of the test: the face, from the space to the results."""
 
+import collections
 import functools
 import json
 import pathlib
@@ -611,3 +612,31 @@ def test_a_search_whose_folder_is_removed_returns_its_results(tmp_path: pathlib.
 
     results = tune.minimize(squares, {"x": tune.grid_search([1, 2])}, name="gone", callbacks=[Remover()])
     assert results.best.config == {"x": 2}
+
+
+def test_domains_are_drawn_in_other_kinds_of_dicts_and_tuples() -> None:
+    Pair = collections.namedtuple("Pair", ["low", "high"])
+    space = {"opt": collections.OrderedDict(rate=tune.choice([1])), "pair": Pair(0, tune.choice([2]))}
+    config = Tuner(lambda config: 0, param_space=space).fit()[0].config
+    assert (type(config["opt"]), config["opt"]["rate"], config["pair"].high) == (collections.OrderedDict, 1, 2)
+    with pytest.raises(ConfigError, match="x/k: a grid_search cannot be in what is drawn"):
+        Tuner(lambda config: 0, param_space={"x": tune.choice([{"k": tune.grid_search([1, 2])}])}).fit()
+
+
+def test_a_limit_may_be_of_a_nested_metric() -> None:
+    def train(config: dict[str, Any]) -> None:
+        for step in range(9):
+            tune.report({"val": {"step": step}})
+
+    config = TuneConfig(max_concurrent_trials=0)
+    results = Tuner(train, tune_config=config, run_config=RunConfig(stop={"val": {"step": 3}})).fit()
+    assert results[0].metrics["val/step"] == 3
+
+
+def test_a_trial_that_ignores_its_checkpoint_is_warned() -> None:
+    def train(config: dict[str, Any]) -> None:
+        tune.report({"x": 1}, checkpoint=tune.Checkpoint.from_dict({}))
+        raise ValueError("again")
+
+    with pytest.warns(UserWarning, match="should go on from tune.get_checkpoint"):
+        Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()

@@ -48,7 +48,8 @@ class Storage:
 
                 self._files, self._root = ArrowFSWrapper(filesystem), url
         except (ImportError, ValueError) as error:  # it knows no such protocol, or that needs a package
-            raise ConfigError(f'cannot use {url}: {error}. pip install "zmesh[tune]" brings fsspec') from error
+            advice = '. pip install "zmesh[tune]" brings it' if getattr(error, "name", "") == "fsspec" else ""
+            raise ConfigError(f"cannot use {url}: {error}{advice}") from error
 
     def _at(self, name: str) -> str:
         return f"{self._root.rstrip('/')}/{name}".rstrip("/")

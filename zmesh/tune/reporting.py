@@ -76,6 +76,7 @@ class Running:
         lock: that of `report`, as threads of the function may call it.
         taking: held while rows are taken or replaced.
         over: whether it has reached its own end, such as a limit of `stop`: then it does not go on later.
+        has_asked: whether it has called `get_checkpoint`.
     """
 
     given: Given
@@ -97,6 +98,7 @@ class Running:
     waits: bool = False
     stopped: bool = False
     over: bool = False
+    has_asked: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
     taking: threading.Lock = field(default_factory=threading.Lock)
 
@@ -122,11 +124,16 @@ class Running:
     def _report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None, *, last: bool) -> None:
         if self.stopped:  # the function has caught the exception
             raise TrialStopped
+        if self.last is None and self.checkpoint is not None and not self.has_asked:
+            warnings.warn("this trial should go on from tune.get_checkpoint(), but has begun anew", stacklevel=4)
         self.iteration += 1
         now = time.time()
         metrics = {key: value if type(value) in PLAIN else plain(value) for key, value in metrics.items()}
         if checkpoint is not None:
             self.checkpoint = self._shared(checkpoint)
+            key = self.keeps.checkpoint_score_attribute
+            if key is not None and lookup(metrics, key, MISSING) is MISSING:
+                warnings.warn(f"checkpoint_score_attribute={key!r}: this report has only {keys(metrics)}", stacklevel=4)
         saved = None if checkpoint is None else self.checkpoint
         self.last = self.iteration, now, now - self.begun, metrics, saved
         self.rows.append(self.last)
@@ -274,7 +281,10 @@ def get_checkpoint() -> Checkpoint | None:
         >>> zmesh.tune.get_checkpoint() is None
         True
     """
-    return None if current is None else current.checkpoint
+    if current is None:
+        return None
+    current.has_asked = True
+    return current.checkpoint
 
 
 class TuneContext:

@@ -402,8 +402,8 @@ class Study:
     def paused(self, trial: Trial) -> None:
         """Note that a trial was stopped to go on later, from its checkpoint."""
         if trial.checkpoint is None:
-            name = type(self.rules.scheduler).__name__
-            self.failed(trial, TuneError(f"{name} pauses trials: report(..., checkpoint=) is needed by it"), final=True)
+            text = f"{type(self.rules.scheduler).__name__} pauses trials: report(..., checkpoint=) is needed by it"
+            self.failed(trial, TuneError(f"{text}, at report {len(trial.rows)} of this one or before"), final=True)
             return
         del self.running[trial.trial_id]
         trial.status = PAUSED

@@ -15,7 +15,7 @@ from zmesh.runs import scratch
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.metrics import plain
 from zmesh.runs.settings import CheckpointConfig, RunConfig
-from zmesh.tune.execution.resources import Resources, resources_of
+from zmesh.tune.execution.resources import PlacementGroupFactory, Resources, resources_of
 from zmesh.tune.reporting import (
     Running,
     TrialStopped,
@@ -121,7 +121,7 @@ def register_trainable(name: str, trainable: Any) -> None:
 
 
 def with_parameters(trainable: Any, **parameters: Any) -> Prepared:
-    """Give all trials the same large values, as keyword arguments. They are stored once.
+    """Give all trials the same large values, as keyword arguments. They are stored once; each trial may change its own.
 
     Example:
         >>> def train(config, data):
@@ -225,6 +225,16 @@ class Trainable:
     def trial_id(self) -> str | None:
         """The ID of the trial."""
         return get_context().get_trial_id()
+
+    @property
+    def trial_name(self) -> str | None:
+        """The name of the trial."""
+        return get_context().get_trial_name()
+
+    @property
+    def trial_resources(self) -> PlacementGroupFactory | None:
+        """What is reserved for the trial."""
+        return get_context().get_trial_resources()
 
     @property
     def logdir(self) -> str | None:

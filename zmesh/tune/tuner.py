@@ -11,6 +11,7 @@ from math import inf
 from typing import Any
 
 from zmesh.exceptions import ConfigError
+from zmesh.runs.metrics import flat, plain
 from zmesh.runs.settings import RunConfig
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.execution.driver import Driver
@@ -60,9 +61,10 @@ class TuneConfig:
 
     def __post_init__(self) -> None:
         goals_of(self.metric, self.mode)
+        self.num_samples, self.max_concurrent_trials = plain(self.num_samples), plain(self.max_concurrent_trials)
         _check_count("num_samples", self.num_samples, "-1 (until a limit)", also=-1)
         if self.max_concurrent_trials is not None:
-            _check_count("max_concurrent_trials", self.max_concurrent_trials, "None (as many as fit)")
+            _check_count("max_concurrent_trials", self.max_concurrent_trials, "None (as many as fit)", also=0)
         if not isinstance(self.budget_s, int | float) or self.budget_s <= 0:
             raise ConfigError(f"time_budget_s must be seconds above 0, or a timedelta, not {self.time_budget_s!r}")
         if isinstance(self.scheduler, str):
@@ -247,7 +249,7 @@ class Tuner:
     def _stopper(self, metric: str | None, mode: str | None) -> Stopper | None:
         stop = self._run.stop
         if isinstance(stop, dict):
-            for key, value in stop.items():
+            for key, value in flat(stop).items():
                 if not isinstance(value, int | float):
                     raise ConfigError(f"stop={{{key!r}: ...}} needs a number, not {value!r}")
                 if key == metric and mode == "min":
@@ -293,7 +295,7 @@ class Tuner:
             Driver(
                 self._trainable,
                 study,
-                stop=run.stop if isinstance(run.stop, dict) else {},
+                stop=flat(run.stop) if isinstance(run.stop, dict) else {},
                 budget_s=self._config.budget_s,
                 reuse=self._config.reuse_actors,
                 log_files=run.log_files,

@@ -11,7 +11,7 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import kill
-from zmesh.exceptions import ActorDiedError, ActorError, PlacementGroupUnschedulableError
+from zmesh.exceptions import ActorDiedError, ActorError, PlacementGroupUnschedulableError, TaskUnschedulableError
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
 from zmesh.runs.checkpoints import Checkpoint, drop
@@ -35,6 +35,8 @@ SAVE_S = 1.0  # reports of running trials are written this often
 BUNCH_MAX = 256  # trials that a slot gets at once, if they are short and no decision falls between them
 BUNCH_S = 0.02  # ... and if they take no longer than this together; a trial that ends is written within this time
 STARTING_MAX = 2  # if each trial has its own resources: processes that start or wait for theirs
+
+_NO_ROOM = TaskUnschedulableError, PlacementGroupUnschedulableError
 
 _log = logging.getLogger("zmesh.tune")
 
@@ -108,7 +110,8 @@ class Driver:
         if isinstance(self._more, dict):  # only once, as each copy of the class is pickled anew
             self._slot, self._more = self._slot.options(**self._more), {}
         me = socket.gethostname(), os.getpid()
-        self._arguments = trainable.parameters, stop, me, record.folder, log_files, study.rules.checkpoints
+        renews = self._reuse and not reuse  # as if each trial had a new process
+        self._arguments = trainable.parameters, stop, me, record.folder, log_files, study.rules.checkpoints, renews
         self._calls: dict[ObjectRef[Any], Place] = {}  # {what the slot is doing: slot}
         self._idle: list[Place] = []
         self._looked_at = -inf  # when it last asked how many slots fit, by time.monotonic()
@@ -192,9 +195,13 @@ class Driver:
                 needs = resources.resources_of(self._trainable.resources(trial.config))  # type: ignore[operator]
                 self._start(needs).trials = {trial.trial_id: trial}
             except Exception as error:  # user code
-                self._study.failed(trial, error, final=True)
-                self._tell_end(trial)
-                self._record.save([trial], self._study.goals)
+                self._refuse(trial, error)
+
+    def _refuse(self, trial: Trial, error: Exception) -> None:
+        """End a trial for which there can be no process."""
+        self._study.failed(trial, error, final=True)
+        self._tell_end(trial)
+        self._record.save([trial], self._study.goals)
 
     def _start(self, needs: resources.Resources) -> Place:
         place = Place(*resources.start(self._slot, needs, (*self._arguments, self._replicas)))
@@ -286,7 +293,11 @@ class Driver:
         except Exception as error:  # a report that cannot be pickled also costs its process
             place.end()
             if place.where is None and not isinstance(error, ActorError):
-                raise  # no host can run trials
+                if not (self._varies and isinstance(error, _NO_ROOM)):
+                    raise  # no host can run trials
+                for trial in place.trials.values():
+                    self._refuse(trial, error)
+                return
             self._died(place, error)
             return
         if place.where is not None:

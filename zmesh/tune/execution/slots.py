@@ -18,6 +18,7 @@ from zmesh.object_ref import ObjectRef
 from zmesh.runs.checkpoints import LENT
 from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runs.settings import CheckpointConfig
+from zmesh.runtime.values import serialization
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.log_files import LogFiles
 from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, Given, Row, Running, TrialStopped, enter
@@ -42,6 +43,7 @@ class Slot:
         folder: of the search.
         log_files: see LogFiles; () if trials have none.
         keeps: which checkpoints of a trial the search keeps; None: all.
+        renews: whether each trial gets a copy of the function, with the variables that it uses as they were at first.
         replicas: how many hosts have a copy of each checkpoint.
 
     Attributes:
@@ -58,12 +60,14 @@ class Slot:
         folder: str,
         log_files: tuple[str, ...] = (),
         keeps: CheckpointConfig | None = None,
+        renews: bool = False,
         replicas: int = 1,
     ) -> None:
-        self._parameters = {name: api.get(ref) for name, ref in parameters.items()}
+        self._parameters = parameters
         self._stop = stop
         self._host = socket.gethostname()
         self._is_alone = driver != (self._host, os.getpid())
+        self._pickled = serialization.dumps_function(self.function) if renews and self._is_alone else None
         self._scratch = os.path.join(folder, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._keeps, self._replicas = keeps or CheckpointConfig(), replicas
@@ -173,7 +177,7 @@ class Slot:
                     if self._is_alone:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
-                        call(trial, self.function, self._parameters)
+                        self._call(trial)
                 except TrialStopped:
                     end = ENDED if trial.over else STOPPED
                 except BaseException as error:  # user code; `error` raises it
@@ -185,6 +189,11 @@ class Slot:
                 self._trial = None  # first: what has been told to have ended is not told to run
                 self._ended.append((trial, end))
         self._signals.put(IDLE)
+
+    def _call(self, trial: Running) -> None:
+        """Run the function. What a trial changes of its parameters, as the weights of a model, no other one sees."""
+        function = self.function if self._pickled is None else serialization.loads(self._pickled[0])
+        call(trial, function, {name: api.get(ref) for name, ref in self._parameters.items()})
 
     def error(self, trial_id: str) -> None:
         """Raise the error of a trial, so that the driver gets it with its traceback."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from copy import copy
 from math import inf
 from typing import Any
+from urllib.parse import quote
 
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import lookup, score
@@ -169,7 +170,7 @@ def load_study(folder: str) -> Any:
     before = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.WARNING)  # it would tell of each new study
     try:
-        study = optuna.load_study(study_name=None, storage=f"sqlite:///{folder}/study.db")
+        study = optuna.load_study(study_name=None, storage=f"sqlite:///{quote(folder)}/study.db")
         memory = optuna.storages.InMemoryStorage()
         number = memory.create_new_study(study.directions, study.study_name)
         for trial in study.trials:  # `add_trial` refuses values that have left their range, as in a population

@@ -150,6 +150,9 @@ class OptunaSearch(Searcher):
         """Return a point of the user by Optuna's names and values."""
         if not self._domains:
             return point
+        known = {*self._domains, *self._template}
+        if unknown := [name for name in point if name not in known]:
+            raise ConfigError(f"points_to_evaluate has {unknown[0]!r}, and the space only {', '.join(self._domains)}")
         named: dict[str, Any] = {}
         for name, (path, domain) in self._domains.items():
             value = lookup(point, name, _at(point, path))

@@ -110,10 +110,15 @@ def _fill(tree: Any, path: tuple[Any, ...], rng: random.Random, functions: list[
         return tree
     if isinstance(tree, Domain):
         return _fill(tree.draw(rng), path, rng, functions)
+    if is_grid(tree):
+        name = "/".join(map(str, path))
+        raise ConfigError(f"{name}: a grid_search cannot be in what is drawn: make the outer one a grid_search, too")
     if type(tree) is dict:
         return {key: _fill(value, (*path, key), rng, functions) for key, value in tree.items()}
     if type(tree) in (list, tuple):
         return type(tree)([_fill(value, (*path, index), rng, functions) for index, value in enumerate(tree)])
+    for inner, part in list(parts(tree)) if isinstance(tree, dict | list | tuple) else ():  # such as an OrderedDict
+        tree = replaced(tree, inner, _fill(part, (*path, *inner), rng, functions))
     return tree
 
 
@@ -123,7 +128,8 @@ def replaced(tree: Any, path: tuple[Any, ...], value: Any) -> Any:
         return value
     key, *rest = path
     if isinstance(tree, tuple):
-        return (*tree[:key], replaced(tree[key], tuple(rest), value), *tree[key + 1 :])
+        values = (*tree[:key], replaced(tree[key], tuple(rest), value), *tree[key + 1 :])
+        return getattr(tree, "_make", tuple)(values)  # a named one stays so
     copy = tree.copy()
     copy[key] = replaced(tree[key], tuple(rest), value)
     return copy
