@@ -1,11 +1,14 @@
 """The manual page, made from what `--help` says: `python -m cli.manual > docs/zmesh.1`."""
 
+import inspect
 import re
 from collections.abc import Iterator
 
 import click
 
 from .main import main
+from .map.command import EXAMPLES, MapCommand
+from .map.settings import topics
 
 _EXIT_CODES = (
     ("0", "Done."),
@@ -49,10 +52,16 @@ def _command(command: click.Command, context: click.Context) -> Iterator[str]:
     yield f".B {_plain(context.command_path)}"
     yield _plain(" ".join(command.collect_usage_pieces(context)))
     yield ".PP"
-    yield _plain(command.help or "")
-    for parameter in command.params:
-        if (record := parameter.get_help_record(context)) is not None:
-            yield from (".TP", f".B {_plain(record[0])}", _plain(record[1]))
+    yield _plain(inspect.cleandoc(command.help or ""))
+    options = {str(one.name): one for one in command.params if isinstance(one, click.Option)}
+    is_map = isinstance(command, MapCommand)
+    if is_map:
+        yield from (".PP", ".nf", _escaped(EXAMPLES.rstrip()), ".fi")
+    for topic, names in topics().items() if is_map else [("", [*options])]:
+        yield from [f".SS {topic}"] if topic else []
+        for name in names:
+            if (record := options[name].get_help_record(context)) is not None:
+                yield from (".TP", f".B {_plain(record[0])}", _plain(record[1]))
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
             inner = command.get_command(context, name)
@@ -66,9 +75,12 @@ def _plain(text: str) -> str:
     for paragraph in re.split(r"\n\s*\n", text.strip()):
         kept = "\b" in paragraph
         shown = "\n".join(line.strip() if not kept else line for line in paragraph.replace("\b\n", "").split("\n"))
-        shown = re.sub(r"^([.'])", r"\\&\1", shown.replace("\\", "\\e").replace("-", "\\-"), flags=re.MULTILINE)
-        found.append(f".nf\n{shown}\n.fi" if kept else shown)
+        found.append(f".nf\n{_escaped(shown)}\n.fi" if kept else _escaped(shown))
     return "\n.PP\n".join(found)
+
+
+def _escaped(text: str) -> str:
+    return re.sub(r"^([.'])", r"\\&\1", text.replace("\\", "\\e").replace("-", "\\-"), flags=re.MULTILINE)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 
 import click
 
-from zmesh.exceptions import ActorNotFoundError, ConfigError, MeshError, NotRunningError
+from zmesh.exceptions import ActorNotFoundError, ConfigError, MeshError, NotRunningError, ObjectLostError
 
 PART_BYTES = 8 << 20
 _NAME, _NAMESPACE = "files of `zmesh put`", "zmesh"  # `zmesh down` says the name
@@ -31,6 +31,10 @@ class Shelf:
     def take(self, name: str) -> tuple[str, list[Any]] | None:
         """Return one; None if there is none of that name."""
         return self._held.get(name)
+
+    def files(self) -> dict[str, str]:
+        """Return {name: the file's name} of all."""
+        return {name: file for name, (file, _) in self._held.items()}
 
     def drop(self, name: str) -> bool:
         """Let go of one; returns whether it was there."""
@@ -57,15 +61,25 @@ def _parts(name: str) -> tuple[str, Iterator[bytes]]:
 
     found = zmesh.get(_shelf().take.remote(name))
     if found is None:
-        raise MeshError(f"there is nothing named {name}; `zmesh put` prints the name that it gives")
+        raise MeshError(f"there is nothing named {name}; `zmesh put --list` prints what there is")
     file, parts = found
-    return file, map(zmesh.get, parts)
+
+    def read(part: Any) -> bytes:
+        try:
+            return bytes(zmesh.get(part))
+        except ObjectLostError:
+            raise MeshError(f"{name} is lost, as the node at which it was put is gone: put it again") from None
+
+    return file, map(read, parts)
 
 
 @click.command(short_help="Keep files in the mesh, and print their names there.")
 @click.option("--name", help="What to call it, instead of what has that name; a new name by default.")
+@click.option(
+    "--list", "lists", is_flag=True, help="Put nothing, and print what there is, with the names of the files."
+)
 @click.argument("files", type=click.File("rb"), nargs=-1)
-def put(name: str | None, files: tuple[BinaryIO, ...]) -> None:
+def put(name: str | None, lists: bool, files: tuple[BinaryIO, ...]) -> None:
     """Keep FILES, or standard input, in the mesh until `zmesh drop`, and print what `get` and `cat` call them.
 
     \b
@@ -79,10 +93,14 @@ def put(name: str | None, files: tuple[BinaryIO, ...]) -> None:
     if name == "":
         raise ConfigError("--name is empty: leave it out for a new name")
     shelf = _shelf(make=True)
+    if lists:
+        for called, name_of_file in zmesh.get(shelf.files.remote()).items():
+            click.echo(f"{called}\t{name_of_file}")
+        return
     for file in files or (sys.stdin.buffer,):
         called = name or secrets.token_hex(6)
         parts = [zmesh.put(part) for part in iter(lambda: file.read(PART_BYTES), b"")]  # noqa: B023  # used at once
-        name_of_file = os.path.basename(str(file.name)) if file is not sys.stdin.buffer else called
+        name_of_file = os.path.basename(called if file is sys.stdin.buffer else str(file.name))
         zmesh.get(shelf.put.remote(called, name_of_file, parts))
         click.echo(called)
 
@@ -107,8 +125,8 @@ def get(name: str, output: str | None) -> None:
     file, parts = _parts(name)
     with click.open_file(output, "wb") if output else open(file, "xb") as target:
         target.writelines(parts)
-    if output != "-":
-        click.echo(output or file)
+    if output is None:
+        click.echo(file)
 
 
 @click.command()

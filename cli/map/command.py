@@ -9,7 +9,7 @@ from .offers import files
 from .run import run
 from .settings import Settings, options, topics
 
-_EXAMPLES = """\
+EXAMPLES = """\
   ls *.gz | zmesh map 'zcat {} | wc -l'            a job a file
   zmesh map convert {} {.}.png ::: *.jpg           arguments after :::
   zmesh map -k echo {1} {2} ::: a b ::: 1 2        all combinations, in order
@@ -27,7 +27,7 @@ class MapCommand(click.Command):
         """Write it."""
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
-        formatter.write(f"\n{_EXAMPLES}")
+        formatter.write(f"\n{EXAMPLES}")
         shown = {option.name: option.get_help_record(ctx) for option in self.params}
         for topic, names in topics().items():
             with formatter.section(topic):

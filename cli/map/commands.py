@@ -54,7 +54,9 @@ def run_commands(words: Sequence[str], given: Settings, place: Place) -> int:
 
         listed = list(jobs) if given.bar else None
         jobs, progress = jobs if listed is None else iter(listed), Progress(None if listed is None else len(listed))
-    runner = Runner(jobs, manner, Halt(given.halt), place.submit, place.ended, log, results, progress)
+    runner = Runner(
+        jobs, manner, Halt(given.halt), place.submit, place.ended, log, results, progress, place.leave_out_dead
+    )
     place.tell_unrest()
     place.wait()
     return runner.run()

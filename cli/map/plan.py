@@ -16,8 +16,8 @@ from .arguments import blocks
 from .arguments.grouping import LINE_MAX, Command, Grouping, group
 from .arguments.inputs import Inputs, Reading, Source, read, split_command_line
 from .arguments.template import SLOT, Template
+from .jobs.files import copy_of
 from .jobs.task import INLINE_BYTES, Data, Part, Task
-from .jobs.worker import copy_of
 from .runner import Job
 from .settings import Settings
 from .shown import joblog

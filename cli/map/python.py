@@ -51,14 +51,12 @@ def _is_module(path: str) -> bool:
 
 
 def _imported(name: str, flag: str) -> types.ModuleType:
-    """Return a module, which may lie in this directory.
+    """Return a module.
 
     Raises:
         ModuleNotFoundError: there is none of that name.
         ConfigError: its code has failed.
     """
-    if "" not in sys.path:
-        sys.path.insert(0, "")  # as with python -m
     try:
         return importlib.import_module(name)
     except SystemExit:
@@ -137,6 +135,7 @@ def run_lines(words: Sequence[str], given: Settings) -> int:
         raise ConfigError(f"--py and --call know no {flags}: these are for commands")
     if given.py is not None and given.call is not None:
         raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
+    sys.path.insert(0, "")  # modules of this directory count, as with python -m; other hosts get a copy of it
     do = expression(given.py) if given.py is not None else named(given.call or "")
     function = each(do, as_json=given.json, many=given.batch is not None)
     found = read_inputs(sources, given)

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import zmesh
 from zmesh._dataclass import dataclass
-from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, WorkerDiedError
+from zmesh.exceptions import MeshError, NodeDiedError, ObjectLostError, TaskUnschedulableError, WorkerDiedError
 
 from .arguments.template import SLOT
 from .halt import Halt
+from .jobs import files
 from .jobs.task import TIMED_OUT, Data, Ended, Outcome, Task, parts, size
-from .jobs.worker import write_file
 from .shown.joblog import Ends, Entry, JobLog, naming
 from .shown.output import Lines, streams
 
@@ -87,6 +87,7 @@ class Runner:
     Args:
         submit: starts jobs on the mesh, and returns the generator of what becomes of them.
         ended: how the jobs of each batch ended, in case their worker dies.
+        leave_out_dead: see Place.
     """
 
     def __init__(
@@ -99,7 +100,9 @@ class Runner:
         log: JobLog | Ends | None = None,
         results: "Results | None" = None,
         progress: "Progress | None" = None,
+        leave_out_dead: Callable[[], bool] = bool,
     ) -> None:
+        self._leave_out_dead = leave_out_dead
         self._jobs, self._manner, self._halt, self._submit, self._ended = jobs, manner, halt, submit, ended
         self._log, self._results, self._progress = log, results, progress
         self._out, self._err = streams()
@@ -201,13 +204,15 @@ class Runner:
                 self._take(zmesh.get(next(found)), batch)
                 if self._halt.now:
                     return
-        except NodeDiedError as error:
+        except (NodeDiedError, TaskUnschedulableError) as error:
             zmesh.nodes()  # raises the same if it was our node: then no job can run
-            if not self._manner.again:
-                raise
-            for job in batch.jobs:
-                self._lose(job, error)
-            self._give_back(batch, len(batch.jobs))
+            has_died = isinstance(error, NodeDiedError)
+            if self._manner.again and (self._leave_out_dead() or has_died):
+                for job in batch.jobs if has_died else ():
+                    self._lose(job, error)
+                self._give_back(batch, len(batch.jobs))
+            else:
+                self._fail(batch, error)
         except WorkerDiedError as error:
             self._take(self._ended.of(batch.slot)[batch.ended :], batch)
             if batch.jobs and not self._halt.now:
@@ -215,9 +220,7 @@ class Runner:
                 self._take([Outcome(0, KILLED, "?", time.time(), 0.0)], batch)
             self._give_back(batch, len(batch.jobs))
         except MeshError as error:
-            print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
-            self._take([Outcome(1, 0, "?", time.time(), 0.0)], batch)
-            self._give_back(batch, len(batch.jobs))
+            self._fail(batch, error)
         if self._manner.live:
             self._flush()
             if self._progress is not None:
@@ -225,6 +228,12 @@ class Runner:
         if not batch.jobs:
             del self._under_way[found]
             self._slots.append(batch.slot)
+
+    def _fail(self, batch: _Batch, error: MeshError) -> None:
+        """The first job of a batch could not be done; other workers may have the rest."""
+        print(f"zmesh: job {batch.jobs[0].number}: {error}", file=sys.stderr)
+        self._take([Outcome(1, 0, "?", time.time(), 0.0)], batch)
+        self._give_back(batch, len(batch.jobs))
 
     def _take(self, item: Any, batch: _Batch) -> None:
         """Take one thing that a worker said of a batch."""
@@ -235,9 +244,7 @@ class Runner:
                 batch.ended += 1
                 job = batch.jobs.popleft()
                 try:
-                    for name, data in outcome.files.items():
-                        with naming(name):
-                            write_file(name, data)
+                    _write_files(job, outcome)
                     self._end(job, self._fetched(outcome))
                 except ObjectLostError as error:
                     self._lose(job, f"its output is lost: {error}")
@@ -337,6 +344,16 @@ class Runner:
         import statistics
 
         return share * statistics.median(self._seconds)
+
+
+def _write_files(job: Job, outcome: Outcome) -> None:
+    """Write the files that have come back from another host."""
+    for name, copy in outcome.files.items():
+        if copy is None:
+            print(f"zmesh: job {job.number} has made no {name} on {outcome.host}", file=sys.stderr)
+        else:
+            with naming(name):
+                files.write(name, copy)
 
 
 def _write(stream: Any, tag: bytes, data: Data) -> None:

@@ -34,7 +34,9 @@ class Place:
         self._given = given
         self.live = (given.line_buffer or given.ungroup) and not given.results  # live output is not kept
         self.ended = Ended()
+        self._dead: set[str] = set()  # IDs of members
         carried = {name for names in given.env for name in names.split(",")}
+        carried |= {f"BASH_FUNC_{name}%%" for name in carried}  # by `export -f`
         self._around = surroundings(
             given.workdir,
             carried=frozenset(os.environb if "_" in carried else map(os.fsencode, carried)),
@@ -71,8 +73,15 @@ class Place:
             function = function.options(num_cpus=share)
         if not self._given.on:
             return lambda tasks: function.remote(tasks)
-        there = itertools.cycle([pinned(function, node["NodeID"]) for node in self._nodes])
-        return lambda tasks: next(there).remote(tasks)
+        there = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
+        return lambda tasks: next(one for node, one in there if node not in self._dead).remote(tasks)
+
+    def leave_out_dead(self) -> bool:
+        """Give no more jobs to those of --on that are gone. Returns whether some are, and others are left."""
+        chosen = {node["NodeID"] for node in self._nodes} if self._given.on else set()
+        living = {node["NodeID"] for node in choose(()) if node["Resources"].get("CPU")}
+        self._dead = chosen - living if chosen & living else set()
+        return bool(self._dead)
 
     def wait(self) -> None:
         """Wait until the worker has started: for a job that is submitted before, a second one would start beside it."""
@@ -80,8 +89,8 @@ class Place:
             zmesh.wait([self._first])
 
     def tell_unrest(self) -> None:
-        """Say on a terminal if the jobs have to wait for --load or --memfree. GNU parallel never says so."""
-        if self.at_home and sys.stderr.isatty() and (why := process.unrest(self._around)):
+        """Say if the jobs have to wait for --load or --memfree. GNU parallel never says so."""
+        if (self.at_home or not self._given.on) and (why := process.unrest(self._around)):
             print(f"zmesh: no job starts {why}", file=sys.stderr)
 
     @property
@@ -94,8 +103,10 @@ def choose(on: Sequence[str]) -> list[dict[str, Any]]:
     """Return the members that jobs may run on."""
     nodes = [node for node in zmesh.nodes() if node["Alive"]]
     names = [name for names in on for name in names.split(",") if name]
-    if not names:
+    if not on:
         return nodes
+    if not names:
+        raise ConfigError("the name of a member is empty; `zmesh status` lists them")
     found = []
     for name in names:
         fitting = [node for node in nodes if name in (*_names(node), node["NodeID"])]

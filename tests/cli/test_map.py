@@ -25,6 +25,7 @@ from cli.map.jobs.process import Process
 from cli.map.jobs.task import PART_BYTES, TIMED_OUT, Ended, Outcome, Surroundings, Task
 from cli.map.runner import HELD_BYTES, Job, Manner, Runner
 from cli.map.shown.progress import describe
+from tests.until import until
 from zmesh import put, remote
 from zmesh.exceptions import ObjectLostError
 from zmesh.testing import mesh
@@ -291,6 +292,54 @@ def test_files_travel_with_a_job_and_the_originals_stay(tmp_path: Path) -> None:
         zmesh("down", "--node", "other")
 
 
+@pytest.fixture
+def other() -> Iterator[int]:
+    """A second node; the process ID of it."""
+    assert zmesh("up", "--name", "other", "--join", "default", "--num-cpus", "2").returncode == 0
+    yield json.loads(zmesh("status", "--json", "--node", "other").stdout)["pid"]
+    zmesh("down", "--node", "other")
+    until(lambda: zmesh("exec", "--all", "echo").stdout.count("\n") == 1)
+
+
+@pytest.mark.usefixtures("other")
+def test_jobs_share_a_file_that_has_travelled_until_the_last_has_ended(tmp_path: Path) -> None:
+    (tmp_path / "large").write_bytes(bytes(5 * PART_BYTES))
+    there = ["--on", "other", "--wd", str(tmp_path / "there"), "--joblog", "log", "-j2"]
+    # The second job reads when the log has the first, which has waited for the second to begin.
+    first, second = "until [ -e ../begun ]; do sleep .01; done", "touch ../begun; until grep -q ^1 ../log; do :; done"
+    done = zmesh("map", *there, "--tf", "large", "--cleanup", "{}; wc -c < large", ":::", first, second, cwd=tmp_path)
+    assert (done.stdout.split(), os.listdir(tmp_path / "there")) == (2 * [str(5 * PART_BYTES)], [])
+
+
+@pytest.mark.usefixtures("other")
+def test_files_come_back_by_patterns_with_their_mode_and_missing_ones_are_named(tmp_path: Path) -> None:
+    wanted = ["--return", "*.sh", "--return", "folder", "--return", "absent", "--env", "make"]
+    make = {
+        "BASH_FUNC_make%%": "() { mkdir folder; touch folder/a $1.sh; chmod 700 $1.sh; }",
+        "PARALLEL_SHELL": "/bin/bash",
+    }
+    words = ["--on", "other", "--wd", str(tmp_path / "there"), *wanted, "make", ":::", "x"]
+    done = zmesh("map", *words, cwd=tmp_path, env=os.environ | make)
+    assert done.stderr.startswith("zmesh: job 1 has made no absent on ")
+    assert ((tmp_path / "x.sh").stat().st_mode & 0o777, os.listdir(tmp_path / "folder")) == (0o700, ["a"])
+
+
+def test_jobs_go_to_the_others_of_the_chosen_hosts_if_one_dies(other: int) -> None:
+    command = f"[ {{}} = 3 ] && kill -9 {other} 2> /dev/null; echo {{}}"
+    done = zmesh("map", "-k", "--on", "other,default", command, text="".join(f"{n}\n" for n in range(20)))
+    assert (done.stdout.split(), done.returncode) == ([*map(str, range(20))], 0)
+
+
+def test_a_command_ends_on_the_other_hosts_if_one_dies(other: int, tmp_path: Path) -> None:
+    """Where it descends from the other node it kills that; here it goes on until that is said."""
+    is_there = f'p=$$; while [ $p -gt 1 -a $p != {other} ]; do p=$(cut -d" " -f4 /proc/$p/stat); done; [ $p = {other} ]'
+    command = f"if {is_there}; then kill -9 {other}; sleep 60; fi; until [ -s said ]; do sleep .01; done; echo ended"
+    with open(tmp_path / "said", "w") as said:
+        words = [ZMESH, "exec", "--all", "--", command]
+        done = subprocess.run(words, stdout=subprocess.PIPE, stderr=said, cwd=tmp_path, timeout=60, check=False)
+    assert (done.stdout, done.returncode) == (b"default\tended\n", 1)
+
+
 def test_a_file_to_transfer_that_is_missing_is_named(tmp_path: Path) -> None:
     done = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
     assert (done.stdout, done.stderr) == ("absent\n", "zmesh: job 1 runs without absent, which is no file here\n")
@@ -489,6 +538,7 @@ def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
     assert zmesh("cat", name, name).stdout == "some\ntext\n" * 2
     assert "files of `zmesh put`" in zmesh("status").stdout, "what holds them has a name that says so"
     assert "File exists" in zmesh("get", name, cwd=tmp_path).stderr
+    assert name in zmesh("put", "--list").stdout
     assert zmesh("get", name, "-o", "copy", cwd=tmp_path).returncode == 0
     assert (tmp_path / "copy").read_text() == "some\ntext\n"
     assert zmesh("drop", name).returncode == 0

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, Outcome, Part, Surroundings, Task, parts
+from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surroundings, Task, parts
 
 READ_BYTES = 1 << 16
 TERM_S = 0.2  # from SIGTERM to SIGKILL
@@ -117,7 +117,7 @@ class Process:
                 return
 
     def outcome(
-        self, written: int, out: Data = b"", err: Data = b"", files: Mapping[str, Data] | None = None
+        self, written: int, out: Data = b"", err: Data = b"", files: Mapping[str, Copy | None] | None = None
     ) -> Outcome:
         """Say how it ended."""
         seconds = time.time() - self.began
@@ -172,10 +172,13 @@ def _read_part(part: Part) -> Iterator[bytes]:
     try:
         found = os.stat(part.path)
         if (found.st_size, found.st_mtime_ns) != (part.file_size, part.changed):
-            raise FileMissingError(part.path)
+            raise FileNotFoundError
         file = open(part.path, "rb", 0)  # noqa: SIM115  # closed when all is read
     except OSError:
-        raise FileMissingError(part.path) from None
+        raise FileMissingError(
+            f"the host {os.uname().nodename} has no {part.path} as it was at the start: --pipepart needs a file system "
+            "that the hosts share, --pipe does not"
+        ) from None
 
     def read() -> Iterator[bytes]:
         with file:

@@ -6,7 +6,7 @@ import os
 import struct
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgpack
@@ -45,7 +45,7 @@ class Copy(NamedTuple):
 
     data: Data
     mode: int  # its permissions
-    stamp: tuple[int, int, int]  # of the file; hosts that share its directory find the same
+    stamp: tuple[int, int, int]  # (inode, bytes, ns of its last change); hosts that share its directory find the same
 
 
 class Task(NamedTuple):
@@ -72,7 +72,7 @@ class Outcome(NamedTuple):
     written: int = 0  # bytes on standard output
     out: Data = b""
     err: Data = b""
-    files: Mapping[str, Data] = {}  # that it made, and that are asked for
+    files: Mapping[str, Copy | None] = {}  # that it should make; None: it has not
 
 
 class Ended:
@@ -169,6 +169,22 @@ class Surroundings:
         length = len(data).to_bytes(_LENGTH_BYTES, sys.byteorder)
         os.pwrite(self._ended, b"%b%b%b" % (length, data, bytes(_LENGTH_BYTES)), slot * BATCH_BYTES + at)
         return after
+
+
+def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
+    """Return what a file holds, or, if that is much, references to its parts.
+
+    Args:
+        after_part: called with the number of bytes that are not taken yet; the last part is taken first.
+    """
+    length = os.fstat(file).st_size
+    if length <= INLINE_BYTES:
+        return os.pread(file, length, 0)
+    found = []
+    for at in reversed(range(0, length, PART_BYTES)):
+        found.append(zmesh.put(os.pread(file, PART_BYTES, at)))
+        after_part(at)
+    return found[::-1]
 
 
 def parts(data: Data) -> Iterator[bytes]:

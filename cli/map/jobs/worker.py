@@ -6,13 +6,13 @@ delays nothing. Much of it stays in the store of the worker's node, in parts, un
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
-import zmesh
 from zmesh.exceptions import MeshError
 
+from .files import brought
 from .process import Process
-from .task import INLINE_BYTES, PART_BYTES, Copy, Data, Outcome, Surroundings, Task, parts
+from .task import Data, Outcome, Surroundings, Task, content_of
 
 ROOM_BYTES = 8192  # less is as good as nothing
 STALL_S = 0.05  # a job that takes longer is not short: those behind it are given back, for other workers
@@ -31,7 +31,7 @@ def run(around: Surroundings, tasks: Sequence[Task]) -> Iterator[list[Outcome] |
     with _directory(around.directory):
         try:
             for count, task in enumerate(tasks, 1):
-                with _scratch_files(around) as (out, err), _files(task, around) as brought:
+                with _scratch_files(around) as (out, err), brought(task, around) as made:
                     with Process(task, around, out, err) as process:
                         stalls = count < len(tasks) and not process.wait(STALL_S)
                         if stalls:
@@ -49,7 +49,7 @@ def run(around: Surroundings, tasks: Sequence[Task]) -> Iterator[list[Outcome] |
                             % os.fsencode(around.scratch),
                         )
                     written = os.fstat(out).st_size
-                    outcome = process.outcome(written, _output(out, around), _output(err, around), brought())
+                    outcome = process.outcome(written, _output(out, around), _output(err, around), made())
                     untold.append(outcome._replace(code=outcome.code or 1) if cut else outcome)
                 if stalls or len(tasks) == 1:
                     break
@@ -77,7 +77,7 @@ def _stream(task: Task, around: Surroundings) -> Iterator[tuple[int, bytes] | li
         ends = [os.pipe() for _ in range(2)]
         pipes = [(files.enter_context(open(out, "rb", 0)), open(into, "wb", 0)) for out, into in ends]  # noqa: SIM115
         files.enter_context(_directory(around.directory))
-        brought = files.enter_context(_files(task, around))
+        made = files.enter_context(brought(task, around))
         process = files.enter_context(Process(task, around, *(writer.fileno() for _, writer in pipes)))
         for _, writer in pipes:
             writer.close()
@@ -85,7 +85,7 @@ def _stream(task: Task, around: Surroundings) -> Iterator[tuple[int, bytes] | li
         for which, text in process.follow({reader.fileno(): which for which, (reader, _) in enumerate(pipes, 1)}):
             written += len(text) * (which == 1)
             yield which, text
-        outcome = process.outcome(written, files=brought())
+        outcome = process.outcome(written, files=made())
     yield [outcome]  # its files are deleted here before the program writes them: both may share the directory
 
 
@@ -107,52 +107,6 @@ def _directory(path: str) -> Iterator[None]:
     finally:
         os.fchdir(here)
         os.close(here)
-
-
-@contextlib.contextmanager
-def _files(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str, Data]]]:
-    """Have the files of a job here; yields what returns those that it made. At home all are where they belong."""
-    if around.at_home:
-        yield dict
-        return
-    shared = {
-        name for name, copy in task.files.items() if _stamp(name) == copy.stamp
-    }  # no copies: the files themselves
-    for name in task.files.keys() - shared:
-        write_file(name, task.files[name].data)
-        os.chmod(name, task.files[name].mode)
-    try:
-        yield lambda: {name: read_file(name) for name in task.made if os.path.exists(name)}
-    finally:
-        for name in {*task.files, *task.made} - shared if task.cleanup else ():
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(name)
-
-
-def copy_of(name: str) -> Copy:
-    """Return a file, for another host."""
-    return Copy(read_file(name), os.stat(name).st_mode & 0o777, _stamp(name))
-
-
-def read_file(name: str) -> Data:
-    """Return what a file holds."""
-    with open(name, "rb", 0) as file:
-        return _taken(file.fileno())
-
-
-def write_file(name: str, data: Data) -> None:
-    """Write a file, and make the directory that it is in."""
-    os.makedirs(os.path.dirname(name) or ".", exist_ok=True)
-    with open(name, "wb") as file:
-        file.writelines(parts(data))
-
-
-def _stamp(name: str) -> tuple[int, int, int]:
-    try:
-        found = os.stat(name)
-    except OSError:
-        return (0, 0, 0)
-    return found.st_ino, found.st_size, found.st_mtime_ns
 
 
 @contextlib.contextmanager
@@ -214,27 +168,14 @@ def _note_if_full(file: int, around: Surroundings) -> bool:
     return False
 
 
-def _taken(file: int, shrinks: Surroundings | None = None) -> Data:
-    """Return what a file holds, or, if that is much, references to its parts.
-
-    Args:
-        shrinks: of a file that shrinks as its parts go to the store, so that no disk holds them twice.
-    """
-    length = os.fstat(file).st_size
-    if length <= INLINE_BYTES:
-        return os.pread(file, length, 0)
-    found = []
-    for at in reversed(range(0, length, PART_BYTES)):
-        found.append(zmesh.put(os.pread(file, PART_BYTES, at)))
-        if shrinks is not None:
-            _note_if_full(file, shrinks)
-            os.truncate(file, at)
-    return found[::-1]
-
-
 def _output(file: int, around: Surroundings) -> Data:
-    """Return what a job wrote."""
+    """Return what a job wrote. The file shrinks as its parts go to the store, so that no disk holds them twice."""
+
+    def shrink(length: int) -> None:
+        _note_if_full(file, around)
+        os.truncate(file, length)
+
     try:
-        return _taken(file, around)
+        return content_of(file, shrink)
     except MeshError as error:
         raise MeshError(f"there is no room for its output; --line-buffer keeps none: {error}") from None

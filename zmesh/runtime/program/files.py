@@ -62,11 +62,12 @@ def program_root() -> str:
     """Return the directory with the files of this program, which other hosts get a copy of.
 
     This is the working directory if the script lies in it, or if there is no script, as in a notebook or with `python
-    -m`. Otherwise it is the directory of the script. "" if the directory was deleted, and for the command `zmesh`.
+    -m`. Otherwise it is the directory of the script. "" if the directory was deleted, and for the command `zmesh`,
+    unless that imports from it.
     """
-    if "zmesh_cli.main" in sys.modules:
-        return ""
     here = current_directory()
+    if "zmesh_cli.main" in sys.modules:
+        return here if here in import_path() else ""
     main = sys.modules.get("__main__")
     script = os.path.abspath(getattr(main, "__file__", None) or "")
     started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
