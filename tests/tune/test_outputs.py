@@ -230,7 +230,7 @@ def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(t
     assert again.best.checkpoint.to_dict() == {"x": 1}
     with pytest.raises(ConfigError, match="there is no search"):
         Tuner.restore("memory://bucket/near", train)
-    with pytest.raises(ConfigError, match="not known: nowhere$"):
+    with pytest.raises(ConfigError, match=r"not known: nowhere$"):
         RunConfig(storage_path="nowhere://bucket").check_storage()
 
 

@@ -18,7 +18,6 @@ from zmesh.object_ref import ObjectRef
 from zmesh.runs.checkpoints import LENT
 from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runs.settings import CheckpointConfig
-from zmesh.runtime.values import serialization
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.log_files import LogFiles
 from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, Given, Row, Running, TrialStopped, enter
@@ -67,7 +66,7 @@ class Slot:
         self._stop = stop
         self._host = socket.gethostname()
         self._is_alone = driver != (self._host, os.getpid())
-        self._pickled = serialization.dumps_function(self.function) if renews and self._is_alone else None
+        self._original = api.put(self.function) if renews and self._is_alone else None
         self._scratch = os.path.join(folder, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
         self._keeps, self._replicas = keeps or CheckpointConfig(), replicas
@@ -192,7 +191,7 @@ class Slot:
 
     def _call(self, trial: Running) -> None:
         """Run the function. What a trial changes of its parameters, as the weights of a model, no other one sees."""
-        function = self.function if self._pickled is None else serialization.loads(self._pickled[0])
+        function = self.function if self._original is None else api.get(self._original)
         call(trial, function, {name: api.get(ref) for name, ref in self._parameters.items()})
 
     def error(self, trial_id: str) -> None:
