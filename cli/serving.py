@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 _FILES = (".yaml", ".yml", ".json")
 _ADDRESS = "Address to listen on; others than 127.0.0.1 can be reached from outside."
+_NAME = click.option("--name", default="default", show_default=True, help="What to call the application MODULE:APP.")
+_PREFIX = click.option("--route-prefix", default="/", show_default=True, help="The paths that it answers.")
 
 
 @click.group(name="serve", short_help="Run models and web apps as a service.")
@@ -27,8 +29,8 @@ def serve() -> None:
 @click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
 @click.option("--host", default=None, help=_ADDRESS)
 @click.option("--port", type=click.IntRange(0, 65535), default=None, help="8000 by default; 0: any free one.")
-@click.option("--name", default="default", show_default=True, help="What to call the application.")
-@click.option("--route-prefix", default="/", show_default=True, help="The paths that it answers.")
+@_NAME
+@_PREFIX
 @click.option("--num-replicas", type=click.IntRange(1), help="Number of processes, if MODULE:APP is no .bind().")
 def run(
     target: str,
@@ -58,10 +60,12 @@ def run(
 @serve.command(short_help="Run the applications of a file on the node, and leave.")
 @click.argument("target", metavar="FILE.yaml|MODULE:APP")
 @click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
-def deploy(target: str, arguments: tuple[str, ...]) -> None:
+@_NAME
+@_PREFIX
+def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str) -> None:
     """Run the applications of a file on the node that `zmesh up` started. Those that have not changed run on.
 
-    Those that came from a file or command before, and are not in this file, end.
+    Those that came from a file or command before, and are not in this file, end. MODULE:APP ends no other.
     """
     from zmesh import api
     from zmesh import serve as face
@@ -76,10 +80,10 @@ def deploy(target: str, arguments: tuple[str, ...]) -> None:
         described = _described(target, {})
         ended, names = run_only(described), [one.name for one in described]
     else:
-        names = _start(target, arguments, {}, name="default", prefix="/", replicas=None)
+        names = _start(target, arguments, {}, name=name, prefix=route_prefix, replicas=None)
     click.echo(f"{', '.join(names)} at {face.address()}. End with: zmesh serve shutdown")
-    for name in ended:
-        click.echo(f"{name} has ended, as it is not in {target}")
+    for one in ended:
+        click.echo(f"{one} has ended, as it is not in {target}")
 
 
 def _start(
@@ -173,6 +177,17 @@ def build(targets: tuple[str, ...], output_path: str | None) -> None:
     else:
         with open(output_path, "w", encoding="utf-8") as file:
             file.write(text)
+
+
+@serve.command(short_help="End one application.")
+@click.argument("name")
+def delete(name: str) -> None:
+    """End the application NAME, when it has finished its requests."""
+    from zmesh import api
+    from zmesh import serve as face
+
+    api.init("auto")
+    face.delete(name)
 
 
 @serve.command(short_help="End all applications of the node.")

@@ -1,6 +1,7 @@
 """Requests that one replica sends to another."""
 
 import asyncio
+import dataclasses
 import os
 import pathlib
 import signal
@@ -128,3 +129,43 @@ def test_a_request_that_one_replica_never_answers_is_answered_by_another(tmp_pat
         handle.remote().result(60)
     assert handle.remote(tmp_path / "once").result(60) == "second"
     until(lambda: not (tmp_path / "once").exists())
+
+
+def test_an_application_in_a_dataclass_becomes_a_handle() -> None:
+    @dataclasses.dataclass(frozen=True)
+    class Parts:
+        back: Any
+
+    class Whole:
+        def __init__(self, parts: Parts) -> None:
+            self.back = parts.back
+
+        async def __call__(self) -> Any:
+            return await self.back.remote(5)._to_object_ref()
+
+    handle = serve.run(serve.deployment(Whole).bind(Parts(serve.deployment(Back).bind())), route_prefix=None)
+    assert zmesh.get(handle.remote().result()) == 5
+
+
+def test_a_response_outlives_a_cancelled_request_whose_argument_it_is() -> None:
+    class Gate:
+        def __init__(self) -> None:
+            self.is_open = asyncio.Event()
+
+        async def wait(self, value: int) -> int:
+            await self.is_open.wait()
+            return value
+
+        async def open(self) -> None:
+            self.is_open.set()
+
+    handle = serve.run(serve.deployment(Gate).bind(), route_prefix=None)
+    first = handle.wait.remote(1)
+    second = handle.wait.remote(first)
+    with pytest.raises(TimeoutError, match="no answer came within"):
+        second.result(0.05)
+    second.cancel()
+    handle.open.remote().result()
+    assert zmesh.get(first._to_object_ref_sync()) == 1
+    with pytest.raises(TypeError, match=r"write handle\.open\.remote"):
+        handle.open()

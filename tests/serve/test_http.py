@@ -9,6 +9,7 @@ import string
 import subprocess
 import sys
 import threading
+import types
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -22,7 +23,7 @@ from zmesh import serve
 from zmesh.exceptions import ConfigError
 from zmesh.serve import schema
 from zmesh.serve.exceptions import BackPressureError, RayServeException, RequestCancelledError
-from zmesh.serve.run import run_only
+from zmesh.serve.run import config, run_only
 from zmesh.serve.schema import ApplicationStatus
 from zmesh.util.state import list_actors
 
@@ -496,3 +497,54 @@ def test_requests_say_that_the_node_has_died() -> None:
     lines = done.stdout.splitlines()
     assert len(lines) == 3
     assert all("the node of this program died" in line for line in lines), lines
+
+
+def test_values_are_written_as_fastapi_and_pandas_write_them(client: http.client.HTTPConnection) -> None:
+    pandas = pytest.importorskip("pandas", reason="needs pandas")
+
+    def answer(request: Any) -> Any:
+        import numpy as np
+        import pydantic
+
+        user = pydantic.create_model("User", user_id=(int, pydantic.Field(alias="userId")))
+        scores, frame = pandas.Series({"cat": 0.5}), pandas.DataFrame({"a": [1]})
+        others = {np.int64(1): b"x"}, types.SimpleNamespace(a=1), len(request.headers["x-request-id"])
+        return user(userId=3), scores, frame, *others
+
+    serve.run(answer)
+    assert ask(client, "/") == (200, [{"userId": 3}, {"cat": 0.5}, [{"a": 1}], {"1": "x"}, {"a": 1}, 32])
+
+
+def test_an_app_may_be_made_by_a_function_alone_or_by_a_method(client: http.client.HTTPConnection) -> None:
+    from starlette.responses import PlainTextResponse
+
+    @serve.ingress()
+    class Built:
+        def __serve_build_asgi_app__(self) -> Any:
+            return PlainTextResponse("method")
+
+    serve.run(serve.deployment(Built).bind())
+    assert ask(client, "/") == (200, "method")
+    made = serve.ingress(lambda: PlainTextResponse("function"))()
+    serve.run(serve.deployment(made).bind(), name="made", route_prefix="/made")
+    assert ask(client, "/made") == (200, "function")
+
+
+def test_a_version_that_waits_for_room_ends_when_another_one_is_run(caplog: pytest.LogCaptureFixture) -> None:
+    with ThreadPoolExecutor() as threads:
+        waits = threads.submit(serve.run, lambda request: 1, num_replicas=5, ray_actor_options={"num_cpus": 1})
+        until(lambda: "need 5 CPU, and the mesh has 4" in caplog.text and not zmesh.available_resources().get("CPU"))
+        assert serve.run(lambda request: 2, ray_actor_options={"num_cpus": 1}).remote(None).result() == 2
+        with pytest.raises(RayServeException, match="or replaced"):
+            waits.result()
+    until(lambda: zmesh.available_resources().get("CPU") == 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [({"token": ""}, "not empty"), ({"token": "new"}, "is open without"), ({"port": 99999}, "at most"), (80, "a dict")],
+)
+def test_settings_of_the_port_that_would_not_hold_are_refused(options: Any, said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        serve.start(http_options=options)
+    assert config()["http_options"] == {"port": 0, "max_body_bytes": 1000}

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     import ssl
 
 AUTO = {"min_replicas": 1, "max_replicas": 100, "target_ongoing_requests": 2}  # what num_replicas="auto" stands for
+PORT_MAX = 65_535
 ONGOING = 5  # requests that a replica answers at once if the user says nothing; Ray's default
 _ACTOR_OPTIONS = (
     *("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector", "runtime_env"),
@@ -102,7 +103,7 @@ class HTTPOptions:
     Attributes:
         host, port: the address; other hosts can reach it if it is not 127.0.0.1. Port 0: any free one.
         root_path: the path under which a proxy serves this address.
-        request_timeout_s: a request that takes longer is cancelled, and answered with 408; None: without limit.
+        request_timeout_s: a request that takes longer is cancelled, and answered with 408; None or 0: no limit.
         keep_alive_timeout_s: a connection that is idle for longer is closed.
         token: requests need the header `Authorization: Bearer <token>`.
         forwarded_allow_ips: the proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` count: addresses or networks,
@@ -128,6 +129,11 @@ class HTTPOptions:
 
     def __post_init__(self) -> None:
         _check_whole("port", self.port, 0)
+        if self.port > PORT_MAX:
+            raise ConfigError(f"port must be {PORT_MAX} at most, not {self.port}")
+        if self.token is not None and not (isinstance(self.token, str) and self.token):
+            raise ConfigError(f"token must be a text that is not empty, or None for an open port, not {self.token!r}")
+        self.request_timeout_s = self.request_timeout_s or None
         _check_whole("max_body_bytes", self.max_body_bytes, 0)
         if self.request_timeout_s is not None:
             check_seconds("request_timeout_s", self.request_timeout_s, above=0)
@@ -336,6 +342,8 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
         ConfigError: an option is unknown or has an invalid value; the text says what is valid.
     """
     known = [one.name for one in fields(kind)]  # type: ignore[arg-type]
+    if not isinstance(given, Mapping):
+        raise ConfigError(f"{what} must be a dict, not {given!r}; there are the options {', '.join(known)}")
     given = {_FORMER.get(name, name): value for name, value in given.items()}
     values = dict(given)
     for name in given:

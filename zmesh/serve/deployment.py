@@ -1,11 +1,12 @@
 """Deployments: a class, a function or an ASGI app with its options, and the applications that `bind` makes of them."""
 
+import copy
 import copyreg
 import functools
 import inspect
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, overload
 
 from zmesh.exceptions import ConfigError
@@ -15,6 +16,7 @@ from zmesh.serve.handle import DeploymentHandle
 
 ASGI_ONGOING = 1000  # an ASGI app without a decorator is not held back, as under any other server
 INGRESS = "__serve_ingress__"  # attribute of a class: the ASGI app, or a function that makes it
+BUILD = "__serve_build_asgi_app__"  # or the name of this method, which does
 
 
 class Deployment:
@@ -91,6 +93,12 @@ class Application:
         self.args = args
         self.kwargs = kwargs
 
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"an application has no {name!r}. It becomes a handle as an argument of .bind(), also in lists, dicts and "
+            "dataclasses, and serve.run() returns one"
+        )
+
     def __repr__(self) -> str:
         return f"Application({self.deployment.name})"
 
@@ -148,21 +156,23 @@ def deployment_of(target: Any, given: dict[str, Any]) -> Deployment:
     return Deployment(target, parse(DeploymentOptions, {"name": name.strip("<>"), **given}, f"deployment {name}"))
 
 
-def ingress(app: Any) -> Callable[[type[Any]], type[Any]]:
+def ingress(app: Any = None) -> Callable[..., type[Any]]:
     """Let a class answer by an ASGI app: FastAPI, Starlette or any other. A decorator below `@serve.deployment`.
 
     Methods of the class that are routes of a FastAPI app, as by `@app.get("/")`, get `self`.
 
     Args:
-        app: the ASGI app, or a function without arguments that makes it in each replica.
+        app: the ASGI app, or a function without arguments that makes it in each replica. None: the method
+            `__serve_build_asgi_app__` of the class makes it.
     """
 
-    def decorate(cls: type[Any]) -> type[Any]:
+    def decorate(cls: type[Any] | None = None) -> type[Any]:
+        cls = type("ASGIIngress", (), {}) if cls is None else cls
         if not inspect.isclass(cls):
             raise ConfigError("@serve.ingress(app) belongs above a class, below @serve.deployment")
-        if not callable(app):
+        if not (callable(app) or (app is None and hasattr(cls, BUILD))):
             raise ConfigError(f"@serve.ingress takes an ASGI app, or a function that makes it, not {app!r}")
-        setattr(cls, INGRESS, app)
+        setattr(cls, INGRESS, BUILD if app is None else app)
         return cls
 
     return decorate
@@ -208,6 +218,7 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
     _let_apps_travel()
     names: dict[int, str] = {}  # {id of an application: name of its deployment}
     plans: list[Plan] = []
+    handles: list[DeploymentHandle] = []
 
     def add(one: Application) -> DeploymentHandle:
         if id(one) not in names:
@@ -229,11 +240,19 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
 
     def handles_in(value: Any) -> Any:
         if isinstance(value, Application):
-            return add(value)
+            handles.append(add(value))
+            return handles[-1]
         if type(value) in (list, tuple):
             return type(value)(map(handles_in, value))
         if type(value) is dict:
             return {name: handles_in(one) for name, one in value.items()}
+        if is_dataclass(value) and not isinstance(value, type):
+            before = len(handles)
+            made = {one.name: handles_in(getattr(value, one.name, None)) for one in fields(value)}
+            if len(handles) > before:
+                value = copy.copy(value)
+                for name, one in made.items():
+                    object.__setattr__(value, name, one)  # it may be frozen
         return value
 
     add(app)

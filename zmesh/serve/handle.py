@@ -10,7 +10,9 @@ import zmesh.serve.context as context
 import zmesh.serve.home as home
 import zmesh.serve.local as local
 import zmesh.serve.router as router
+from zmesh import api
 from zmesh.exceptions import ConfigError
+from zmesh.object_ref import ObjectRef
 from zmesh.serve.context import RequestContext
 from zmesh.serve.exceptions import RequestCancelledError
 from zmesh.serve.router import Request, Targets
@@ -91,6 +93,11 @@ class DeploymentHandle:
         made = self.__dict__[name] = self.options(method_name=name)
         return made
 
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Refuse: a request is sent by `remote`."""
+        name = self._options.method_name
+        raise TypeError(f"write handle{'' if name == '__call__' else f'.{name}'}.remote(...), which sends a request")
+
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         """Send a request and return at once.
 
@@ -158,9 +165,11 @@ class DeploymentHandle:
 
 async def values_of(args: Any, kwargs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return arguments with the values of the responses among them."""
-    args = tuple([await one if isinstance(one, DeploymentResponse) else one for one in args])
-    kwargs = {name: await one if isinstance(one, DeploymentResponse) else one for name, one in kwargs.items()}
-    return args, kwargs
+
+    async def value_of(one: Any) -> Any:  # others may need a response, too, when this request is cancelled
+        return await asyncio.shield(one._value()) if isinstance(one, DeploymentResponse) else one
+
+    return tuple([await value_of(one) for one in args]), {name: await value_of(one) for name, one in kwargs.items()}
 
 
 class DeploymentResponse:
@@ -189,12 +198,23 @@ class DeploymentResponse:
         timeout_s = others.pop("_timeout_s", timeout_s)
         if home.in_a_loop():
             raise RuntimeError("result() would stop the event loop: write `await response` instead")
-        if isinstance(self._task, asyncio.Future):
-            return asyncio.run_coroutine_threadsafe(self._value(), self._loop).result(timeout_s)
+        task = self._task
+        if isinstance(task, asyncio.Future):
+            task = asyncio.run_coroutine_threadsafe(self._value(), self._loop)
         try:
-            return self._task.result(timeout_s)
+            return task.result(timeout_s)
         except BaseException as error:
+            if isinstance(error, TimeoutError) and not task.done():
+                raise TimeoutError(f"no answer came within {timeout_s} s; the request goes on") from None
             raise _told(error) from error.__cause__
+
+    async def _to_object_ref(self) -> ObjectRef[Any]:
+        """Return a ref of the value, for tasks and actors. Unlike Ray's, it waits for the value."""
+        return api.put(await self)
+
+    def _to_object_ref_sync(self, _timeout_s: float | None = None) -> ObjectRef[Any]:
+        """The same outside an event loop."""
+        return api.put(self.result(_timeout_s))
 
     async def _value(self) -> Any:
         return await self

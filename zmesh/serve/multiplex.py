@@ -21,8 +21,8 @@ class Models:
 
     async def __call__(self, model_id: str) -> Any:
         """Return a model, which is loaded if it is not there."""
-        if not isinstance(model_id, str):
-            raise ConfigError(f"the ID of a model must be a text, not {model_id!r}")
+        if not isinstance(model_id, str) or not model_id:
+            raise ConfigError(f"the ID of a model must be a text, as by serve_multiplexed_model_id, not {model_id!r}")
         if model_id not in self._models:
             while len(self._models) >= self._number_max:
                 self._models.popitem(last=False)

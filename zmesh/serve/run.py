@@ -41,6 +41,7 @@ from zmesh.serve.schema import (
 )
 
 _log = logging.getLogger("zmesh.serve")
+_SHUT_DOWN = "first close it by serve.shutdown(), or `zmesh serve shutdown`"
 _HOLD_S = 5.0  # a keeper that does not answer by then has not begun
 _NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
     *("ray_actor_options", "max_ongoing_requests", "max_queued_requests", "backpressure_config", "idempotent"),
@@ -76,8 +77,12 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
     door = _door(http)
     found = http if http_options is None else api.get(door.configure.remote(http))
     differ = [name for name, value in asdict(http).items() if getattr(found, name) != value]
+    if http.token not in (None, found.token) or (http.ssl_certfile and not found.ssl_certfile):
+        raise ConfigError(f"the port is open without this token or certificate: {_SHUT_DOWN}")
     if differ:
-        _log.warning("the port is open with another %s, which stays: call serve.shutdown() first", differ[0])
+        _log.warning("the port is open with another %s, which stays: %s", differ[0], _SHUT_DOWN)
+    if "Disabled" in (others.get("proxy_location"), http.location) or http.location == "NoServer":
+        _log.warning("each host opens its port all the same; an application with route_prefix=None has no paths")
     api.get(door.listen.remote())
 
 
@@ -133,7 +138,10 @@ def run(
     """
     if isinstance(target, Application):
         if options:
-            raise ConfigError(f"{next(iter(options))}= belongs to the deployment: write .options(...) before .bind()")
+            wrong = next(iter(options))
+            if wrong in HTTPOptions.__dataclass_fields__:
+                raise ConfigError(f"{wrong}= belongs to the host: write serve.start(http_options={{{wrong!r}: ...}})")
+            raise ConfigError(f"{wrong}= belongs to the deployment: write .options(...) before .bind()")
         app = target
     else:
         app = deployment_of(target, options).bind()
@@ -163,6 +171,8 @@ def run_many(
     _replaced: Collection[str] = (),
 ) -> list[DeploymentHandle]:
     """Serve several applications, which start at the same time. The arguments and errors are those of `run`."""
+    if not all(isinstance(one, RunTarget) for one in targets):
+        raise ConfigError("run_many takes a list such as [serve.RunTarget(app, name='shop', route_prefix='/shop')]")
     names = [one.name for one in targets]
     if len({*names}) < len(names):
         raise ConfigError(f"each application needs a name of its own, not {', '.join(names)}")
@@ -245,18 +255,36 @@ def _run_in_replicas(
     short = frozenset() if known is None else room.lacking(options.values())
     served = Served(name, os.urandom(4).hex(), born, here, digest, deployments, prefix, options, http, source, short)
     keeper = planting.keeper(served, here, door)
-    door.expect.remote(name, keeper)
     try:
+        overtaken = api.get(door.expect.remote(name, keeper))
+        if overtaken is not None:  # it may wait for room for ever, and hold what this one needs
+            _give_up(overtaken)
+        _warn_if_too_large(plans)
         api.get(keeper.start.remote())
     except ActorDiedError as error:
-        raise RayServeException(f"application {name!r} was deleted while it started: {error}") from None
+        raise RayServeException(f"application {name!r} was deleted while it started, or replaced: {error}") from None
     except BaseException:
         _give_up(keeper)
         raise
     finally:
-        door.expect.remote(name, None)
+        door.expect_no_longer.remote(name, keeper)
     if short:
         api.get(keeper.filled_everywhere.remote())
+
+
+def _warn_if_too_large(plans: list[Plan]) -> None:
+    """Say so if the mesh as it is has no room for all replicas. It may grow, so this is no error."""
+    wanted: dict[str, float] = {}  # {resource: amount}
+    for one in (plan.options for plan in plans):
+        for name, amount in one.resources.items():
+            wanted[name] = wanted.get(name, 0) + amount * one.first_replicas
+        most = one.max_replicas_per_node
+        if most is not None and one.first_replicas > most * sum(node["Alive"] for node in cluster.nodes()):
+            _log.warning("%s lacks replicas until more hosts join, as max_replicas_per_node is %d", one.name, most)
+    for name, amount in wanted.items():
+        there = cluster.cluster_resources().get(name, 0)
+        if there < amount:
+            _log.warning("the replicas need %g %s, and the mesh has %g: they wait for more hosts", amount, name, there)
 
 
 def _give_up(keeper: Any) -> None:
@@ -349,7 +377,10 @@ def status() -> ServeStatus:
 def config() -> dict[str, Any]:
     """Return what a file for `zmesh serve deploy` says of the applications that run."""
     door = _found()
-    return schema.running(api.get(door.table.remote(-1))[1] if door is not None else {})
+    if door is None:
+        return schema.running({}, HTTPOptions())
+    (_, table), (http, _) = api.get([door.table.remote(-1), door.settings.remote()])
+    return schema.running(table, http)
 
 
 def delete(name: str, _blocking: bool = True) -> None:

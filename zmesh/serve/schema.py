@@ -6,12 +6,12 @@ import os
 import sys
 import typing
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from enum import StrEnum
 from typing import Any
 
 from zmesh.exceptions import ConfigError
-from zmesh.serve.config import DeploymentOptions, LoggingConfig
+from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig
 from zmesh.serve.deployment import Application, Deployment, deployment_of
 
 _IN_FILE = ("applications", "http_options", "logging_config")
@@ -158,6 +158,8 @@ def _changed(app: Application, changes: Mapping[str, Any], environment: Mapping[
                 walk(one)
         elif isinstance(value, dict):
             walk(list(value.values()))
+        elif is_dataclass(value) and not isinstance(value, type):
+            walk([getattr(value, one.name, None) for one in fields(value)])
 
     walk(app)
     return names
@@ -177,23 +179,25 @@ def describe(import_paths: Sequence[str]) -> dict[str, Any]:
     return {"http_options": {"host": "127.0.0.1", "port": 8000}, "applications": applications}
 
 
-def running(table: Mapping[str, Any]) -> dict[str, Any]:
+def running(table: Mapping[str, Any], http: HTTPOptions) -> dict[str, Any]:
     """Return what a file says of the applications that run.
 
     Args:
         table: see Door.table.
+        http: of this host. Its secrets are left empty: a file with an empty token is refused.
     """
     applications = []
     for name, entry in table.items():
         _, (prefix, options) = entry["config"]
         told = {"name": name, "route_prefix": prefix, **entry["source"]}
         applications.append({**told, "deployments": [_changes(one) for one in options.values()]})
-    return {"applications": applications}
+    told = {name: "" if name in ("token", "ssl_keyfile_password") else one for name, one in _changes(http).items()}
+    return {"http_options": told, "applications": applications} if told else {"applications": applications}
 
 
-def _changes(options: DeploymentOptions) -> dict[str, Any]:
-    """Return the options of a deployment that are not the defaults."""
-    usual, told = asdict(DeploymentOptions()), asdict(options)
+def _changes(options: DeploymentOptions | HTTPOptions) -> dict[str, Any]:
+    """Return the options that are not the defaults."""
+    usual, told = asdict(type(options)()), asdict(options)
     return {name: value for name, value in told.items() if value != usual[name]}
 
 

@@ -5,6 +5,7 @@ Replicas accept connections themselves. The door passes them the socket, so that
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
 import time
@@ -159,12 +160,15 @@ class Door:
                 )
         return self._table.get(name)
 
-    async def expect(self, name: str, keeper: Any) -> None:
-        """An application starts, which `keeper` keeps. None: it does so no longer."""
-        if keeper is not None:
-            self._starting[name] = keeper
-        else:
-            self._starting.pop(name, None)
+    async def expect(self, name: str, keeper: Any) -> Any:
+        """An application starts, which `keeper` keeps. Returns the keeper of a version that still starts, or None."""
+        before, self._starting[name] = self._starting.get(name), keeper
+        return None if before == keeper else before
+
+    async def expect_no_longer(self, name: str, keeper: Any) -> None:
+        """That version has started, or failed to."""
+        if self._starting.get(name) == keeper:
+            del self._starting[name]
 
     async def starting(self) -> dict[str, Any]:
         """Return {application: its keeper} of those that start for the first time."""
@@ -301,7 +305,9 @@ def _open(http: HTTPOptions) -> socket.socket:
         made.listen(BACKLOG)
     except OSError as error:
         made.close()
-        text = f"cannot listen on {http.host}:{http.port}: {os.strerror(error.errno or 0)}"
-        raise ConfigError(f"{text}. serve.start(http_options={{'port': 0}}) takes any free port") from None
+        text = f"cannot listen on {http.host}:{http.port}: {error.strerror}"
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            text += ". serve.start(http_options={'port': 0}) takes any free port"
+        raise ConfigError(text) from None
     made.setblocking(False)
     return made

@@ -208,8 +208,13 @@ class Replica:
     async def reconfigure(self, user_config: Any) -> None:
         """Call the user's `reconfigure`, if there is a configuration."""
         assert self._servable is not None
-        if user_config is not None:
+        if user_config is None:
+            return
+        try:
             await self._servable.call("reconfigure", (user_config,), {})
+        except Exception as error:
+            error.add_note(f"zmesh.serve: {self._context.deployment} has a user_config, for its method reconfigure()")
+            raise
 
     async def check_health(self) -> dict[str, int]:
         """Call the user's `check_health`, if there is one, and return numbers for the status."""

@@ -225,12 +225,29 @@ def body_of(value: Any) -> tuple[bytes, bytes]:
         return value, TEXT
     if isinstance(value, str):
         return value.encode(), TEXT
-    return _ENCODER.encode(value).encode(), JSON
+    try:
+        return _ENCODER.encode(value).encode(), JSON
+    except TypeError:
+        return _ENCODER.encode(_with_plain_keys(value)).encode(), JSON
+
+
+def _with_plain_keys(value: Any) -> Any:
+    """Return nested dicts and lists with what `_plain` makes of keys that JSON does not take, as those of numpy."""
+    if isinstance(value, list | tuple):
+        return [*map(_with_plain_keys, value)]
+    if not isinstance(value, dict):
+        return value
+    keys = [key if isinstance(key, str | int | float | None) else _plain(key) for key in value]
+    return dict(zip(keys, map(_with_plain_keys, value.values()), strict=True))
 
 
 def _plain(value: Any) -> Any:
     """Return what JSON can write for a value: a list for an array, a dict for a model, a text for a date."""
-    for name in ("tolist", "model_dump", "_asdict", "isoformat"):
+    if hasattr(value, "model_dump"):
+        return value.model_dump(mode="json", by_alias=True)  # as FastAPI does
+    if _is_a(value, "pandas", "DataFrame") or _is_a(value, "pandas", "Series"):
+        return _with_plain_keys(value.to_dict("records") if value.ndim == 2 else value.to_dict())
+    for name in ("tolist", "_asdict", "isoformat", "decode"):
         method = getattr(value, name, None)
         if method is not None:
             return method()
@@ -244,6 +261,8 @@ def _plain(value: Any) -> Any:
         return float(value)
     if isinstance(value, os.PathLike) or _is_a(value, "uuid", "UUID"):
         return str(value)
+    if getattr(value, "__dict__", None) and not (callable(value) or inspect.ismodule(value)):
+        return vars(value)
     raise TypeError(
         f"a deployment returned type {type(value).__name__}, which JSON does not have: return a dict or a list"
     )
@@ -260,7 +279,9 @@ _ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"))
 def _app_of(ingress: Any, instance: Any) -> Any:
     """Return the ASGI app of a class. Its methods that are routes of the app are bound to the instance."""
     app = ingress
-    if not is_asgi(ingress) and callable(ingress):
+    if isinstance(ingress, str):  # the name of a method
+        app = getattr(instance, ingress)()
+    elif not is_asgi(ingress):
         app = ingress()
     routes = getattr(getattr(app, "router", None), "routes", None)
     if routes is None:

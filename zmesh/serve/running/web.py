@@ -30,7 +30,7 @@ from zmesh.serve.running.exchange import Exchange, log_failure
 from zmesh.serve.running.loads import Counts
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.protocol import READ_S, Connection
-from zmesh.serve.running.servable import TEXT, Lifespan, Servable
+from zmesh.serve.running.servable import JSON, TEXT, Lifespan, Servable
 
 START_S = 60.0  # how long a client waits for the first replica of an application
 MOVE_S = 0.01  # a request that has waited so long for a place goes to another replica that has one
@@ -76,7 +76,7 @@ class WebServer:
         self._places = places
         self._router = router
         self._http = http
-        self._token = http.token and f"Bearer {http.token}".encode()
+        self._token = http.token and http.token.encode()
         self._backpressure = settings["backpressure"]
         self._queued_max = settings["queued_max"]
         self._prefix = settings["prefix"]
@@ -329,6 +329,8 @@ class WebServer:
             scope.get("method") in TWICE,
         )
         answer.request_id = known or about.request_id.encode()
+        if known is None:
+            scope["headers"].append((b"x-request-id", answer.request_id))
         context.request.set(about)
         began = time.perf_counter()
         if passed_here:
@@ -456,10 +458,10 @@ class WebServer:
         """Return (status, text, headers) for a request that does not get to the user's object."""
         if path == "/-/healthz":
             return 200, "success", []
-        if self._token and not hmac.compare_digest(headers.get(b"authorization", b""), self._token):
+        if self._token and not _bears(headers.get(b"authorization", b""), self._token):
             return 401, "a token is needed: Authorization: Bearer ...", [(b"www-authenticate", b"Bearer")]
         if path == "/-/routes":
-            return 200, json.dumps({prefix: app for prefix, app, _ in self._routes.values()}), []
+            return 200, json.dumps({prefix: app for prefix, app, _ in self._routes.values()}), [(b"content-type", JSON)]
         if route is None:
             known = ", ".join(prefix for prefix, *_ in self._routes.values())
             return 404, f"Path '{path}' not found. Applications: {known or 'none'}", []
@@ -491,6 +493,12 @@ class WebServer:
             return error.status_code, "" if error.status_code in (204, 304) else text, told
         log_failure(f"request {request_id} of {path} failed", error)
         return 500, f"Internal Server Error. Request {request_id}", []
+
+
+def _bears(authorization: bytes, token: bytes) -> bool:
+    """Return whether a header has the token. Source: RFC 9110, 11.1, for the case of the scheme."""
+    scheme, _, given = authorization.partition(b" ")
+    return scheme.lower() == b"bearer" and hmac.compare_digest(given, token)
 
 
 def _behind_proxies(answer: Any, proxies: list[str] | str) -> Any:
@@ -537,7 +545,9 @@ async def _say(kind: str, send: Any, status: int, text: str, headers: list[Any])
         await send({"type": "websocket.close", "code": 1011, "reason": text[:100]})
         return
     body = text.encode()
-    told = [(b"content-type", TEXT), (b"content-length", b"%d" % len(body)), *headers]
+    told = [(b"content-length", b"%d" % len(body)), *headers]
+    if b"content-type" not in dict(headers):
+        told.append((b"content-type", TEXT))
     await send({"type": "http.response.start", "status": status, "headers": told})
     await send({"type": "http.response.body", "body": body})
 
