@@ -247,3 +247,52 @@ def test_functions_of_texts_times_and_lists() -> None:
     ]
     (found,) = data.from_items([row]).with_columns({repr(one): one for one, _ in wanted}).take_all()
     assert [found[repr(one)] for one, _ in wanted] == [value for _, value in wanted]
+
+
+@pytest.fixture
+def short_beginning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Have the first few lines of a file decide."""
+    monkeypatch.setattr("zmesh.data.engine.files.FIRST_BYTES", 40)
+
+
+@pytest.mark.usefixtures("short_beginning")
+def test_the_parts_of_a_file_of_csv_have_the_same_types(tmp_path: pathlib.Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("\nzip,note\nAB1,\n" + "007,\n" * 99 + "007,t\n")
+    source = data.read_csv(path, override_num_blocks=4)
+    assert source.filter(lambda row: row["zip"] == "007").count() == 100
+    assert source.groupby("note").count().take_all() == [{"note": "t", "count()": 1}, {"note": None, "count()": 100}]
+    path.write_text("zip\n" + "007\n" * 99 + "AB1\n")
+    with pytest.raises(SchemaError, match=r"int64 in the first rows of .*a\.csv and string in later ones"):
+        data.read_csv(path, override_num_blocks=4).filter(lambda row: row["zip"] == "007").count()
+    path.write_text("zip\n" + "007\n" * 99 + "1,2\n")
+    with pytest.raises(pa.ArrowInvalid, match="a row after byte 303: Expected 1 columns"):
+        data.read_csv(path, override_num_blocks=4).count()
+
+
+@pytest.mark.usefixtures("short_beginning")
+def test_a_key_of_the_first_lines_of_json_is_a_column_in_all_parts(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"id": 1, "rare": 2}\n' + '{"id": 1}\n' * 99)
+    assert data.read_json(tmp_path, lines=True, override_num_blocks=4).sum("rare") == 2
+
+
+def test_a_text_whose_line_ends_have_two_bytes_is_not_cut(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.txt").write_text("line\n" * 100, "utf-16")
+    assert data.read_text(tmp_path, encoding="utf-16", override_num_blocks=4).unique("text") == ["line"]
+
+
+def test_nan_joins_nothing() -> None:
+    keys = data.from_numpy(np.array([1, np.nan, np.nan]))
+    assert keys.join(keys, "inner", on="data").count() == 1
+
+
+def test_nanoseconds_and_columns_of_one_name_come_through_from_pandas() -> None:
+    pandas = pytest.importorskip("pandas", reason="needs pandas")
+    rows = [{"at": pandas.Timestamp(1), "long": pandas.Timedelta(1)}]
+    assert data.from_items(rows).map(lambda row: row).take_all() == rows
+    assert data.from_pandas(pandas.DataFrame([[1, 2]], columns=["a", "a"])).take_all() == [{"a": 1, "a_1": 2}]
+
+
+@pytest.mark.parametrize(("rows", "share", "last"), [(100, 0.29, 29), (6, 0.25, 2)])
+def test_the_share_for_a_test_is_rounded_up(rows: int, share: float, last: int) -> None:
+    assert data.range(rows).train_test_split(share)[1].count() == last

@@ -529,7 +529,7 @@ class Dataset:
             return tuple(groups.map_groups(one, batch_format="pyarrow").materialize() for one in (first, last))  # type: ignore[return-value]
         done = source.materialize()
         rows = done.count()
-        last_rows = test_size if isinstance(test_size, int) else int(rows * test_size)
+        last_rows = test_size if isinstance(test_size, int) else rows - int(rows * (1 - test_size))
         if not 0 < last_rows < rows:
             raise ValueError(f"test_size={test_size} leaves nothing of {rows} rows for one part")
         return tuple(done.split_at_indices([rows - last_rows]))  # type: ignore[return-value]

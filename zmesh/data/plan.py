@@ -129,7 +129,8 @@ def check_options(caller: str, given: Iterable[str], known: Iterable[str]) -> No
     for one in given:
         if one not in names:
             near = difflib.get_close_matches(one, names, 1)
-            hint = f"did you mean {near[0]!r}?" if near else f"see help(zmesh.data.{caller})"
+            owner = caller if caller.startswith("read_") else f"Dataset.{caller}".replace("map_groups", "map_batches")
+            hint = f"did you mean {near[0]!r}?" if near else f"see help(zmesh.data.{owner})"
             raise TypeError(f"{caller} has no option {one!r}: {hint}")
 
 

@@ -371,7 +371,8 @@ def read_csv(paths: Any, **options: Any) -> Dataset:
     own = _taken(options, "read_options", "parse_options", "convert_options")
     reading = own.get("read_options")
     is_whole = getattr(own.get("parse_options"), "newlines_in_values", False) or (
-        reading is not None and (reading.skip_rows or reading.skip_rows_after_names)
+        reading is not None
+        and (reading.skip_rows or reading.skip_rows_after_names or not files.has_plain_lines(reading.encoding))
     )
     cut = files.pieces if is_whole else files.line_pieces
 
@@ -399,7 +400,8 @@ def read_json(paths: Any, *, lines: bool = False, **options: Any) -> Dataset:
 def read_text(paths: Any, *, encoding: str = "utf-8", drop_empty_lines: bool = True, **options: Any) -> Dataset:
     """Read the lines of files, in the column `text`."""
     read = partial(files.text_, encoding, drop_empty_lines)
-    return _read_files("read_text", paths, (), partial(files.line_pieces, read, "text"), options)
+    cut = files.line_pieces if files.has_plain_lines(encoding) else files.pieces
+    return _read_files("read_text", paths, (), partial(cut, read, "text"), options)
 
 
 @takes_parallelism
@@ -464,7 +466,7 @@ def _queried(sql: str, params: Any, connection_factory: Callable[[], Any]) -> It
     try:
         cursor = connection.cursor()
         cursor.execute(sql, *([] if params is None else [params]))
-        names = [one[0] for one in cursor.description]
+        names = blocks.unlike(one[0] for one in cursor.description)
         while rows := cursor.fetchmany(10_000):
             yield blocks.from_rows([dict(zip(names, row, strict=True)) for row in rows], "read_sql")
     finally:

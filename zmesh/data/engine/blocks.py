@@ -91,7 +91,8 @@ def from_batch(batch: Any, giver: str) -> Any:
         return pa.table(columns)
     module = type(batch).__module__.partition(".")[0]
     if module == "pandas" and hasattr(batch, "columns"):
-        return from_batch({str(name): _of_series(batch[name]) for name in batch.columns}, giver)
+        each = (_of_series(series) for _, series in batch.items())
+        return from_batch(dict(zip(unlike(map(str, batch.columns)), each, strict=True)), giver)
     if module == "polars" and hasattr(batch, "to_arrow"):
         return plain(batch.to_arrow())
     raise TypeError(
@@ -154,6 +155,8 @@ def column(values: Any, name: str, giver: str) -> Any:
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
             return _of_numbers(np.array(values, dtype=first.dtype))
+        if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
+            return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
         return pa.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
         kinds = {type(value) for value in values if value is not None}
@@ -162,6 +165,11 @@ def column(values: Any, name: str, giver: str) -> Any:
             raise SchemaError(f"{giver}: the column {name!r} cannot hold {names}: {error}") from None
         cells = [None if value is None else cloudpickle.dumps(value) for value in values]
         return pa.ExtensionArray.from_storage(Objects(), pa.array(cells, pa.binary()))
+
+
+def _nanoseconds(value: Any) -> int:
+    """Return those of a time or a duration of pandas; 0 of anything else."""
+    return getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0)
 
 
 def _in_lists(value: Any) -> Any:
@@ -426,7 +434,7 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
             here, there = f"one block of {here}", "another"
         raise SchemaError(
             f"the column {name!r} is {one} in {here} and {other} in {there}: convert it in a map, or say its "
-            "type where it is read, e.g. read_csv(..., convert_options=pyarrow.csv.ConvertOptions(column_types={...}))"
+            "type where it is read, for CSV by convert_options=pyarrow.csv.ConvertOptions(column_types={...})"
         ) from None
     return merged.field(name).type
 

@@ -16,15 +16,17 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, kernels
-from zmesh.data.engine.chain import leave_out, of_file
+from zmesh.data.engine.chain import leave_out, noting, of_file
 from zmesh.data.engine.paths import File
 from zmesh.data.engine.pieces import Piece, Sizes
 
 LEAST_BYTES = 1 << 20  # smaller files are read together
+FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
 PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
 PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
 GROWS = {"parquet": 4, "csv": 1, "json": 1, "text": 2}  # {kind: bytes in memory for each on disk, about}
@@ -122,6 +124,11 @@ def line_pieces(
     return found_
 
 
+def has_plain_lines(encoding: str) -> bool:
+    """Return whether the end of a line is one byte in an encoding. Texts in others, as UTF-16, are not cut."""
+    return b"\n".decode(encoding, "replace") == "\n"
+
+
 def _is_packed(path: str) -> bool:
     return path.endswith((".gz", ".bz2", ".zst", ".lz4", ".xz"))
 
@@ -178,25 +185,66 @@ def csv(
     reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
     if end is not None and end < file.size and _ends_in_quotes(text, options.get("parse_options")):
         raise ValueError("a value holds an end of line: parse_options needs newlines_in_values=True")
-    if start and not reading.column_names and not reading.autogenerate_column_names:
-        with file.filesystem.open_input_file(file.path) as stream:
-            length = _until_line(stream)
-            stream.seek(0)
-            text = bytes(stream.read(length)) + text
-    reading.use_threads, reading.block_size = False, len(text)
-    options = {**options, "read_options": reading}
-    if file.skips:
-        options["parse_options"] = copy.copy(options.get("parse_options") or arrow_csv.ParseOptions())
-        options["parse_options"].invalid_row_handler = partial(_left_out, file, start)
-    table = None
+    reading.use_threads = False
+    parsing = options.get("parse_options") or arrow_csv.ParseOptions()
     converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
+    first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
+    texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
+    converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
+    if start:
+        reading.column_names = first.names
+    if file.skips:
+        parsing = copy.copy(parsing)
+        parsing.invalid_row_handler = partial(_left_out, file, start)
+    table = None
     if columns and not (file.skips or converting.include_columns or converting.include_missing_columns):
-        converting.include_columns = list(columns)
+        fewer = copy.copy(converting)
+        fewer.include_columns = list(columns)
         with contextlib.suppress(KeyError):  # the header lacks one: it may be of a directory, or a mistake
-            table = arrow_csv.read_csv(pa.BufferReader(text), **options | {"convert_options": converting})
+            table = _csv_table(text, start, reading, parsing, fewer)
     if table is None:
-        table = arrow_csv.read_csv(pa.BufferReader(text), **options)
-    yield table.rename_columns(blocks.unlike(table.column_names))
+        table = _csv_table(text, start, reading, parsing, converting)
+    table = table.rename_columns(blocks.unlike(table.column_names))
+    yield _as_at_first(table, dict(zip(blocks.unlike(first.names), first.types, strict=True)), converting, file)
+
+
+def _is_part(file: File, start: int, end: int | None) -> bool:
+    return end is not None and end - start < file.size
+
+
+def _csv_table(text: bytes, start: int, reading: Any, parsing: Any, converting: Any) -> Any:
+    """Return the table of a text that begins at this byte of its file."""
+    from pyarrow.csv import read_csv
+
+    reading.block_size = len(text)
+    try:
+        return read_csv(pa.BufferReader(text), reading, parsing, converting)
+    except pa.ArrowInvalid as error:
+        if not start:
+            raise
+        raise pa.ArrowInvalid(re.sub(r"Row #\d+", f"a row after byte {start:,}", str(error), count=1)) from None
+
+
+def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any:
+    """Return the schema of all columns of the first rows of a file of CSV."""
+    parsing, converting = copy.copy(parsing), copy.copy(converting)
+    parsing.invalid_row_handler, converting.include_columns = lambda row: "skip", []
+    return _csv_table(_lines(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
+
+
+def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File) -> Any:
+    """Return a part of a file of CSV, whose first rows have these types.
+
+    Raises:
+        SchemaError: it has others that do not fit.
+    """
+    for place, one in enumerate(table.schema):
+        if first.get(one.name) == pa.null() and one.type == pa.string():  # parts without a text have nulls there
+            is_null = pc.is_in(table[place], pa.array(converting.null_values))
+            table = table.set_column(place, one, pc.if_else(is_null, None, table[place]))
+        elif one.name in first:
+            blocks.wider(one.name, first[one.name], one.type, (f"the first rows of {file.path}", "later ones"))
+    return table
 
 
 def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
@@ -218,6 +266,15 @@ def _left_out(file: File, start: int, row: Any) -> str:
 
 def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
     """Read JSON: an object in each line, or one list of objects."""
+    for table in _json_tables(options, file, start, end):
+        if _is_part(file, start, end):
+            with noting(), contextlib.suppress(ValueError):  # the first part tells what is wrong there
+                for first in _json_tables(options, file, 0, FIRST_BYTES):
+                    table = blocks.conform(table, blocks.union([first.schema, table.schema]))
+        yield table
+
+
+def _json_tables(options: dict[str, Any], file: File, start: int, end: int | None) -> Iterator[Any]:
     from pyarrow import json as arrow_json
 
     text = _lines(file, start, end)
@@ -259,7 +316,7 @@ def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int 
     try:
         lines = text.decode(encoding).split("\n")
     except UnicodeDecodeError:
-        if not file.skips or "\n".encode(encoding) != b"\n":
+        if not file.skips or not has_plain_lines(encoding):
             raise
         lines = []
         for number, line in enumerate(text.split(b"\n"), 1):

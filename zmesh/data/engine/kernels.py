@@ -415,10 +415,16 @@ def _cast(table: Any, name: str, kind: Any) -> Any:
     return table.set_column(table.column_names.index(name), name, table[name].cast(kind))
 
 
+def _without_nan(frame: Any, names: Sequence[str]) -> Any:
+    """Return a frame with null for NaN in some columns."""
+    found = _with_nan(frame.select(list({*names})))
+    return frame.with_columns(pl.col(found).fill_nan(None)) if found else frame
+
+
 def join(
     left: Any, right: Any, how: str, on: Sequence[str], right_on: Sequence[str], suffixes: tuple[str | None, str | None]
 ) -> Any:
-    """Return the rows of two tables whose keys are equal; null is equal to nothing.
+    """Return the rows of two tables whose keys are equal; null and NaN are equal to nothing.
 
     Raises:
         ValueError: other columns have the same name, and there is no suffix.
@@ -430,7 +436,7 @@ def join(
         types = _plain_type(left[here].type), _plain_type(right[there].type)
         kind = blocks.wider(here, *types, ("the left side of the join", "the right"))
         left, right = _cast(left, here, kind), _cast(right, there, kind)
-    one, other = _frame(left), _frame(right)
+    one, other = _without_nan(_frame(left), on), _without_nan(_frame(right), right_on)
     if how.startswith("right_") and HOW[how] in ("semi", "anti"):
         return _table(other.join(one, left_on=list(right_on), right_on=list(on), how=HOW[how]), _kinds(right))
     if HOW[how] not in ("semi", "anti"):
