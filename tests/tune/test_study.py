@@ -1,6 +1,7 @@
 """The state machine of a search, played without processes."""
 
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 import pytest
@@ -44,11 +45,11 @@ def row(iteration: int, loss: Any, checkpoint: Checkpoint | None = None) -> Row:
     return iteration, 1000.0 + iteration, float(iteration), {"loss": loss}, checkpoint
 
 
-def play(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = ()) -> int:
-    """Run all trials, in turns, on curves that fall to the trial's x; return how many reports there were."""
+def play(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = (), most: float = inf) -> int:
+    """Run trials, in turns, on curves that fall to their x, until about `most` reports; return how many there were."""
     reports = 0
     running: list[tuple[Trial, int]] = []
-    while not study.over:
+    while not study.over and reports < most:
         while len(running) < slots and (taken := study.take()) is not None:
             running.append((taken, len(taken.rows)))
         trial, done = running.pop(0)
@@ -97,6 +98,20 @@ def test_hyperband_fills_brackets_and_compares_each_when_all_its_trials_are_ther
     assert reports < 60 * 27 / 3
     first = [trial for trial in study.trials[:27] if len(trial.rows) == 27]
     assert first[0].config["x"] == min(trial.config["x"] for trial in study.trials[:27] if trial.rows)
+
+
+@pytest.mark.parametrize("reports", [1, 3, 7, 20])
+def test_hyperband_ends_the_same_trials_however_often_the_search_goes_on(reports: int) -> None:
+    whole = study_of(14, scheduler=HyperBandScheduler(max_t=18))
+    play(whole, length=18)
+    trials: list[Trial] = []
+    while not trials or any(trial.status != TERMINATED for trial in trials):
+        study = study_of(14, scheduler=HyperBandScheduler(max_t=18))
+        study.rules.searcher.resume(1, len(trials))
+        study.resume(trials)
+        play(study, length=18, most=reports)
+        trials = study.trials
+    assert [len(trial.rows) for trial in trials] == [len(trial.rows) for trial in whole.trials]
 
 
 @pytest.mark.parametrize("slots", [1, 50])

@@ -488,6 +488,10 @@ class Study:
             if trial.rows and trial.error is None:
                 rules.scheduler.on_trial_complete(self, trial, trial.last_result)
             rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
+        for trial in [one for one in self._again if one.checkpoint is not None and rules.scheduler.was_paused(one)]:
+            self._again.remove(trial)
+            trial.status = PAUSED
+            self._waiting.append(trial)
 
     def _finish(self, trial: Trial, status: str) -> None:
         self.running.pop(trial.trial_id, None)  # a trial that was paused did not run

@@ -81,10 +81,20 @@ class HyperBandScheduler(TrialScheduler):
         return self._stops_last and bool(lookup(result, self.time_attr) >= self._max_t)
 
     def on_trial_restored(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
-        """Compare its bracket after this time."""
+        """Note its score. If it had one, it has gone on after a comparison."""
         bracket = self._of[trial.trial_id]
-        while bracket.until < min(lookup(result, self.time_attr), self._max_t):
-            bracket.until *= self._factor
+        if bracket.scores[trial.trial_id] is not None:
+            self._go_on(bracket)
+        self.on_trial_result(study, trial, result)
+
+    def was_paused(self, trial: "Trial") -> bool:
+        """See TrialScheduler."""
+        return self._of[trial.trial_id].scores[trial.trial_id] is not None
+
+    def _go_on(self, bracket: "_Bracket") -> None:
+        """Have all trials of a bracket be on their way to the next comparison."""
+        bracket.until = min(bracket.until * self._factor, self._max_t)
+        bracket.scores = dict.fromkeys(bracket.scores)
 
     def choose_paused(self, study: "Study", paused: "tuple[Trial, ...]") -> "Trial | None":
         """Compare the brackets of which all trials are here, and return one that may go on."""
@@ -101,14 +111,14 @@ class HyperBandScheduler(TrialScheduler):
         scores = {key: value for key, value in bracket.scores.items() if value is not None}
         best = sorted(trials, key=lambda trial: scores[trial.trial_id], reverse=True)
         kept = max(1, int(len(best) / self._factor))
-        bracket.until = min(bracket.until * self._factor, self._max_t)
-        for trial in best[:kept]:
-            bracket.scores[trial.trial_id] = None
+        self._go_on(bracket)
         for trial in best[kept:]:
             study.drop(trial)
 
     def on_trial_complete(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
         """Do not wait for it."""
+        if trial.pruned and self.was_paused(trial):  # an earlier program has compared its bracket
+            self._go_on(self._of[trial.trial_id])
         self.on_trial_error(study, trial)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:

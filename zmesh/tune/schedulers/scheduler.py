@@ -61,6 +61,10 @@ class TrialScheduler:
         """Note a report of an earlier program, with whose trials the study goes on."""
         self.on_trial_result(study, trial, result)
 
+    def was_paused(self, trial: "Trial") -> bool:
+        """Return whether a trial of an earlier program waits for `choose_paused`, when all reports have been noted."""
+        return False
+
     def next_report(self, trial: "Trial", iteration: int) -> float:
         """Return the number of the next report that needs a decision, after report `iteration`.
 
@@ -71,6 +75,10 @@ class TrialScheduler:
 
 class FIFOScheduler(TrialScheduler):
     """Lets each trial run to its end."""
+
+    def was_paused(self, trial: "Trial") -> bool:
+        """Return whether a trial of an earlier program waits for `choose_paused`, when all reports have been noted."""
+        return False
 
     def next_report(self, trial: "Trial", iteration: int) -> float:
         """No report needs a decision, unless a subclass makes one."""
