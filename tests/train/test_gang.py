@@ -69,7 +69,7 @@ def test_no_report_is_lost_or_doubled_whatever_happens() -> None:
                 report(gang, now, saves=len(gang.trial.rows) % 2 == 1)
             else:
                 for rank in range(gang.size):
-                    gang.ended(rank, rank)
+                    gang.ended(rank, rank, 0)
         assert numbers(gang) == list(range(1, 11)), f"seed {seed}"
 
 
@@ -118,7 +118,7 @@ def test_ranks_that_can_never_meet_are_named_at_once() -> None:
     gang = gang_of(2)
     for now in range(3):
         report(gang, now)
-    gang.ended(1, None)
+    gang.ended(1, None, 0)
     gang.meet(0, REPORT, ({}, None), 4)
     assert gang.status == FAILED
     assert "rank 1 has returned after 3 reports, and rank 0 waits in its 4th train.report()" in str(gang.errors[0])
@@ -136,6 +136,13 @@ def test_a_rank_for_which_others_wait_long_is_mentioned_once() -> None:
     assert gang.tick(1 + LATE_S) == "rank 1 in its 1st train.report() since 10 s for rank 0"
     assert gang.tick(2 + LATE_S) is None
     assert gang.status == RUNNING
+
+
+def test_a_rank_that_goes_on_long_after_another_has_returned_is_mentioned() -> None:
+    gang = gang_of(2)
+    gang.ended(0, None, 1)
+    assert gang.tick(LATE_S) is None
+    assert (gang.tick(1 + LATE_S), gang.missing()) == ("rank 0 returned 10 s ago", [1])
 
 
 def test_a_gang_grows_at_a_checkpoint_and_loses_nothing() -> None:

@@ -194,6 +194,8 @@ def test_parts_of_plain_data_are_equally_long_and_of_the_same_type(dataset: Any,
         ([1, 2], "all", 'must be a dict such as {"train":'),
         ({"train": "data.csv"}, "all", "'train' must be a list, an array.* not a str"),
         ({"train": {"x": [1]}}, "all", "not a dict"),
+        ({"train": {1, 2}}, "all", "not a set"),
+        ({"train": (np.ones(3), np.ones(3))}, "all", "is a tuple of arrays"),
         ({"train": iter([1])}, "all", "can be read only once, as it is a list_iterator: give a list"),
         ({"train": [1]}, ["valid"], "datasets_to_split names valid; datasets= has train"),
         ({"train": [1]}, "train", 'must be "all" or a list of names'),
@@ -202,6 +204,16 @@ def test_parts_of_plain_data_are_equally_long_and_of_the_same_type(dataset: Any,
 def test_wrong_datasets_are_refused_with_what_would_do(datasets: Any, names: Any, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         DataParallelTrainer(epochs, datasets=datasets, dataset_config=train.DataConfig(datasets_to_split=names))
+
+
+def test_of_the_dicts_of_all_ranks_the_first_is_kept_with_a_warning() -> None:
+    def shard() -> None:
+        train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
+
+    with pytest.warns(UserWarning, match="only the first is kept"):
+        result = DataParallelTrainer(shard, scaling_config=train.ScalingConfig(num_workers=2)).fit()
+    assert result.checkpoint is not None
+    assert result.checkpoint.to_dict() == {"rank": 0}
 
 
 def test_a_script_runs_by_itself_and_in_a_search() -> None:

@@ -202,6 +202,11 @@ class Checkpoint:
         return bool(self._files)
 
     @property
+    def has_values(self) -> bool:
+        """Whether it is what `from_dict` has returned, and has no files yet."""
+        return bool(self._values)
+
+    @property
     def location(self) -> str | None:
         """Where its files are now: a path or a URL; None if they are in the mesh only."""
         return self._path if self._storage is None else self._storage.url

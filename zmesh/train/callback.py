@@ -17,6 +17,10 @@ class TrainRunContext:
 
     run_config: RunConfig
 
+    def get_run_config(self) -> RunConfig:
+        """Return it."""
+        return self.run_config
+
 
 class UserCallback:
     """Subclass it, and give objects of it as `RunConfig(callbacks=[...])`. They are called in the process of `fit`.

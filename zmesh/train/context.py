@@ -6,6 +6,7 @@ script is its own only rank, or one of torchrun's.
 
 import os
 import threading
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -142,6 +143,8 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
         reporting.report(metrics, checkpoint)
         return
     if checkpoint is not None:
+        if checkpoint.has_values and member.place.rank == 1:
+            warnings.warn("of the dicts that ranks report only the first is kept: give shards as files", stacklevel=2)
         if member.lends and not checkpoint.is_shared:
             checkpoint = checkpoint.lent(member.lends)
         else:

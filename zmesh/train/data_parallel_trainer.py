@@ -23,6 +23,7 @@ from zmesh.train.execution.run import Result, Run
 from zmesh.train.execution.worker import RankWorker
 from zmesh.train.scaling import ScalingConfig
 from zmesh.tune.reporting import get_context, report
+from zmesh.tune.search.variants import merged
 from zmesh.tune.trainables import Prepared
 
 _log = logging.getLogger("zmesh.train")
@@ -147,7 +148,7 @@ class DataParallelTrainer:
         """Return a trainer for the process of a trial. What it writes into the folder is also kept by the search."""
         made = copy(self)
         own = self._arguments[0] if self._arguments else {}
-        made._arguments = _arguments(self._function, {**own, **(train_loop_config or {})})
+        made._arguments = _arguments(self._function, merged(dict(own), dict(train_loop_config or {})))
         is_drawn = isinstance(scaling_config, Mapping)  # a ScalingConfig takes no `tune.choice`
         made._scaling = ScalingConfig(**scaling_config) if is_drawn else scaling_config or self._scaling
         callbacks = [*self._run.callbacks, _ToSearch()]

@@ -4,12 +4,15 @@ A dataset that has `streaming_split` shares itself out. Of lists, arrays, tables
 rank gets every n-th item.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from zmesh.exceptions import ConfigError
+
+_log = logging.getLogger("zmesh.train")
 
 
 @dataclass(frozen=True)
@@ -93,8 +96,10 @@ def _check(name: str, dataset: Any) -> None:
         raise ConfigError(
             f"the dataset {name!r} can be read only once, as it is a {type(dataset).__name__}: give a list"
         )
+    if isinstance(dataset, tuple) and dataset and all(getattr(one, "ndim", 0) for one in dataset):
+        raise ConfigError(f"the dataset {name!r} is a tuple of arrays: give list(zip(X, y)), or each a name of its own")
     is_sequence = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    if isinstance(dataset, str | bytes | Mapping) or not (is_sequence or isinstance(dataset, Iterable)):
+    if isinstance(dataset, str | bytes | Mapping | Set) or not (is_sequence or isinstance(dataset, Iterable)):
         raise ConfigError(
             f"the dataset {name!r} must be a list, an array, a table or something else with items, not a "
             f"{type(dataset).__name__}"
@@ -105,12 +110,19 @@ def _part(dataset: Any, rank: int, size: int) -> Any:
     """Return every n-th item, of the same type if the dataset can be sliced."""
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
         return _EveryNth(dataset, rank, size)
-    length = len(dataset) // size
+    length = _length(dataset) // size
+    if not length and not rank:
+        _log.warning("a dataset has fewer items than there are ranks, %d: all get none, as parts are equal", size)
     try:
         part = dataset[rank : length * size : size]
     except Exception:  # of classes that know single items only
         part = None
-    return part if type(part) is type(dataset) and len(part) == length else _EveryNthOfSequence(dataset, rank, size)
+    return part if type(part) is type(dataset) and _length(part) == length else _EveryNthOfSequence(dataset, rank, size)
+
+
+def _length(dataset: Any) -> int:
+    """Return the number of items. A sparse matrix refuses `len`."""
+    return int(dataset.shape[0] if hasattr(dataset, "nnz") else len(dataset))
 
 
 class _EveryNth:

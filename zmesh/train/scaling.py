@@ -41,7 +41,7 @@ class ScalingConfig:
         if len(both) != 2 or not all(_is_count(one) for one in both) or both[0] > both[1] or (is_range and not both[0]):
             raise ConfigError(
                 "num_workers must be a whole number, 0 for this process, or two of them such as (2, 8) for the least "
-                f"and the most, not {self.num_workers!r}"
+                f"and the most, not {self.num_workers!r}. In a search: {{'scaling_config': {{'num_workers': ...}}}}"
             )
         if self.placement_strategy not in STRATEGIES:
             known = ", ".join(STRATEGIES)

@@ -3,6 +3,7 @@
 torch is imported in the ranks, and in the program only if that does so.
 """
 
+import contextlib
 import logging
 import os
 import random
@@ -170,8 +171,8 @@ def prepare_data_loader(
 ) -> Any:
     """Return a loader that gives this rank its part of the batches, on its device.
 
-    It has the attributes of the loader: call `loader.sampler.set_epoch(epoch)` before each epoch if there are several
-    ranks, or all epochs have the same order.
+    It has the attributes of the loader: call `loader.sampler.set_epoch(epoch)` before each epoch, or with several
+    ranks all epochs have the same order.
 
     Args:
         data_loader: over a dataset that is the same in all ranks.
@@ -184,7 +185,14 @@ def prepare_data_loader(
     """
     place = _place()
     loader = _shared_out(data_loader, place) if add_dist_sampler and place.world_size > 1 else data_loader
+    if add_dist_sampler and place.world_size == 1 and not hasattr(loader.sampler, "set_epoch"):
+        with contextlib.suppress(AttributeError):  # it is a list
+            loader.sampler.set_epoch = _ignore_epoch
     return _MovingLoader(loader, get_device(), auto_transfer) if move_to_device else loader
+
+
+def _ignore_epoch(epoch: int) -> None:
+    """Do nothing: the sampler of a single rank draws another order by itself, as after a run has shrunk."""
 
 
 def _shared_out(loader: "DataLoader[Any]", place: Place) -> "DataLoader[Any]":

@@ -231,7 +231,7 @@ class Driver:
             if event == MEETS:
                 self._meet(rank, *what)
             elif event == RETURNED:
-                gang.ended(rank, what)
+                gang.ended(rank, what, now)
             elif event == BUSY:
                 self._lines[rank] = what
                 self._calls[self._ranks[rank].advance.remote()] = rank

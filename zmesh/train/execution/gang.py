@@ -68,7 +68,7 @@ class Gang:
         self._hosts = 1
         self._waiting: dict[int, tuple[str, Any]] = {}  # {rank: (what it calls, what it gives)}
         self._counts: dict[int, int] = {}  # {rank: how many reports of it have begun}
-        self._since = 0.0  # when the first rank began to wait, or the gang broke
+        self._since = 0.0  # when the first rank began to wait or returned, or the gang broke
         self._is_told = False  # whether a late rank was mentioned
         self._begun = 0.0  # when it started, minus the seconds that it ran before
         self._room = 0  # for so many ranks there was room last
@@ -112,7 +112,7 @@ class Gang:
         Returns:
             Whether the gang starts anew here, with more ranks: there is room, and nothing would be lost.
         """
-        saved = [part for part in parts if part is not None]
+        saved = [part for part in reversed(parts) if part is not None]  # of equal names, that of the first rank counts
         checkpoint = Checkpoint.merged(saved) if saved else None
         iteration = self.trial.rows[-1][0] + 1 if self.trial.rows else 1
         self.trial.add((iteration, clock, now - self._begun, metrics, checkpoint))
@@ -125,10 +125,12 @@ class Gang:
         """Note for how many ranks there is room, with those that run."""
         self._room = room
 
-    def ended(self, rank: int, value: Any) -> None:
+    def ended(self, rank: int, value: Any, now: float) -> None:
         """Note that the function of a rank has returned."""
         if self.status != RUNNING:
             return
+        if not self.returned:
+            self._since, self._is_told = now, False
         self.returned[rank] = value
         if not self._find_mistake() and len(self.returned) == self.size:
             self.status = FINISHED
@@ -151,15 +153,18 @@ class Gang:
         """Let time pass. Return a text if a rank should be mentioned for which the others wait."""
         if self.status == BROKEN and now - self._since >= (SETTLE_HOSTS_S if self._hosts > 1 else SETTLE_S):
             self._decide()
-        if self.status != RUNNING or not self._waiting or self._is_told or now - self._since < LATE_S:
+        if self.status != RUNNING or not self.missing() or self._is_told or now - self._since < LATE_S:
             return None
         self._is_told = True
+        if self.returned:  # the others may be in a call of torch that needs all
+            return f"{_listed(f'rank {rank}' for rank in self.returned)} returned {now - self._since:.0f} s ago"
         calls = _listed(f"rank {rank} in {self._call(rank)}" for rank in self._waiting)
         return f"{calls} since {now - self._since:.0f} s for {_listed(f'rank {rank}' for rank in self.missing())}"
 
     def missing(self) -> list[int]:
         """Return the ranks for which others wait."""
-        return [rank for rank in range(self.size) if rank not in self._waiting] if self._waiting else []
+        there = self._waiting or self.returned
+        return [rank for rank in range(self.size) if rank not in there] if there else []
 
     def _call(self, rank: int) -> str:
         call = self._waiting[rank][0]

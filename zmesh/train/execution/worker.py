@@ -72,6 +72,7 @@ class RankWorker:
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
         self._error: BaseException | None = None
+        self._has_begun = False
 
     def where(self) -> dict[str, Any]:
         """Return what the driver needs to place the ranks: node, address, a free port, GPUs."""
@@ -99,6 +100,7 @@ class RankWorker:
         self._member = _Connected(*facts, shards)
         self._thread = threading.Thread(target=self._work, name="rank", daemon=True)
         self._thread.start()
+        self._has_begun = True
 
     def _work(self) -> None:
         get_runtime_context().work_in_this_thread()
@@ -126,6 +128,8 @@ class RankWorker:
 
     def stop(self) -> None:
         """End the function by a KeyboardInterrupt, and return when its `finally` blocks have run."""
+        if not self._has_begun:
+            return
         if self._member.waits:
             self._member.answers.put(STOP)
         else:
