@@ -169,3 +169,34 @@ def test_a_response_outlives_a_cancelled_request_whose_argument_it_is() -> None:
     assert zmesh.get(first._to_object_ref_sync()) == 1
     with pytest.raises(TypeError, match=r"write handle\.open\.remote"):
         handle.open()
+
+
+@pytest.mark.parametrize("change", ["update", "rename", "delete"])
+def test_a_request_ends_with_the_version_with_which_it_began(tmp_path: pathlib.Path, change: str) -> None:
+    class Twice:
+        def __init__(self, model: Any) -> None:
+            self.model = model
+
+        async def __call__(self) -> list[int]:
+            first = await self.model.remote()
+            (tmp_path / "begun").touch()
+            while not (tmp_path / "changed").exists():
+                await asyncio.sleep(0.01)
+            return [first, await self.model.remote()]
+
+    def run(version: int, name: str) -> Any:
+        model = serve.deployment(lambda: version).options(name=name).bind()
+        return serve.run(serve.deployment(Twice).bind(model), route_prefix=None)
+
+    handle = run(1, "model")
+    response = handle.remote()
+    until((tmp_path / "begun").exists)
+    if change == "delete":
+        serve.delete("default", _blocking=False)
+        with pytest.raises(DeploymentUnavailableError):
+            until(lambda: serve.handle.DeploymentHandle("model", "default").remote().result() is None)
+    else:
+        run(2, "model" if change == "update" else "other")
+    (tmp_path / "changed").touch()
+    assert response.result() == [1, 1]
+    assert change == "delete" or handle.remote().result() == [2, 2]

@@ -174,6 +174,25 @@ def test_a_file_may_give_an_application_another_name(client: http.client.HTTPCon
         deploy(new="/", other="/")
 
 
+def test_a_file_adds_no_application_if_one_fails() -> None:
+    class Broken:
+        def __init__(self) -> None:
+            raise ValueError("no weights")
+
+    apps = {"good": serve.deployment(lambda request: 1).bind(), "bad": serve.deployment(Broken).bind()}
+    with pytest.raises(ValueError, match="the application 'bad' has not started"):
+        run_only([serve.RunTarget(app, name=name, route_prefix=f"/{name}") for name, app in apps.items()])
+    assert not serve.status().applications
+
+
+def test_a_changed_file_in_the_working_directory_is_served(tmp_path: pathlib.Path) -> None:
+    app = serve.deployment(lambda: pathlib.Path("prompt").read_text())
+    app = app.options(ray_actor_options={"runtime_env": {"working_dir": str(tmp_path)}})
+    for text in ("first", "the second"):
+        (tmp_path / "prompt").write_text(text)
+        assert serve.run(app.bind(), route_prefix=None).remote().result() == text
+
+
 def test_updates_lose_no_request_and_failing_ones_change_nothing(client: http.client.HTTPConnection) -> None:
     from tests.serve.apps import Setting
 

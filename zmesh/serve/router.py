@@ -12,6 +12,7 @@ from concurrent import futures
 from hashlib import blake2b
 from typing import Any
 
+import zmesh.serve.context as context
 import zmesh.serve.home as home
 from zmesh import actor, api, runtime_context
 from zmesh.exceptions import (
@@ -50,10 +51,14 @@ class Target:
 
 
 class Targets:
-    """The replicas of one deployment, and the requests that wait for a place in one of them."""
+    """The replicas of one deployment, and the requests that wait for a place in one of them.
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    Args:
+        emptied: called when the last one has died or ends.
+    """
+
+    def __init__(self, name: str, emptied: Callable[[], None] = lambda: None) -> None:
+        self.name, self._emptied = name, emptied
         self.found: dict[str, Target] = {}  # {tag: replica}
         self.settings: dict[str, Any] = {}  # see Keeper.entry
         self.gone = ""  # why there are none any more
@@ -109,6 +114,8 @@ class Targets:
         """A replica has died or ends. The door will say the same."""
         if self.found.get(target.tag) is target:
             del self.found[target.tag]
+            if not self.found:
+                self._emptied()
 
     def _hand_out(self) -> None:
         """Give free places to those who wait, first come first served."""
@@ -357,6 +364,7 @@ class Router:
         self._id = f"{random.getrandbits(64):x}"
         self._known: dict[tuple[str, str], Targets] = {}  # {(application, deployment): its replicas}
         self._why = "does not run, or was deleted"  # of what is not in the table
+        self._own: dict[str, Any] = {}  # {application: last entry of the version of which this process is a replica}
         self._first = asyncio.Event()
         self._news = asyncio.Event()
         self._asked: Any = None  # the ref of the next table
@@ -386,6 +394,10 @@ class Router:
 
     def _take_in(self, table: dict[str, Any]) -> None:
         self.table = table
+        if (me := context.here.replica) is not None and (entry := table.get(me.app_name)) is not None:
+            listed = entry["deployments"].get(me.deployment, {}).get("replicas", ())
+            if me.replica_tag in listed or entry["born"] == self._own.get(me.app_name, {}).get("born"):
+                self._own = {me.app_name: entry}
         for (app, deployment), targets in self._known.items():
             targets.update(self._settings(app, deployment), self._why)
         self._first.set()
@@ -397,15 +409,23 @@ class Router:
         await self._news.wait()
 
     def _settings(self, app: str, deployment: str) -> dict[str, Any] | None:
+        """Return what is known of a deployment. A replica that was replaced finishes its requests with its version."""
+        own = None if self.over else self._own.get(app, {}).get("deployments", {}).get(deployment)
         found: dict[str, Any] | None = self.table.get(app, {}).get("deployments", {}).get(deployment)
-        return found
+        return own if own and own["replicas"] else found
+
+    def _leave_version(self) -> None:
+        """A deployment has no replica left. If it is of a version that was replaced, the next one has to answer."""
+        if any(entry is not self.table.get(app) for app, entry in self._own.items()):
+            self._own = {}
+            self._take_in(self.table)
 
     async def targets(self, app: str, deployment: str) -> Targets:
         """Return the replicas of a deployment."""
         await self._first.wait()
         found = self._known.get((app, deployment))
         if found is None:
-            found = self._known[app, deployment] = Targets(f"{app}/{deployment}")
+            found = self._known[app, deployment] = Targets(f"{app}/{deployment}", self._leave_version)
             found.update(self._settings(app, deployment), self._why)
         if found.gone:  # or this process has not heard of it yet
             with contextlib.suppress(ActorError):

@@ -22,6 +22,7 @@ import zmesh.serve.router as router
 import zmesh.serve.schema as schema
 from zmesh import actor, api, cluster
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError, ConfigError, MeshError
+from zmesh.options.environments import files_of
 from zmesh.runtime.program import preload
 from zmesh.runtime.values import serialization
 from zmesh.serve.config import HTTPOptions, LoggingConfig, parse
@@ -208,10 +209,20 @@ def run_only(targets: Sequence[RunTarget]) -> list[str]:
 
     Returns:
         The names of those that have ended. They do so when all others answer, which may have their prefixes.
+
+    Raises:
+        Exception: as `run`. No application has been added or ended then; others may have been updated.
     """
     names = {one.name for one in targets}
-    known = {one["name"] for one in config()["applications"] if "import_path" in one}
-    run_many(targets, _replaced=names | known)
+    before = config()["applications"]
+    known = {one["name"] for one in before if "import_path" in one}
+    try:
+        run_many(targets, _replaced=names | known)
+    except Exception:  # new ones may have the prefixes of those that stay now
+        for name in names - {one["name"] for one in before}:
+            with contextlib.suppress(RayServeException):
+                delete(name)
+        raise
     ended = sorted(known - names)
     for name in ended:
         delete(name)
@@ -263,7 +274,8 @@ def _run_in_replicas(
         api.get(keeper.start.remote())
     except ActorDiedError as error:
         raise RayServeException(f"application {name!r} was deleted while it started, or replaced: {error}") from None
-    except BaseException:
+    except BaseException as error:
+        error.add_note(f"zmesh.serve: the application {name!r} has not started")
         _give_up(keeper)
         raise
     finally:
@@ -311,6 +323,9 @@ def _digest(blobs: list[bytes], plans: list[Plan]) -> str:
         told.update(blob)
     for plan in plans:
         told.update(repr([plan.options.name, *(getattr(plan.options, one) for one in _NEED_NEW_REPLICAS)]).encode())
+        environment = plan.options.ray_actor_options.get("runtime_env") or {}
+        if "working_dir" in environment:
+            told.update(repr(files_of(environment["working_dir"], module=False)).encode())
     known = tuple(sysconfig.get_paths()[one] for one in ("stdlib", "platstdlib", "purelib", "platlib"))
     own = os.path.dirname(api.__file__)
     for module in sorted(filter(None, (getattr(one, "__file__", None) for one in list(sys.modules.values())))):

@@ -509,7 +509,9 @@ class Keeper:
             self._site.retiring = self._book.own.replaced = True
             self._successors = sockets
             self._settle()
-            await asyncio.gather(*(group.end() for group in (*self._groups.values(), self._relay)))
+            first, *others = self._groups.values()  # the requests that the first still has may need the others
+            await asyncio.gather(first.end(), self._relay.end())
+            await asyncio.gather(*(group.end() for group in others))
             await asyncio.wait([self._beginning])  # which begins to hear the peers
             self._peers.close()
             actors.kill(self._site.keeper)
