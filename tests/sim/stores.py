@@ -97,7 +97,7 @@ class Stores(Simulation):
         if store.ledger.wants_trim and self.now - store.trimmed_s >= TRIM_S:
             store.ledger.trimmed()
             store.trimmed_s = self.now
-            host.core.replicas.make_room()
+            host.core.replicas.make_room(0.0, can_spill=False)
             host.core.copies.make_room()
             for peer in list(host.core.clients.here):
                 self._send(host.process, peer, m.Trim())

@@ -342,7 +342,7 @@ def test_a_replica_is_read_when_the_host_of_the_owner_is_gone(seed: int, cuts: f
     sim.run(sim.now + 2 * copies.UNUSED_S)
     for keeper in keepers:
         assert keeper.core.copies, "nobody counts it: it stays"
-        keeper.core.replicas.make_room()
+        keeper.core.replicas.make_room(0.0, can_spill=False)
         assert not keeper.core.copies, "until its room is needed"
 
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from zmesh.core.effects import DropCopies, Effect, FetchCopy, Send
-from zmesh.core.objects.replicas import ASK_MAX, Replicas
+from zmesh.core.objects.replicas import ASK_MAX, ORPHAN_S, Replicas
 from zmesh.core.store.copies import Copies
 from zmesh.core.timers import Timers
 from zmesh.wire.ids import NodeID, node_peer, object_id
@@ -118,7 +118,7 @@ def test_a_replica_is_kept_until_its_home_says_otherwise(host: Host) -> None:
     assert [type(effect) for effect in host.said()] == [FetchCopy]
     host.copies.fetched(THEIRS, HERE, "", 0.0)
     assert host.said() == [(node_peer(HOME), Replicated(THEIRS, ""))]
-    host.replicas.make_room()
+    host.replicas.make_room(0.0, can_spill=False)
     assert host.said() == []
     host.replicas.drop(THEIRS)
     host.replicas.drop(THEIRS)
@@ -140,14 +140,18 @@ def test_other_copies_of_this_node_are_none_of_ours(host: Host) -> None:
     assert host.refused == [MINE]
 
 
-def test_a_replica_without_a_home_stays_until_its_room_is_needed(host: Host) -> None:
+@pytest.mark.parametrize(("later", "can_spill"), [(ORPHAN_S, True), (1.0, False)])
+def test_a_replica_without_a_home_stays_a_while_if_it_can_spill(host: Host, later: float, can_spill: bool) -> None:
     host.replicas.keep(THEIRS, (7, 1000, HOME + b"driver.."))
     host.copies.fetched(THEIRS, HERE, "", 0.0)
     del host.members[HOME]
     host.replicas.node_gone(HOME)
     host.said()
     assert host.copies.place_of(THEIRS) == HERE
-    host.replicas.make_room()
+    host.replicas.make_room(0.0, can_spill=True)
+    host.replicas.make_room(later - 1, can_spill=True)
+    assert host.said() == []
+    host.replicas.make_room(later, can_spill=can_spill)
     assert host.said() == [DropCopies([THEIRS], clean=True)]
 
 

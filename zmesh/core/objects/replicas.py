@@ -4,7 +4,8 @@
     client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
 
 The home node chooses the members that score highest for the object's ID. So any node can work out later which members
-to ask. A replica whose home node is gone is counted nowhere: it stays until its room is needed.
+to ask. A replica whose home node is gone is counted nowhere: when its room is needed it spills like
+any other, and goes ORPHAN_S later, or at once if nothing can spill.
 
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
@@ -30,6 +31,7 @@ from zmesh.wire.messages.objects import (
     Seek,
 )
 
+ORPHAN_S = 3600.0  # a run that lost a host needs its replicas soon, and just then its store is full
 ASK_MAX = 8  # members asked for a replica: some may have come after it was made, and score higher
 
 
@@ -75,6 +77,7 @@ class Replicas:
         self._directory = directory
         self._replicated: dict[ObjectID, ReplicatedObject] = {}
         self._kept: dict[ObjectID, bool] = {}  # {replica here: whether its home lives}
+        self._crowded_s: dict[ObjectID, float] = {}  # {replica without a home: when its room was first needed}
         self._searches: dict[ObjectID, Search] = {}
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             Replicate: lambda peer, m, now: self.replicate(peer, m.request, m.oid, m.copies),
@@ -158,13 +161,15 @@ class Replicas:
 
     def drop(self, oid: ObjectID) -> None:
         """The home does not need this replica any longer."""
+        self._crowded_s.pop(oid, None)
         if self._kept.pop(oid, None) is not None:
             self._copies.drop(oid)
 
-    def make_room(self) -> None:
-        """The store is full: drop replicas that are counted nowhere."""
+    def make_room(self, now: float, *, can_spill: bool) -> None:
+        """The store is full: drop replicas that are counted nowhere, unless they may still go to disk."""
         for oid in [oid for oid, counted in self._kept.items() if not counted]:
-            self.drop(oid)
+            if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
+                self.drop(oid)
 
     # Nodes that look for one.
 

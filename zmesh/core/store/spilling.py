@@ -139,6 +139,11 @@ class Spilling:
 
     # The ledger.
 
+    @property
+    def can_spill(self) -> bool:
+        """Whether there is room on disk, as far as is known."""
+        return bool(self.disk_bytes_max) and not (self._trouble or self._quota)
+
     def trimmed(self) -> None:
         """Processes were just asked to free memory."""
         self.wants_trim = False

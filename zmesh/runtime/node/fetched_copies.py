@@ -117,7 +117,7 @@ class FetchedCopies:
 
     def trim(self) -> None:
         """Free unused copies and segments, as the store is full."""
-        self._core.replicas.make_room()
+        self._core.replicas.make_room(monotonic(), can_spill=self._segments.ledger.can_spill)
         self._core.copies.make_room()
         self._spares.clear()
 
