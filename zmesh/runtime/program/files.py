@@ -10,6 +10,7 @@ import stat
 import sys
 from typing import Any
 
+from zmesh.options.limits import is_text
 from zmesh.runtime.host.machine import python_minor
 from zmesh.runtime.host.processes import current_directory, import_path
 from zmesh.runtime.program import state
@@ -24,13 +25,18 @@ def program_place() -> dict[str, Any]:
     """Return the current directory, import path, umask and process state of this program, for its workers."""
     here, paths = current_directory(), import_path()
     return {
-        "cwd": here,
-        "sys_path": paths,
-        "owners": {path: _owner_of(path) for path in (here, *paths)},
+        "cwd": _sent(here),
+        "sys_path": [*map(_sent, paths)],
+        "owners": {_sent(path): _owner_of(path) for path in (here, *paths)},
         "files": files_seen(),
         "umask": _umask(),
         **state.process_state(),
     }
+
+
+def _sent(path: str) -> str | bytes:
+    """Return a path as a message can hold it: as bytes, if it is no UTF-8."""
+    return path if is_text(path) else os.fsencode(path)
 
 
 def _umask() -> int:
@@ -99,11 +105,13 @@ class ProgramFiles:
             told: what `program_place` returned in the program.
         """
         sys.path[:] = [path for path in sys.path if path not in self._added]
-        self._told, self._added = told, []
+        owners = {os.fsdecode(path): owner for path, owner in told.get("owners", {}).items()}
+        paths = [*map(os.fsdecode, told["sys_path"])]
+        self._told, self._added = told | {"cwd": os.fsdecode(told["cwd"]), "sys_path": paths, "owners": owners}, []
         self.elsewhere = told.get("files", "") != self._files
         os.umask(told.get("umask", 0o077))
         state.take_over(told, elsewhere=self.elsewhere)
-        self._import_first([path for path in told["sys_path"] if self._may_use(path)])
+        self._import_first([path for path in paths if self._may_use(path)])
         if self._copy is not None:
             self.put_in_place(*self._copy)
         self.return_home()
