@@ -7,10 +7,14 @@ import click
 
 from zmesh.exceptions import ConfigError
 
+from .map.offers import members
+
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
 @click.option("--all", "everywhere", is_flag=True, help="On each living member; lines begin with its name.")
-@click.argument("words", metavar="[NODE] COMMAND...", nargs=-1, type=click.UNPROCESSED, required=True)
+@click.argument(
+    "words", metavar="[NODE] COMMAND...", nargs=-1, type=click.UNPROCESSED, required=True, shell_complete=members
+)
 def execute(everywhere: bool, words: tuple[str, ...]) -> None:
     """Run COMMAND once on NODE, which is a name, an address or an ID as in `zmesh status`, whatever else runs there.
 

@@ -117,7 +117,11 @@ def cat(names: tuple[str, ...]) -> None:
 
 @click.command()
 @click.option(
-    "-o", "--output", metavar="FILE", help="Where to; by default a file of the name it had, if none is there."
+    "-o",
+    "--output",
+    metavar="FILE",
+    type=click.Path(),
+    help="Where to; by default a file of the name it had, if none is there.",
 )
 @click.argument("name")
 def get(name: str, output: str | None) -> None:

@@ -6,6 +6,7 @@ import re
 from zmesh.exceptions import ConfigError
 
 AS_MANY = 250  # jobs, where "as many as possible" is asked for
+SLOTS_MAX = 1_000_000
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
@@ -20,6 +21,8 @@ def slots_of(text: str | None, cpus: float) -> int:
         raise ConfigError(f"--jobs {text} is none of: 8, 50%, +2, -1, 0")
     sign, number, percent = found.groups()
     amount = cpus * int(number) / 100 if percent else int(number)
+    if amount > SLOTS_MAX:
+        raise ConfigError(f"--jobs {text} is more than {SLOTS_MAX:,}; -j0 runs many")
     return max(1, int(cpus + amount if sign == "+" else cpus - amount if sign == "-" else amount))
 
 

@@ -48,7 +48,7 @@ def run_commands(words: Sequence[str], given: Settings, place: Place) -> int:
     if given.results:
         from .results import results_of
 
-        results = results_of(given.results, plan.names)
+        results = results_of(given.results, plan.names, marker=given.replace, more=more)
     if given.bar or given.progress:
         from .shown.progress import Progress
 

@@ -45,6 +45,12 @@ class Plan:
         if given.resume or given.resume_failed or given.retry_failed:
             if not given.joblog:
                 raise ConfigError("what was done stands in a log: name it with --joblog FILE")
+            if given.retry_failed and not os.path.exists(given.joblog.removeprefix("+")):
+                raise ConfigError(f"--retry-failed: there is no log {given.joblog}")
+            if given.retry_failed and given.results:
+                raise ConfigError(
+                    "--results needs the arguments, which no log has: give them again, with --resume-failed"
+                )
             self._done = joblog.Done(joblog.read(given.joblog), failed_again=not given.resume)
         command, sources = split_command_line(words)
         self._files = [*given.arg_file, *(one.file for one in sources if one.file is not None)]
@@ -96,7 +102,7 @@ class Plan:
         shared = given.context or given.several
         grouping = Grouping(
             most=most,
-            fill=shared or given.xargs or bool(most and given.max_chars),
+            fill=shared or given.xargs or bool(most and (given.max_chars or (given.max_args or 0) > 1)),
             spread=self._slots if shared else 1,
             length_max=given.max_chars or LINE_MAX,
         )

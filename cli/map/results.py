@@ -6,7 +6,6 @@ import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TextIO
 
 from .arguments.template import Template
 from .jobs.task import Data, parts
@@ -75,11 +74,11 @@ def _write_files(entry: Entry, files: dict[str, Data], seq: Path, folder: Path) 
 class Table:
     """--results FILE.csv or .tsv: a row for each job."""
 
-    def __init__(self, path: str, names: Sequence[str]) -> None:
-        self._file: TextIO = open(path, "w", newline="", errors="surrogateescape")  # noqa: SIM115  # as long as we run
+    def __init__(self, path: str, names: Sequence[str], mode: str) -> None:
+        self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115  # for the run
         self._between = "\t" if path.endswith(".tsv") else ","
         self._names = names
-        self._begun = False
+        self._begun = self._file.seekable() and self._file.tell() > 0
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the row of a job."""
@@ -105,8 +104,8 @@ class Table:
 class JsonLines:
     """--results FILE.json: a line for each job, with the columns of a Table; "V" has the arguments."""
 
-    def __init__(self, path: str) -> None:
-        self._file: TextIO = open(path, "w")  # noqa: SIM115  # as long as we run
+    def __init__(self, path: str, mode: str) -> None:
+        self._file = open(path, mode)  # noqa: SIM115  # as long as we run
 
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the line of a job."""
@@ -122,10 +121,11 @@ def _texts(*written: Data) -> list[str]:
 Results = Folders | Files | Table | JsonLines
 
 
-def results_of(where: str, names: Sequence[str]) -> Results:
-    """Return what --results asks for."""
+def results_of(where: str, names: Sequence[str], *, marker: str, more: bool) -> Results:
+    """Return what --results asks for; with `more` a table goes on."""
+    mode = "a" if more else "w"
     if where.endswith((".csv", ".tsv")):
-        return Table(where, names)
-    if "{" in where:
-        return Files(Template([where], names=names, quoting="nothing", append=False, escape=_escaped))
-    return JsonLines(where) if where.endswith(".json") else Folders(where, names)
+        return Table(where, names, mode)
+    if "{" in where or marker in where:
+        return Files(Template([where], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped))
+    return JsonLines(where, mode) if where.endswith(".json") else Folders(where, names)

@@ -295,13 +295,17 @@ class Runner:
             return
         job.outcome = outcome
         self._learn(outcome.seconds)
-        if not self._manner.keep_order:
+        if self._manner.keep_order:
+            self._held += outcome.written
+        else:
             self._show(job)
-            return
-        self._held += outcome.written
         while self._order and (first := self._order[0]).outcome is not None:
             self._held -= first.outcome.written
             self._show(self._order.popleft())
+        if said := self._halt.ended(outcome.code or (outcome.signal and 128 + outcome.signal)):
+            print(f"zmesh: {said}:\n{job.command}", file=sys.stderr, flush=True)
+        if self._progress is not None:
+            self._progress.show(self._halt.done, self._halt.failed)
 
     def _learn(self, seconds: float) -> None:
         """Note how long a job took."""
@@ -326,15 +330,12 @@ class Runner:
                 _write(self._err, job.tag, outcome.err)
         except MeshError as error:
             print(f"zmesh: job {job.number}: the rest of its output is lost: {error}", file=sys.stderr)
+            self._halt.failed += not entry.failed
             entry = entry._replace(code=entry.code or 1)
         if self._log is not None:
             self._log.add(entry)
         if outcome.code == TIMED_OUT:
             print(f"zmesh: this job was ended, as it took too long:\n{job.command}", file=sys.stderr, flush=True)
-        if said := self._halt.ended(entry.code or (outcome.signal and 128 + outcome.signal)):
-            print(f"zmesh: {said}:\n{job.command}", file=sys.stderr, flush=True)
-        if self._progress is not None:
-            self._progress.show(self._halt.done, self._halt.failed)
 
     def _limit(self) -> float | None:
         """Return the seconds that the next job may take."""

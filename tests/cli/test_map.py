@@ -1,5 +1,6 @@
 """`zmesh map` beyond GNU parallel: Python for each line, resuming by content, terminals, full disks, data by name."""
 
+import csv
 import itertools
 import json
 import os
@@ -155,6 +156,38 @@ def test_a_log_whose_last_line_is_torn_goes_on_in_a_line_of_its_own(tmp_path: Pa
     log.write_bytes(log.read_bytes()[:-3])
     for again in "b\n", "":
         assert zmesh("map", "--joblog", str(log), "--resume", "echo", text="a\nb\n").stdout == again
+
+
+def test_what_is_left_of_a_torn_line_is_no_job(tmp_path: Path) -> None:
+    zmesh("map", "--joblog", "log", "echo", ":::", "10", cwd=tmp_path)
+    (tmp_path / "log").write_bytes((tmp_path / "log").read_bytes()[:-2])
+    assert zmesh("map", "--joblog", "log", "--resume", "echo", ":::", "1", cwd=tmp_path).stdout == "1\n"
+
+
+def test_a_job_stays_failed_if_its_number_went_to_a_new_line(tmp_path: Path) -> None:
+    words = ["map", "--joblog", "log", "--results", "all.csv", "--resume", "echo {}; test {} = new", ":::"]
+    zmesh(*words, "a", cwd=tmp_path)
+    zmesh(*words, "new", "a", cwd=tmp_path)
+    assert [row["V1"] for row in csv.DictReader((tmp_path / "all.csv").read_text().splitlines())] == ["a", "new"]
+    assert zmesh("map", "--joblog", "log", "--retry-failed", cwd=tmp_path).stdout == "a\n"
+
+
+@pytest.mark.parametrize("words", [["test -e {} && echo yes"], ["--py", "'yes' * os.path.exists(x)"]])
+def test_jobs_run_in_a_directory_whose_name_is_no_text(tmp_path: Path, words: list[str]) -> None:
+    here = tmp_path / os.fsdecode(b"d\xff")
+    (here / "there").mkdir(parents=True)
+    assert zmesh("map", *words, ":::", "there", cwd=here).stdout == "yes\n"
+
+
+@pytest.mark.parametrize("flag", ["-X", "-n20000"])
+def test_no_command_is_longer_than_the_system_allows(flag: str) -> None:
+    done = zmesh("map", flag, "/bin/echo", text="Müller_Öz_Çelik\n" * 20_000)
+    assert (len(done.stdout.split()), done.stderr) == (20_000, "")
+
+
+def test_each_block_has_all_of_a_long_header() -> None:
+    text = "# a long header\n" * 6000 + "1\n2\n"
+    assert zmesh("map", "--pipe", "--header", r"(#.*\n)*", "-N1", "wc -l", text=text).stdout == "6001\n6001\n"
 
 
 def test_a_job_stays_done_if_its_number_went_to_a_new_line(tmp_path: Path) -> None:

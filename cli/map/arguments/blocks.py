@@ -44,11 +44,13 @@ class Records:
 def take_header(file: Any, pattern: re.Pattern[bytes]) -> tuple[bytes, BinaryIO]:
     """Return what a file begins with, b"" if that does not fit the pattern, and a file that has the rest."""
     text = b""
-    while more := file.read1(LOOK_BYTES):
+    while more := file.read1(max(LOOK_BYTES, len(text))):
         text += more
-        if found := pattern.match(text):
-            return found[0], io.BufferedReader(_Rest(text[found.end() :], file))
-    return b"", io.BytesIO(text)
+        found = pattern.match(text)
+        if found and b"\n" in text[found.end() :]:  # else the next line may belong to it
+            break
+    header = found[0] if (found := pattern.match(text)) else b""
+    return header, io.BufferedReader(_Rest(text[len(header) :], file))
 
 
 class _Rest(io.RawIOBase):
@@ -89,6 +91,7 @@ def by_size(file: BinaryIO, size: int, records: Records) -> Iterator[memoryview]
             held = end
         else:  # a record is longer: so may be others
             held, size = end, int(size * GROWTH) + 1
+            want = max(want, held // 4)  # else the time would grow with the square of its length
         if last:
             if held:
                 yield memoryview(block)[:held]
@@ -106,11 +109,14 @@ def _fill(place: memoryview, file: BinaryIO) -> int:
 def by_count(file: Any, count: int, records: Records) -> Iterator[bytes]:
     """Yield blocks of `count` records, as soon as they are there. The file is a buffered one."""
     found: list[bytes] = []
-    rest = b""
-    many = count * records.lines
+    rest = bytearray()
+    many, border = count * records.lines, records.end + records.start
     while more := file.read1(LOOK_BYTES):
-        *whole, rest = records.split(rest + more)
-        found += whole
+        rest += more
+        if border in rest[-len(more) - len(border) :]:  # a long record is not searched again and again
+            *whole, last = records.split(bytes(rest))
+            found += whole
+            rest = bytearray(last)
         while len(found) >= many:
             yield b"".join(found[:many])
             del found[:many]

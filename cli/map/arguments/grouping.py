@@ -54,5 +54,8 @@ def _filled(records: Iterator[Record], how: Grouping, template: Template) -> Ite
             found, length = [], fixed
         found.append(record)
         length += more
+        if len(found) == most and how.spread == 1:  # it need not wait for the next line
+            yield found
+            found, length = [], fixed
     each = min(most, -(-len(found) // how.spread)) or 1
     yield from (found[at : at + each] for at in range(0, len(found), each))

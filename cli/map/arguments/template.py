@@ -22,6 +22,11 @@ def quote(text: str) -> str:
     return quoted[2 if text.startswith("'") else 0 : -2 if text.endswith("'") else None]
 
 
+def _length(text: str) -> int:
+    """Return its bytes in a command."""
+    return len(text) if text.isascii() else len(text.encode(errors="replace"))
+
+
 def _directory(path: str) -> str:
     found = os.path.dirname(path.rstrip("/")).rstrip("/")
     return found or ("/" if path.startswith("/") else ".")
@@ -72,7 +77,8 @@ class Template:
             raise ConfigError("{= ... =} is Perl, which zmesh does not run: let the command change its argument")
         self._positions = {name: at for at, name in enumerate(names, 1)}
         one = "|".join([r"-?\d+", *map(re.escape, names)])
-        places = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{one})?(?:/\.|//|/|\.)|{one})\}})")
+        whole_one = one if marker == "{}" else "|".join(["#", *map(re.escape, names)])  # -I turns {1} off
+        places = re.compile(rf"({re.escape(marker)}|\{{(?:[#%]|(?:{one})?(?:/\.|//|/|\.)|{whole_one})\}})")
         self._marker = marker
         whole = quoting == "words"
         self._break = _BREAK if whole else ""
@@ -118,7 +124,7 @@ class Template:
         """Return how much longer a command becomes by one more argument."""
         if self._growth is not None:
             times, fixed = self._growth
-            return times * len(self._quote(argument)) + fixed
+            return times * _length(self._quote(argument)) + fixed
         return self._grown(argument)
 
     @functools.cached_property
@@ -130,12 +136,12 @@ class Template:
         return times, self._grown("x") - times
 
     def _grown(self, argument: str) -> int:
-        return len(self.fill([argument, argument])) - len(self.fill([argument]))
+        return _length(self.fill([argument, argument])) - _length(self.fill([argument]))
 
     @property
     def length_without(self) -> int:
         """Return the length that a command has beside its arguments."""
-        return len(self.fill(["x"])) - self.length_of("x")
+        return _length(self.fill(["x"])) - self.length_of("x")
 
     def _value(self, place: Place, arguments: Sequence[str], ours: Sequence[str], number: int) -> str:
         which, change = place

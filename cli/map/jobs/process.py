@@ -12,6 +12,7 @@ from typing import Any
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surroundings, Task, parts
 
 READ_BYTES = 1 << 16
+POLL_MS_MAX = 2**31 - 1
 TERM_S = 0.2  # from SIGTERM to SIGKILL
 CALM_S = 1.0  # between two looks at the load
 
@@ -98,7 +99,7 @@ class Process:
             poll.register(source.writer, select.POLLOUT)
         while True:
             left = None if self._deadline is None else max(0.0, self._deadline - time.monotonic()) * 1000
-            ready = [fd for fd, _ in poll.poll(left)]
+            ready = [fd for fd, _ in poll.poll(left and min(left, POLL_MS_MAX))]
             for fd in ready:
                 if source is not None and fd == source.writer:
                     if not source.fill():
@@ -111,7 +112,7 @@ class Process:
                     poll.unregister(fd)
             if self._ended in ready:
                 return
-            if not ready or left == 0:
+            if left == 0:
                 self._end()
                 self._code, self._signal = TIMED_OUT, signal.SIGTERM
                 return

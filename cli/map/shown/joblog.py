@@ -108,6 +108,8 @@ def read(path: str) -> Iterator[Entry]:
         for count, line in enumerate(file, 1):
             if count == 1 and line == HEADER:
                 continue
+            if not line.endswith("\n"):  # it was being written as its writer died
+                return
             fields = line.rstrip("\n").split("\t", 8)
             try:
                 number, host, began, seconds, sent, received, code, number_of_signal, command = fields
@@ -116,8 +118,7 @@ def read(path: str) -> Iterator[Entry]:
                     *(int(code), int(number_of_signal), command.replace("\0", "\n")),
                 )
             except ValueError:
-                if line.endswith("\n"):  # else it was being written as its writer died
-                    raise ConfigError(f"{path}, line {count}: this is no log of jobs") from None
+                raise ConfigError(f"{path}, line {count}: this is no log of jobs") from None
 
 
 class Done:
@@ -150,5 +151,6 @@ class Done:
 
 
 def failed(entries: Iterator[Entry]) -> list[Entry]:
-    """Return the last entry of each job that failed."""
-    return [entry for entry in {entry.number: entry for entry in entries}.values() if entry.failed]
+    """Return the last entry of each job that failed; see Done for what tells jobs apart."""
+    last = {(entry.number, entry.command): entry for entry in entries}
+    return [entry for entry in last.values() if entry.failed]

@@ -26,8 +26,10 @@ class Progress:
         now = time.monotonic()
         if now < self._shown + BETWEEN_S and not last:
             return
-        self._shown = now
         width = shutil.get_terminal_size().columns - 1
+        if self._in_the_way and not self._shown:  # these wrap only after output without a line end
+            sys.stderr.write(" " * (width + 1))
+        self._shown = now
         line = describe(done, failed, self._total, now - self._begun, width)
         sys.stderr.write(f"\r{line:<{width}}" + "\n" * last)
         sys.stderr.flush()
