@@ -2,6 +2,7 @@
 
 import datetime
 import pathlib
+import types
 
 import numpy as np
 import pytest
@@ -296,3 +297,37 @@ def test_nanoseconds_and_columns_of_one_name_come_through_from_pandas() -> None:
 @pytest.mark.parametrize(("rows", "share", "last"), [(100, 0.29, 29), (6, 0.25, 2)])
 def test_the_share_for_a_test_is_rounded_up(rows: int, share: float, last: int) -> None:
     assert data.range(rows).train_test_split(share)[1].count() == last
+
+
+def test_an_error_in_a_write_by_partitions_is_told_and_leaves_nothing(tmp_path: pathlib.Path) -> None:
+    rows = data.range(40, override_num_blocks=4).map(lambda row: {"key": row["id"] // 10, "x": 1 / (39 - row["id"])})
+    with pytest.raises(ZeroDivisionError):
+        rows.write_parquet(tmp_path / "out", partition_cols=["key"])
+    assert not (tmp_path / "out").exists()
+
+
+def test_two_files_of_one_name_are_an_error(tmp_path: pathlib.Path) -> None:
+    names = types.SimpleNamespace(get_filename_for_task=lambda run, number: "all.csv")
+    with pytest.raises(ValueError, match="gave one name twice"):
+        data.range(4, override_num_blocks=2).write_csv(tmp_path, filename_provider=names)
+
+
+def test_narrow_numbers_do_not_overflow_in_aggregates() -> None:
+    table = pa.table(
+        {"a": np.full(2, 2**31, "uint32"), "b": np.full(2, 60_000, "float16"), "c": np.full(2, -128, "int8")}
+    )
+    found = data.from_arrow(table).repartition(1).aggregate(agg.Sum("a"), agg.Sum("b"), agg.AbsMax("c"))
+    assert [*found.values()] == [2**32, 120_000, 128]
+
+
+def test_sorts_and_joins_keep_names_and_types_that_polars_would_not() -> None:
+    kinds = {"": pa.int64(), "zone": pa.timestamp("s", "+05:30"), "day": pa.date64()}
+    table = pa.table({"key": [2, 1], **{name: pa.array([0, 86_400_000], kind) for name, kind in kinds.items()}})
+    source = data.from_arrow(table)
+    for made in source.sort("key"), source.join(data.from_items([{"key": 1}]), "inner", on="key"):
+        assert made.take_batch(1, batch_format="pyarrow") == table.slice(1)
+
+
+def test_hashes_of_64_bits_stay_numbers_in_rows() -> None:
+    source = data.from_numpy(np.array([2**63 + 1, 5], "uint64")).repartition(2).map(lambda row: row)
+    assert source.sort("data").take_all() == [{"data": 5}, {"data": 2**63 + 1}]

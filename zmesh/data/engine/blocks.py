@@ -160,6 +160,8 @@ def column(values: Any, name: str, giver: str) -> Any:
         return pa.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
         kinds = {type(value) for value in values if value is not None}
+        if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
+            return pa.array(values, pa.uint64())
         if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{giver}: the column {name!r} cannot hold {names}: {error}") from None
@@ -421,6 +423,8 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
         return other
     if pa.types.is_null(other):
         return one
+    if (one, other) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
+        return pa.uint64()  # `column` takes it only in blocks whose numbers need it
     if all(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in (one, other)):
         values = wider(name, _value_type(one), _value_type(other), places)
         if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (one, other)) and one.shape == other.shape:

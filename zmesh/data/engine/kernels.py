@@ -45,25 +45,40 @@ def _frame(table: Any) -> Any:
             one = pa.chunked_array([chunk.storage for chunk in one.chunks], one.type.storage_type)
         elif pa.types.is_dictionary(one.type):  # in each block the numbers mean other words
             one = one.cast(one.type.value_type)
+        elif _has_offset(one.type):
+            one = one.cast(pa.timestamp(one.type.unit, "UTC"))
         columns.append(one)
-    return pl.from_arrow(pa.table(columns, names=table.column_names))
+    frame = pl.from_arrow(pa.table(columns, names=table.column_names))
+    if "" in table.column_names:  # which it has given another name
+        frame.columns = table.column_names
+    return frame
+
+
+def _has_offset(kind: Any) -> bool:
+    """Return whether it is the type of times with a zone such as +05:30, which polars refuses."""
+    return bool(pa.types.is_timestamp(kind) and (kind.tz or "").startswith(("+", "-")))
 
 
 def _table(frame: Any, kinds: dict[str, Any] | None = None) -> Any:
-    """Return a frame as a table; `kinds` has the types of the tensors among its columns."""
+    """Return a frame as a table; `kinds` has those types of its columns that polars does not keep."""
     table = blocks.plain(frame.to_arrow())
     for name, kind in (kinds or {}).items():
         if name in table.column_names:
-            storage = table[name].cast(kind.storage_type).chunks
-            cells = [pa.ExtensionArray.from_storage(kind, chunk) for chunk in storage]
+            cells = table[name].cast(getattr(kind, "storage_type", kind)).chunks
+            if isinstance(kind, pa.BaseExtensionType):
+                cells = [pa.ExtensionArray.from_storage(kind, chunk) for chunk in cells]
             table = table.set_column(table.column_names.index(name), name, pa.chunked_array(cells, kind))
     return table
 
 
 def _kinds(*tables: Any) -> dict[str, Any]:
-    """Return {column: type} of the tensors. A frame has none."""
-    known = [table.schema for table in tables if isinstance(table, pa.Table)]
-    return {field.name: field.type for schema in known for field in schema if blocks.is_ours(field.type)}
+    """Return {column: type} of tensors and others that polars does not keep. A frame has none."""
+    known = [field for table in tables if isinstance(table, pa.Table) for field in table.schema]
+    return {field.name: field.type for field in known if _is_foreign(field.type)}
+
+
+def _is_foreign(kind: Any) -> bool:
+    return isinstance(kind, pa.BaseExtensionType | pa.Decimal256Type) or kind == pa.date64() or _has_offset(kind)
 
 
 def _check_values(table: Any, names: Sequence[str]) -> None:
@@ -130,14 +145,14 @@ def sort(table: Any, keys: Sequence[str], descending: Sequence[bool]) -> Any:
         return table
     blocks.check_columns(table, keys)
     _check_values(table, keys)
-    has_tensors = _kinds(table)  # large cells are moved once, by Arrow
+    by_arrow = _kinds(table)  # it keeps these types, and moves large cells once
     # Rows of many chunks are moved in twice the time.
-    frame = _frame(table.select(list(dict.fromkeys(keys))) if has_tensors else table).rechunk()
+    frame = _frame(table.select(list(dict.fromkeys(keys))) if by_arrow else table).rechunk()
     with_nan = _with_nan(frame.select(list({key for key, falls in zip(keys, descending, strict=True) if falls})))
     by = [-pl.col(key) if key in with_nan else key for key in keys]  # for polars NaN is the greatest number
     falling = [falls and key not in with_nan for key, falls in zip(keys, descending, strict=True)]
     how = {"descending": falling, "nulls_last": True, "maintain_order": True}
-    if has_tensors:
+    if by_arrow:
         return table.take(frame.select(pl.arg_sort_by(by, **how)).to_series().to_arrow())
     return frame.sort(by, **how)
 
@@ -255,8 +270,9 @@ def _values(aggregate: Any, frame: Any, with_nan: set[str]) -> Any:
         return value.cast(pl.Float64)
     if kind.is_float():
         value = value.fill_nan(None) if aggregate.on in with_nan else value
-        return value.cast(pl.Float64) if kind == pl.Float32 and aggregate.kind not in ("min", "max") else value
-    if aggregate.kind == "sum" and kind != pl.Int64 and (kind.is_signed_integer() or kind == pl.Boolean):
+        return value.cast(pl.Float64) if kind != pl.Float64 and aggregate.kind not in ("min", "max") else value
+    is_narrow = (kind.is_integer() or kind == pl.Boolean) and kind not in (pl.Int64, pl.UInt64)
+    if aggregate.kind in ("sum", "abs_max") and is_narrow:
         return value.cast(pl.Int64)
     return value
 

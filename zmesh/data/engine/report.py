@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
+from zmesh.data.engine.chain import TOLD_MAX
 from zmesh.util.metrics import Gauge
 
 LIVE_S = 1.0  # a run that takes longer is seen; so often the line and the dashboard get new numbers
@@ -119,7 +120,7 @@ class Report:
             where = f" of {first['file']}" if first["file"] else ""
             _log.warning(
                 "%s rows or files were left out, see errors(); the first%s: %s",
-                len(self.left_out),
+                f"at least {len(self.left_out)}" if len(self.left_out) >= TOLD_MAX else len(self.left_out),
                 where,
                 first["text"],
             )

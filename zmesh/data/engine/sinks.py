@@ -84,9 +84,7 @@ class Sink:
             space.delete_file(path)
             folders.add(path.rpartition("/")[0])
         for folder in sorted(folders, key=len, reverse=True):
-            while len(folder) >= len(root) + (not with_root) and not space.get_file_info(
-                pyarrow.fs.FileSelector(folder)
-            ):
+            while len(folder) >= len(root) + (not with_root) and _is_empty(space, folder):
                 space.delete_dir(folder)
                 folder = folder.rpartition("/")[0]
 
@@ -170,6 +168,12 @@ class Sink:
             )
             found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
         return [(folder, blocks.unite(groups)) for folder, groups in found.items()]
+
+
+def _is_empty(space: Any, folder: str) -> bool:
+    """Return whether a directory is there, and has nothing."""
+    is_there = space.get_file_info(folder).type == pyarrow.fs.FileType.Directory
+    return is_there and not space.get_file_info(pyarrow.fs.FileSelector(folder))
 
 
 def parquet(options: dict[str, Any], table: Any, stream: Any) -> None:
@@ -326,6 +330,8 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
     try:
         sink.try_out()
         made = [one | {"where": block.where} for block in written._noted(given) for one in block.table().to_pylist()]
+        if len({one["path"] for one in made}) < len(made):
+            raise ValueError("the filename_provider gave one name twice, so rows are lost: put the task's index in it")
         if ending == "parquet":
             sink.give_types(made)
         if not made and ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
