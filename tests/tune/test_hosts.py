@@ -91,12 +91,28 @@ def is_kept(folder: pathlib.Path) -> bool:
     return all(max(one.get(trial, [0])) == 4 for one in found for trial in (3, 4, 5))
 
 
-def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(mesh: Nodes, tmp_path: pathlib.Path) -> None:
+def test_trials_begin_anew_if_both_hosts_with_their_checkpoints_die(mesh: Nodes, tmp_path: pathlib.Path) -> None:
+    search = program(tmp_path, mesh.all[0].name)
+    with zmesh.init(mesh.all[0].name):
+        until(lambda: is_kept(tmp_path))
+    for node in mesh.all[1:]:
+        os.kill(node.pid, signal.SIGKILL)
+    mesh.await_members(mesh.all[0], 1)
+    (tmp_path / "log.go").touch()
+    assert search.communicate()[0].splitlines()[1] == f"12 12 1 {[6] * 12}"
+
+
+@pytest.mark.parametrize("hears", [False, True])
+def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(
+    mesh: Nodes, tmp_path: pathlib.Path, hears: bool
+) -> None:
+    """The program may hear of the death of its node, and end by that error."""
     first = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[1].name):
         until(lambda: is_kept(tmp_path))
     os.kill(mesh.all[0].pid, signal.SIGKILL)
-    first.kill()
+    if not hears:
+        first.kill()
     first.communicate()
     mesh.await_members(mesh.all[1], 2)
     shutil.rmtree(tmp_path / "results")

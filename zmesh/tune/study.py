@@ -435,6 +435,17 @@ class Study:
         else:
             self._repeat(trial)
 
+    def lost_checkpoint(self, trial: Trial, error: BaseException) -> None:
+        """Note that the hosts have left that had the checkpoint of a trial: it goes on from the last one on disk."""
+        trial.undo_copy()
+        for checkpoint, at in trial.checkpoints():
+            checkpoint.release()
+            if checkpoint.is_shared:
+                trial.rows[at] = (*trial.rows[at][:4], None)
+                trial.kept.remove(at)
+        trial.checkpoint, trial.start = trial.rows[trial.kept[-1]][4] if trial.kept else None, None
+        self.lost(trial, error)
+
     def untouched(self, trial: Trial) -> None:
         """Note that a trial was given out, but has not begun."""
         self._repeat(trial)

@@ -11,7 +11,13 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import kill
-from zmesh.exceptions import ActorDiedError, ActorError, PlacementGroupUnschedulableError, TaskUnschedulableError
+from zmesh.exceptions import (
+    ActorDiedError,
+    ActorError,
+    ObjectLostError,
+    PlacementGroupUnschedulableError,
+    TaskUnschedulableError,
+)
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
 from zmesh.runs.checkpoints import Checkpoint, drop
@@ -387,7 +393,10 @@ class Driver:
                 is_too_large = isinstance(error, PlacementGroupUnschedulableError) and bool(self._trainable.needs)
                 if is_too_large and "scaling_config" not in trial.config:  # so are all others
                     raise
-                study.failed(trial, trial.error or error)
+                if isinstance(error, ObjectLostError) and trial.checkpoint is not None and trial.checkpoint.is_shared:
+                    study.lost_checkpoint(trial, error)
+                else:
+                    study.failed(trial, trial.error or error)
         elif place.told == TrialScheduler.PAUSE and end == STOPPED:
             study.paused(trial)
         else:

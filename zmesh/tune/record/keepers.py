@@ -8,12 +8,12 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import get_actor, kill
-from zmesh.exceptions import ConfigError, MeshError
+from zmesh.exceptions import ConfigError, GetTimeoutError, MeshError, NodeDiedError
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runtime_context import get_runtime_context
-from zmesh.util.placement_group import get_placement_group, placement_group, remove_placement_group
+from zmesh.util.placement_group import PlacementGroup, get_placement_group, placement_group, remove_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 KEEPERS_MAX = 2
@@ -102,14 +102,20 @@ class Keepers:
         self._checkpoints: Checkpoints = {}
         self._looked_at = time.monotonic()
         self.hosts = len(cluster.nodes())
-        self._lease = None
+        self._lease: PlacementGroup | None = None
         if self.hosts > 1:
-            try:  # the name is unique in the mesh, and free when the program has ended
-                self._lease = placement_group([{"memory": 1}], name=self._name)
-            except ConfigError:
-                where = get_placement_group(self._name).id[:8].hex()
-                host = next((one["NodeManagerAddress"] for one in cluster.nodes() if one["NodeID"] == where), where)
-                raise ConfigError(f"another program runs this search now, on host {host}: {folder}") from None
+            try:
+                self._take_lease(folder)
+            except GetTimeoutError:  # the host of the other program has just died, which the mesh knows by now
+                self._take_lease(folder)
+
+    def _take_lease(self, folder: str) -> None:
+        try:  # the name is unique in the mesh, and free when the program has ended
+            self._lease = placement_group([{"memory": 1}], name=self._name)
+        except ConfigError:
+            where = get_placement_group(self._name).id[:8].hex()
+            host = next((one["NodeManagerAddress"] for one in cluster.nodes() if one["NodeID"] == where), where)
+            raise ConfigError(f"another program runs this search now, on host {host}: {folder}") from None
 
     def read(self) -> list[tuple[bytes, Checkpoints]]:
         """Return what keepers have that an earlier program has left."""
@@ -169,6 +175,10 @@ class Keepers:
 
     def close(self, *, forget: bool) -> None:
         """Let other programs run the search; end the keepers if they have nothing to keep any longer."""
+        try:
+            cluster.nodes()
+        except NodeDiedError:  # its host may be about to go, with the folder
+            return
         if forget:
             self._end()
         if self._lease is not None:
