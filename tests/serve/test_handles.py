@@ -200,3 +200,9 @@ def test_a_request_ends_with_the_version_with_which_it_began(tmp_path: pathlib.P
     (tmp_path / "changed").touch()
     assert response.result() == [1, 1]
     assert change == "delete" or handle.remote().result() == [2, 2]
+
+
+def test_requests_that_come_one_by_one_go_to_all_replicas() -> None:
+    """Else those of several processes would wait at the same one."""
+    handle = serve.run(lambda: os.getpid(), num_replicas=3, route_prefix=None)
+    assert len({handle.remote().result() for _ in range(3)}) == 3

@@ -46,6 +46,7 @@ class Replicas:
     def __init__(self, names: str, *, idempotent: bool = True) -> None:
         self.asked: dict[str, asyncio.Future[Any]] = {}
         self.targets = router.Targets("app/model")
+        self.targets._turn = -1  # the first replica gets the first request
         found = {name: ("here", name) for name in names}
         self.targets.update({"replicas": found, "idempotent": idempotent, "ongoing_max": 5}, "")
         self.targets.hedging["method"] = having_seen(*[0.0] * 20)

@@ -567,3 +567,13 @@ def test_settings_of_the_port_that_would_not_hold_are_refused(options: Any, said
     with pytest.raises(ConfigError, match=said):
         serve.start(http_options=options)
     assert config()["http_options"] == {"port": 0, "max_body_bytes": 1000}
+
+
+def test_connections_wait_while_the_only_replica_makes_room_for_the_next(client: http.client.HTTPConnection) -> None:
+    def run(version: int) -> None:
+        serve.run(lambda: version, ray_actor_options={"num_cpus": 4})
+
+    run(1)
+    assert ask(client, "/") == (200, 1)
+    run(2)
+    assert ask(client, "/") == (200, 2)

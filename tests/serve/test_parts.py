@@ -276,7 +276,7 @@ def test_a_file_changes_options_of_what_a_module_binds(tmp_path: pathlib.Path, m
     assert oven.target.args == (8,), "arguments become the pydantic model that the function names"
     assert oven.target.deployment._options.ray_actor_options == {"runtime_env": {"env_vars": {"A": "1"}}}
     door = {"default": {"source": oven.target.source, "config": (0, ("/", {"Oven": oven.target.deployment._options}))}}
-    assert schema.read(schema.running(door))[1][0].target.args == (8,)
+    assert schema.read(schema.running(door, serve.HTTPOptions()))[1][0].target.args == (8,)
     told["applications"][0]["deployments"].append({"name": "Till"})
     for wrong, text in (
         (told, "has no deployment 'Till'"),

@@ -5,6 +5,7 @@ The table of replicas comes from the door, which answers when it has changed. Al
 
 import asyncio
 import contextlib
+import os
 import random
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable
@@ -64,6 +65,7 @@ class Targets:
         self.gone = ""  # why there are none any more
         self.waiting: deque[tuple[asyncio.Future[Target], str]] = deque()  # (who waits, ID of a model or "")
         self.hedging: defaultdict[str, Hedging] = defaultdict(Hedging)  # {method: its times}
+        self._turn = int.from_bytes(os.urandom(2))  # the user's code may give `random` the same seed in each process
         self._teller = Teller(lambda: len(self.waiting), self._tell)
 
     def update(self, settings: dict[str, Any] | None, why: str) -> None:
@@ -141,6 +143,9 @@ class Targets:
         free = self._with_place()
         if model:
             return max(free, key=lambda one: liking(model, one.tag.rpartition("#")[2]), default=None)
+        if len(free) > 1:  # in turns, or all processes that have one request at a time would choose the same
+            self._turn += 1
+            free = free[self._turn % len(free) :] + free[: self._turn % len(free)]
         return min(free, key=lambda one: (one.far != far, one.ongoing), default=None)
 
     def _with_place(self) -> list[Target]:

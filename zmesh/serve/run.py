@@ -21,7 +21,7 @@ import zmesh.serve.local as local
 import zmesh.serve.router as router
 import zmesh.serve.schema as schema
 from zmesh import actor, api, cluster
-from zmesh.exceptions import ActorDiedError, ActorNotFoundError, ConfigError, MeshError
+from zmesh.exceptions import ActorDiedError, ActorError, ActorNotFoundError, ConfigError, MeshError
 from zmesh.options.environments import files_of
 from zmesh.runtime.program import preload
 from zmesh.runtime.values import serialization
@@ -75,7 +75,7 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
         _log.warning(
             "anybody who reaches %s:%s may call what is served: http_options={'token': ...}", http.host, http.port
         )
-    door = _door(http)
+    door = _door(None if http_options is None else http)
     found = http if http_options is None else api.get(door.configure.remote(http))
     differ = [name for name, value in asdict(http).items() if getattr(found, name) != value]
     if http.token not in (None, found.token) or (http.ssl_certfile and not found.ssl_certfile):
@@ -192,7 +192,7 @@ def run_many(
         )
 
     if not (_local_testing_mode or (api.is_initialized() and _is_local())):
-        _door(HTTPOptions())  # before they each make one
+        _door(None)  # before they each make one
     with ThreadPoolExecutor() as threads:
         handles = list(threads.map(start_one, targets))
     if blocking:
@@ -251,7 +251,7 @@ def _run_in_replicas(
 ) -> None:
     if prefix is not None:
         _needs_extra()
-    door = _door(HTTPOptions())
+    door = _door(None)
     known = api.get(door.check.remote(name, prefix, [*replaced]))
     packed = [serialization.pack((one.target, one.args, one.kwargs), one.options.name) for one in plans]
     needed = [preload.heavy_modules([plan.target, *_used(plan.target)]) for plan in plans]
@@ -346,13 +346,23 @@ def _needs_extra() -> None:
 # The door.
 
 
-def _door(http: HTTPOptions) -> Any:
-    """Return the door of this host. It is made if there is none."""
+def _door(http: HTTPOptions | None) -> Any:
+    """Return the door of this host. It is made if there is none; None: as that of another host, or by the defaults."""
     found = _found()
     if found is None:
-        found = planting.door(http, router.this_host())
+        found = planting.door(http or _of_others(), router.this_host())
         api.get(found.settings.remote())
     return found
+
+
+def _of_others() -> HTTPOptions:
+    """Return what `start` was given on another host, such as a token; else the defaults."""
+    here = router.this_host()
+    for host in [node["NodeID"] for node in cluster.nodes() if node["Alive"] and node["NodeID"] != here]:
+        if (door := _found(host)) is not None:
+            with contextlib.suppress(ActorError):
+                return planting.moved(api.get(door.settings.remote())[0], host, here)
+    return HTTPOptions()
 
 
 def _found(host: str = "") -> Any:

@@ -295,6 +295,8 @@ class Keeper:
         if not self._site.retiring:
             await self._until(lambda: bool(self._sockets) or not self._relay.share)
             await self._announce()
+            if not self._sockets and self._groups[self._ingress].has_lent:
+                return [f"{self._site.directory}/none"]  # the door keeps what it cannot give, for the next replica
         return list(self._successors or self._sockets)
 
     def entry(self) -> dict[str, Any]:

@@ -85,11 +85,13 @@ async def plant(served: Served, host: str) -> Any:
     return await remote_function.remote(_plant).options(num_cpus=0, scheduling_strategy=there).remote(served, host)
 
 
-def _plant(served: Served, host: str) -> Any:
+def moved(http: HTTPOptions, home: str, host: str) -> HTTPOptions:
+    """Return the settings of one host for another, which has an address of its own."""
     addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in cluster.nodes()}
-    http = served.http
-    if http.host == addresses.get(served.home):  # each host has an address of its own
-        http = replace(http, host=addresses[host])
-    made = keeper(served, host, door(http, host))
+    return replace(http, host=addresses[host]) if http.host == addresses.get(home) else http
+
+
+def _plant(served: Served, host: str) -> Any:
+    made = keeper(served, host, door(moved(served.http, served.home, host), host))
     api.get(made.known.remote())
     return made

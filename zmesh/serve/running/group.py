@@ -156,6 +156,11 @@ class Group:
         return bool(self._failures) or len(self.kept) > len(self.running) + self.unplaced
 
     @property
+    def has_lent(self) -> bool:
+        """Whether it does with fewer replicas for a while; see `lend`."""
+        return bool(self._lent)
+
+    @property
     def is_ending(self) -> bool:
         """Whether a replica still finishes its requests."""
         return bool(self._ending)
