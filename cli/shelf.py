@@ -48,6 +48,8 @@ def _shelf(*, make: bool = False) -> Any:
         zmesh.init("auto", namespace=_NAMESPACE)
     except NotRunningError:
         raise NotRunningError("no node of this user runs here to keep data: start one with `zmesh up`") from None
+    if make and zmesh.api.auto_init().information.get("relay"):
+        raise ConfigError("what a guest puts would end with this command: run it on a host of the mesh")
     if make:
         return zmesh.remote(Shelf).options(name=_NAME, get_if_exists=True, lifetime="detached", num_cpus=0).remote()
     try:

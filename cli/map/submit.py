@@ -17,11 +17,12 @@ from zmesh.exceptions import ConfigError
 from .amounts import load_of, share_of, size_of, slots_of
 from .jobs import process, worker
 from .jobs.inherited import Inherited
-from .jobs.task import INSIDE, Ended, Surroundings, Task
+from .jobs.task import INLINE_BYTES, INSIDE, Ended, Surroundings, Task
 from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
 
+AHEAD_MAX = 64  # pieces of live output that nobody has read; then the job waits, and others may have its CPU
 NAME_MAX = 40  # characters
 
 Submit = Callable[[Sequence[Task]], Any]  # starts jobs, and returns the generator of what becomes of them
@@ -35,6 +36,7 @@ class Place:
         self.live = (given.line_buffer or given.ungroup) and not given.results  # live output is not kept
         self.ended = Ended()
         self._dead: set[str] = set()  # IDs of members
+        is_held_back = self.live and not given.keep_order  # with -k a job would wait until all before it have ended
         carried = {name for names in given.env for name in names.split(",")}
         carried |= {f"BASH_FUNC_{name}%%" for name in carried}  # by `export -f`
         self._around = surroundings(
@@ -44,9 +46,12 @@ class Place:
             load=load_of(given.load) if given.load else None,
             memory_free=size_of(given.memfree) if given.memfree else 0,
             ended=self.ended.path,
+            piece_bytes=INLINE_BYTES - 1024 if is_held_back else INLINE_BYTES,
         )
         command = " ".join(itertools.takewhile(lambda word: not word.startswith(":::"), words))
         self._function = job_function(self._around, command, live=self.live)
+        if is_held_back:
+            self._function = self._function.options(generator_backpressure=AHEAD_MAX)
         # Nothing to do: a worker starts while this program imports what it needs next, and asks for the members.
         self._first = None if given.jobs or given.on else self._function.remote([])
 

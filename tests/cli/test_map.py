@@ -190,6 +190,14 @@ def test_each_block_has_all_of_a_long_header() -> None:
     assert zmesh("map", "--pipe", "--header", r"(#.*\n)*", "-N1", "wc -l", text=text).stdout == "6001\n6001\n"
 
 
+def test_live_jobs_wait_for_their_reader_and_leave_it_their_cpus() -> None:
+    with subprocess.Popen([ZMESH, "map", "--lb", "yes", ":::", "a", "b"], stdout=subprocess.PIPE) as endless:
+        assert endless.stdout is not None
+        until(lambda: "2 blocked" in zmesh("status").stdout)
+        assert zmesh("map", "echo", ":::", "beside").stdout == "beside\n"
+        endless.stdout.close()
+
+
 def test_a_job_stays_done_if_its_number_went_to_a_new_line(tmp_path: Path) -> None:
     words = ["map", "-k", "--joblog", str(tmp_path / "log"), "--resume", "echo"]
     assert [zmesh(*words, text=text).stdout for text in ("a\n", "new\na\n", "new\na\n")] == ["a\n", "new\n", ""]

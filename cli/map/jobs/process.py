@@ -11,7 +11,6 @@ from typing import Any
 
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surroundings, Task, parts
 
-READ_BYTES = 1 << 16
 POLL_MS_MAX = 2**31 - 1
 TERM_S = 0.2  # from SIGTERM to SIGKILL
 CALM_S = 1.0  # between two looks at the load
@@ -30,7 +29,7 @@ class Process:
 
     def __init__(self, task: Task, around: Surroundings, out: int, err: int) -> None:
         _wait_until_calm(around)
-        self._at_home = around.at_home
+        self._at_home, self._piece_bytes = around.at_home, around.piece_bytes
         self.began = time.time()
         self._deadline = None if task.timeout is None else time.monotonic() + task.timeout
         self._code = self._signal = 0
@@ -83,7 +82,7 @@ class Process:
         for fd, which in readers.items():  # the rest; what the job left behind may still hold the pipe
             os.set_blocking(fd, False)
             with contextlib.suppress(BlockingIOError):
-                while data := os.read(fd, READ_BYTES):
+                while data := os.read(fd, self._piece_bytes):
                     yield which, data
         status = os.waitpid(self._pid, 0)[1]
         self._pid = 0
@@ -106,7 +105,7 @@ class Process:
                         poll.unregister(fd)
                         source.close()
                         self._input = source = None
-                elif fd != self._ended and (data := os.read(fd, READ_BYTES)):
+                elif fd != self._ended and (data := os.read(fd, self._piece_bytes)):
                     yield readers[fd], data
                 elif fd != self._ended:
                     poll.unregister(fd)

@@ -111,6 +111,7 @@ class Surroundings:
     load: float | None = None  # no job starts while the host's is higher
     memory_free: int = 0  # nor while it has fewer bytes
     ended: str = ""  # where Ended is
+    piece_bytes: int = INLINE_BYTES  # of live output; smaller pieces travel in messages, these wait in the store
     holds_cpu: bool = True  # each job does
 
     def __init__(self, **given: Any) -> None:
