@@ -206,3 +206,16 @@ def test_requests_that_come_one_by_one_go_to_all_replicas() -> None:
     """Else those of several processes would wait at the same one."""
     handle = serve.run(lambda: os.getpid(), num_replicas=3, route_prefix=None)
     assert len({handle.remote().result() for _ in range(3)}) == 3
+
+
+def test_a_constructor_may_ask_the_deployments_of_its_version() -> None:
+    class Warm:
+        async def __init__(self, model: Any) -> None:  # type: ignore[misc]  # as Ray allows
+            self.seen = await model.remote()
+
+        async def __call__(self) -> Any:
+            return self.seen
+
+    for version in (1, 2):
+        model = serve.deployment(lambda version=version: version).bind()
+        assert serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result() == version

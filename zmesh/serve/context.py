@@ -88,6 +88,7 @@ class RequestContext(NamedTuple):
 @dataclass(slots=True)
 class _Here:
     replica: ReplicaContext | None = None
+    keeper: Any = None  # of the replica, while that starts: no door knows its version yet
 
 
 here = _Here()

@@ -428,6 +428,10 @@ class Router:
     async def targets(self, app: str, deployment: str) -> Targets:
         """Return the replicas of a deployment."""
         await self._first.wait()
+        me, keeper = context.here.replica, context.here.keeper
+        if keeper is not None and me is not None and me.app_name == app:
+            self._own = {app: await keeper.entry_with.remote(deployment)}
+            self._take_in(self.table)
         found = self._known.get((app, deployment))
         if found is None:
             found = self._known[app, deployment] = Targets(f"{app}/{deployment}", self._leave_version)

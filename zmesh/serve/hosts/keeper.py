@@ -317,14 +317,19 @@ class Keeper:
             },
         }
 
+    async def entry_with(self, deployment: str) -> dict[str, Any]:
+        """Return `entry` when a deployment has the replica that a constructor of this version wants to ask."""
+        group = self._groups.get(deployment)
+        if group is not None and group.options.first_replicas:
+            await self._until(lambda: self._site.live or bool(self._book.replicas(deployment)))
+        return self.entry()
+
     async def _announce(self) -> None:
         entry = self.entry()
         if self._site.retiring or entry == self._announced:
             return
         self._announced = entry
-        before = await self._door.announce.remote(self._name, entry)
-        if before is not None:
-            before.retire.remote(entry["sockets"])
+        await self._door.announce.remote(self._name, entry)
 
     async def _join(self) -> None:
         """Make the application known to the door, and let its replicas accept connections."""

@@ -187,21 +187,22 @@ class Door:
             return "deleted"
         return "replaced" if born < self._latest(name) else ""
 
-    async def announce(self, name: str, entry: dict[str, Any]) -> Any:
-        """Take in the entry of an application, unless there is a later version.
+    async def announce(self, name: str, entry: dict[str, Any]) -> None:
+        """Take in the entry of an application. Of two versions the earlier one is told to end.
 
-        Returns:
-            The keeper of the version before, which this one replaces, or None.
+        The door tells it, as the keeper of the later one may be replaced itself in the next moment.
         """
         if await self.fate(name, entry["born"]):
-            return None
+            entry["keeper"].retire.remote(self._table.get(name, {}).get("sockets", ()))
+            return
         before = self._table.get(name, {}).get("keeper")
         async with self._changed:
             self._table = {**self._table, name: entry}
             self._version += 1
             self._changed.notify_all()
         self._mind()
-        return before if before != entry["keeper"] else None
+        if before not in (None, entry["keeper"]):
+            before.retire.remote(entry["sockets"])
 
     async def withdraw(self, name: str) -> Any:
         """Forget an application, and return its keeper, None if it neither runs nor starts."""

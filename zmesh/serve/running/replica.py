@@ -78,7 +78,7 @@ class Replica:
         """
         home.settle_here(min(self._settings["ongoing_max"], THREADS_MAX))
         api.auto_init().reactor.spinning.stop()
-        context.here.replica = self._context
+        context.here.replica, context.here.keeper = self._context, keeper
         context.start_log(self._logging, self._context)
         target, args, kwargs = serialization.unpack_inline(self._blob)
         self._blob = b""
@@ -103,6 +103,7 @@ class Replica:
             app = self._context.app_name
             self._web = WebServer(app, servable, self._places, known, http, self._settings, path, self._counts)
             await self._web.start()
+        context.here.keeper = None
         await asyncio.sleep(0)  # so that nothing of this counts
         api.auto_init().in_actor().loop.held_up = self._held_up
 

@@ -147,6 +147,8 @@ class WebServer:
                 while self.connections or self._beginning:
                     self._idle.clear()
                     await self._idle.wait()
+                while self._lifespan is not None and self._places.ongoing:  # background tasks may need what it holds
+                    await asyncio.sleep(MOVE_S)
         for connection in list(self.connections):
             connection.shutdown()
         self.loop.remove_reader(self._inbox.fileno())
