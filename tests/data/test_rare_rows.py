@@ -3,6 +3,7 @@
 import datetime
 import pathlib
 import types
+from collections.abc import Iterator
 
 import numpy as np
 import pytest
@@ -331,3 +332,11 @@ def test_sorts_and_joins_keep_names_and_types_that_polars_would_not() -> None:
 def test_hashes_of_64_bits_stay_numbers_in_rows() -> None:
     source = data.from_numpy(np.array([2**63 + 1, 5], "uint64")).repartition(2).map(lambda row: row)
     assert source.sort("data").take_all() == [{"data": 5}, {"data": 2**63 + 1}]
+
+
+def test_a_function_may_change_the_row_that_it_has_given() -> None:
+    def thrice(row: dict[str, int]) -> Iterator[dict[str, int]]:
+        for row["id"] in range(3):  # on purpose
+            yield row
+
+    assert data.range(1).flat_map(thrice).take_all() == [{"id": 0}, {"id": 1}, {"id": 2}]

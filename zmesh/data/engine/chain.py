@@ -277,9 +277,9 @@ class Rows(Call):
                 try:
                     got = call()
                     if self.kind == FLAT_MAP:
-                        made.extend(got)
+                        made.extend(map(_copied, got))
                     else:
-                        made.append(got)
+                        made.append(_copied(got))
                 except Exception as error:
                     self.fail(error, task, row + index, item)
                     if self.kind == FILTER:
@@ -291,6 +291,11 @@ class Rows(Call):
                 yield table
             else:
                 yield table.filter([bool(one) for one in made])
+
+
+def _copied(row: Any) -> Any:
+    """Return a copy of a row, as the function may change its dict for the next one."""
+    return row.copy() if type(row) is dict else row
 
 
 class _Source:
