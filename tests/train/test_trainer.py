@@ -216,6 +216,15 @@ def test_of_the_dicts_of_all_ranks_the_first_is_kept_with_a_warning() -> None:
     assert result.checkpoint.to_dict() == {"rank": 0}
 
 
+def test_a_result_keeps_its_checkpoint_when_its_name_is_used_again() -> None:
+    def save(config: dict[str, int]) -> None:
+        train.report({}, train.Checkpoint.from_dict(config))
+
+    run = train.RunConfig(name="twice")
+    results = [DataParallelTrainer(save, train_loop_config={"x": x}, run_config=run).fit() for x in (1, 2)]
+    assert [one.checkpoint and one.checkpoint.to_dict() for one in results] == [{"x": 1}, {"x": 2}]
+
+
 def test_a_script_runs_by_itself_and_in_a_search() -> None:
     train.report({"loss": 1})
     assert train.get_checkpoint() is None

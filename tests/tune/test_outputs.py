@@ -407,3 +407,10 @@ def test_a_metric_too_large_for_a_float_fails_its_trial() -> None:
     assert "too large for a float" in str(results[0].error)
     assert results.best.config == {"x": 1.5}
     assert tune.Result.from_path(results[0].path).error is not None
+
+
+def test_searches_of_one_name_at_two_urls_are_not_mixed() -> None:
+    pytest.importorskip("fsspec", reason="in the extra `libraries`")
+    tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://one")
+    with pytest.raises(ConfigError, match="has the copy of memory://one/same on this host"):
+        tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://other")

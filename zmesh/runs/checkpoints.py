@@ -35,6 +35,16 @@ PIECE_BYTES = 64 * 2**20  # a larger checkpoint is several objects, so that it m
 # {(name of a file, where in it): what is there}. Bytes would be copied once more, for the pickle.
 Piece = dict[tuple[str, int], pickle.PickleBuffer]
 
+_living: "weakref.WeakValueDictionary[int, Checkpoint]" = weakref.WeakValueDictionary()  # {id(): checkpoint}
+
+
+def rename(folder: str, new: str) -> None:
+    """Rename the folder of a run. Its checkpoints that this program holds follow, or they would be the next run's."""
+    os.rename(folder, new)
+    for one in (ref() for ref in _living.valuerefs()):
+        if one is not None and one._path is not None and one._path.startswith(folder + os.sep):
+            one._path = new + one._path.removeprefix(folder)
+
 
 def folder_name(iteration: int) -> str:
     """Return how the folder is called that has the checkpoint of a report."""
@@ -70,6 +80,7 @@ class Checkpoint:
         self._values: dict[str, Any] = {}  # {name of a file: content} of `from_dict`, until it is written or shared
         self.is_kept = False  # whether its directory stays when the program ends
         self.is_lent = False  # whether its directory is a copy for this host; see `lent`
+        _living[id(self)] = self
 
     @classmethod
     def from_directory(cls, path: str | os.PathLike[str]) -> "Checkpoint":
@@ -295,6 +306,7 @@ class Checkpoint:
         self._path, self._files, self._storage = state["path"], state["files"], state["storage"]
         self._values = state["values"]
         self.is_kept, self.is_lent = False, state["lent"]
+        _living[id(self)] = self
 
 
 def drop(path: str) -> None:

@@ -25,6 +25,7 @@ from zmesh.util.placement_group import get_current_placement_group
 # What ends a stretch of work, as the thread of the function tells the thread of the slot.
 REPORTED, PAUSED, IDLE = "reported", "paused", "idle"
 
+CAUGHT_MAX = 3  # reports of a trial that is to end, until it is warned; `finally` blocks may make some
 UNSAVED_S_MAX = 0.1  # after more work than this, `report` waits until the driver has the checkpoint
 
 Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]  # (iteration, time.time(), seconds in all, ...)
@@ -77,6 +78,7 @@ class Running:
         taking: held while rows are taken or replaced.
         over: whether it has reached its own end, such as a limit of `stop`: then it does not go on later.
         has_asked: whether it has called `get_checkpoint`.
+        caught: how often it has reported since it was to end.
     """
 
     given: Given
@@ -99,6 +101,7 @@ class Running:
     stopped: bool = False
     over: bool = False
     has_asked: bool = False
+    caught: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
     taking: threading.Lock = field(default_factory=threading.Lock)
 
@@ -123,6 +126,9 @@ class Running:
 
     def _report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None, *, last: bool) -> None:
         if self.stopped:  # the function has caught the exception
+            self.caught += 1
+            if self.caught == CAUGHT_MAX:
+                warnings.warn("this trial is to end, but catches TrialStopped: write `except Exception`", stacklevel=4)
             raise TrialStopped
         if self.last is None and self.checkpoint is not None and not self.has_asked:
             warnings.warn("this trial should go on from tune.get_checkpoint(), but has begun anew", stacklevel=4)

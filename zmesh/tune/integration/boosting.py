@@ -43,7 +43,7 @@ class RoundCallback:
             return cls._booster(model_file=os.path.join(folder, filename or cls.CHECKPOINT_NAME))
 
     def _tell(
-        self, number: int, there: dict[str, Any], save: Callable[[str], Any], *, is_last: bool = False
+        self, number: int, there: dict[str, Any], save: Callable[[str], Any] | None, *, is_last: bool = False
     ) -> tuple[dict[str, Any], bool]:
         """Report a round, the first is 0. Return the metrics, and whether the model was saved with them."""
         metrics = chosen(self._metrics, there)

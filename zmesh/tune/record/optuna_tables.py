@@ -62,7 +62,12 @@ create view trial_user_attributes as
 """
 
 
-text = json.JSONEncoder(default=str, skipkeys=True).encode  # of what JSON does not know, its text
+def _plain(value: Any) -> Any:
+    """Return what JSON has for a value that it does not know: a list for an array, else its text."""
+    return value.tolist() if hasattr(value, "tolist") and not isinstance(value, type) else str(value)
+
+
+text = json.JSONEncoder(default=_plain, skipkeys=True).encode
 
 
 def goal_rows(goals: tuple[tuple[str, str], ...]) -> list[tuple[Any, ...]]:

@@ -26,7 +26,7 @@ from typing import Any
 import cloudpickle
 
 from zmesh.exceptions import ConfigError, ObjectLostError, TuneError
-from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name
+from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name, rename
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runs.storage import Storage
 from zmesh.tune.record import optuna_tables
@@ -36,6 +36,7 @@ from zmesh.tune.study import ERROR, RUNNING, TERMINATED, Trial
 
 FILE = "study.db"
 LOCK = ".lock"
+ORIGIN = ".url"  # has that of the storage
 CHECKPOINT_S = 10.0  # a running trial's newest checkpoint is written this often, and all that are kept at its end
 WARN_S = 60.0  # a disk that cannot be written is mentioned this often
 
@@ -81,6 +82,7 @@ class Record:
                 f"cannot write the results of the search: {error}. Choose another storage_path="
             ) from None
         self._take_lock()
+        self._check_storage()
         self._keepers = Keepers(folder) if is_shared else None
         self._elsewhere: dict[tuple[int, int], Checkpoint] = {}  # {(trial, report): checkpoint that other hosts have}
         self._base = self._open()
@@ -98,6 +100,17 @@ class Record:
         self._lock.truncate(0)
         self._lock.write(f"process {os.getpid()} on {socket.gethostname()}")
         self._lock.flush()
+
+    def _check_storage(self) -> None:
+        """Refuse a folder that has the files of a run with the same name at another URL."""
+        if self._storage is None:
+            return
+        origin = pathlib.Path(self.folder, ORIGIN)
+        if not origin.exists():
+            origin.write_text(self._storage.url)
+        elif (url := origin.read_text()) != self._storage.url:
+            self._lock.close()
+            raise ConfigError(f"{self.folder} has the copy of {url} on this host: remove it, or choose another name")
 
     def _open(self) -> sqlite3.Connection:
         """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere."""
@@ -393,7 +406,7 @@ def make_room(folder: str, storage: Storage | None) -> None:
             when = time.strftime("_until_%Y-%m-%d_%H-%M-%S", time.localtime(os.path.getmtime(folder)))
             endings = chain([when], (f"{when}_{number}" for number in count(2)))  # others may have ended in that second
             ending = next(one for one in endings if not os.path.exists(folder + one))
-            os.rename(folder, folder + ending)
+            rename(folder, folder + ending)
             if storage is not None:
                 storage.rename(ending)
 
