@@ -47,10 +47,8 @@ class Plan:
                 raise ConfigError("what was done stands in a log: name it with --joblog FILE")
             if given.retry_failed and not os.path.exists(given.joblog.removeprefix("+")):
                 raise ConfigError(f"--retry-failed: there is no log {given.joblog}")
-            if given.retry_failed and given.results:
-                raise ConfigError(
-                    "--results needs the arguments, which no log has: give them again, with --resume-failed"
-                )
+            if given.retry_failed and (given.results or given.transferfile or given.returned or given.trc):
+                raise ConfigError("files need the arguments, which no log has: give them again, with --resume-failed")
             self._done = joblog.Done(joblog.read(given.joblog), failed_again=not given.resume)
         command, sources = split_command_line(words)
         self._files = [*given.arg_file, *(one.file for one in sources if one.file is not None)]
@@ -126,21 +124,20 @@ class Plan:
                 text = self.template.fill(arguments, number)
             if self._done is not None and any(map(self._done.take, self._as_logged(text))):
                 continue
-            task = Task(text)
-            if self._needed or self._made:
-                names = [one.fill(arguments, number) for one in self._needed]
-                files = {name: copy_of(name) for name in names if os.path.isfile(name)}
-                for name in names:
-                    if name not in files:
-                        print(f"zmesh: job {number} runs without {name}, which is no file here", file=sys.stderr)
-                task = Task(
-                    text,
-                    files=files,
-                    made=tuple(one.fill(arguments, number) for one in self._made),
-                    cleanup=self._given.cleanup or bool(self._given.trc),
-                )
             tag = b"" if self._tag is None else os.fsencode(self._tag.fill(arguments, number)) + b"\t"
-            yield Job(number, arguments, task, tag=tag)
+            yield Job(number, arguments, self._with_files(Task(text), arguments, number), tag=tag)
+
+    def _with_files(self, task: Task, arguments: Sequence[str], number: int) -> Task:
+        """Return a task with the files that it needs, and the names of those that it makes."""
+        if not (self._needed or self._made):
+            return task
+        names = [one.fill(arguments, number) for one in self._needed]
+        files = {name: copy_of(name) for name in names if os.path.isfile(name)}
+        for name in names:
+            if name not in files:
+                print(f"zmesh: job {number} runs without {name}, which is no file here", file=sys.stderr)
+        made = tuple(one.fill(arguments, number) for one in self._made)
+        return task._replace(files=files, made=made, cleanup=self._given.cleanup or bool(self._given.trc))
 
     # Blocks of standard input, or of a file.
 
@@ -228,7 +225,8 @@ class Plan:
 
     def _block_job(self, number: int, given: Data | Part, sent: int) -> Job:
         tag = b"" if self._tag is None else os.fsencode(self._tag.fill(_NOTHING, number)) + b"\t"
-        return Job(number, [], Task(self.template.fill(_NOTHING, number), given=given), sent=sent, tag=tag)
+        task = self._with_files(Task(self.template.fill(_NOTHING, number), given=given), _NOTHING, number)
+        return Job(number, [], task, sent=sent, tag=tag)
 
 
 def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[[], bool] = lambda: False) -> Inputs:

@@ -365,6 +365,13 @@ def test_files_come_back_by_patterns_with_their_mode_and_missing_ones_are_named(
     assert ((tmp_path / "x.sh").stat().st_mode & 0o777, os.listdir(tmp_path / "folder")) == (0o700, ["a"])
 
 
+@pytest.mark.usefixtures("other")
+def test_files_come_back_from_jobs_that_get_blocks(tmp_path: Path) -> None:
+    words = ["--on", "other", "--wd", str(tmp_path / "there"), "--pipe", "-N1", "--return", "{#}.out", "cat > {#}.out"]
+    zmesh("map", *words, text="a\nb\n", cwd=tmp_path)
+    assert [(tmp_path / name).read_text() for name in ("1.out", "2.out")] == ["a\n", "b\n"]
+
+
 def test_jobs_go_to_the_others_of_the_chosen_hosts_if_one_dies(other: int) -> None:
     command = f"[ {{}} = 3 ] && kill -9 {other} 2> /dev/null; echo {{}}"
     done = zmesh("map", "-k", "--on", "other,default", command, text="".join(f"{n}\n" for n in range(20)))

@@ -59,7 +59,7 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
         for name in task.files.keys() - shared:
             stack.enter_context(_held(name, task.files[name], cleanup=task.cleanup))
         try:
-            yield lambda: {name: _read(name) if os.path.exists(name) else None for name in _made(task)}
+            yield lambda: {name: _read(name) if os.path.isfile(name) else None for name in _made(task)}
         finally:
             for name in _made(task) if task.cleanup else ():
                 if name not in task.files:
