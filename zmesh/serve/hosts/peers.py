@@ -15,7 +15,7 @@ from zmesh.serve.hosts.planting import Served
 
 AGAIN_S = 0.2  # pause before a host is asked again; doubled each time
 AGAIN_MAX_S = 2.0
-PLANT_AGAIN_S = 30.0  # the same after a keeper could not be made
+PLANT_AGAIN_S = 30.0  # the longest pause while a keeper cannot be made
 FIRST_S = 30.0  # so long the first replicas wait for hosts that do not answer
 
 _log = logging.getLogger("zmesh.serve")
@@ -75,17 +75,19 @@ class Peers:
     async def _hear(self, host: str) -> None:
         pause = AGAIN_S
         while host in self._members:
+            most = AGAIN_MAX_S
             try:
                 keeper = await self._find(host)
                 if keeper is not None:
                     await self._follow(host, keeper)
                     pause = AGAIN_S
             except MeshError as error:
-                _log.warning("application %s cannot be served by host %s: %s", self._served.name, host, error)
-                pause = PLANT_AGAIN_S
+                if pause <= AGAIN_MAX_S or pause == PLANT_AGAIN_S:
+                    _log.warning("application %s cannot be served by host %s: %s", self._served.name, host, error)
+                pause, most = max(pause, AGAIN_MAX_S), PLANT_AGAIN_S  # the host may only have stood still
             self._asked[host].set()
             await asyncio.sleep(pause)
-            pause = min(2 * pause, AGAIN_MAX_S)
+            pause = min(2 * pause, most)
         del self._listening[host], self._asked[host]
 
     async def _find(self, host: str) -> Any:
