@@ -340,3 +340,10 @@ def test_a_function_may_change_the_row_that_it_has_given() -> None:
             yield row
 
     assert data.range(1).flat_map(thrice).take_all() == [{"id": 0}, {"id": 1}, {"id": 2}]
+
+
+def test_a_dataset_keeps_the_values_that_its_array_or_frame_had() -> None:
+    frame, array = pytest.importorskip("pandas", reason="needs pandas").DataFrame({"data": [0]}), np.zeros(1, int)
+    both = data.from_numpy(array).union(data.from_pandas(frame))
+    array[0] = frame.loc[0, "data"] = 1
+    assert both.sum() == 0

@@ -1,6 +1,7 @@
 """How datasets begin: `from_*` takes what is in memory, `read_*` reads files. Names and defaults are Ray's."""
 
 import builtins
+import copy
 import functools
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -156,12 +157,17 @@ def from_arrow(tables: Any, *, override_num_blocks: int | None = None) -> Datase
 
 def from_pandas(dfs: Any, *, override_num_blocks: int | None = None) -> Dataset:
     """Return the dataset of a pandas.DataFrame, or of several. Their indexes are left out."""
-    return _of_tables([blocks.from_batch(one, "from_pandas") for one in _all(dfs)], "from_pandas", override_num_blocks)
+    tables = [blocks.from_batch(copy.deepcopy(one), "from_pandas") for one in _all(dfs)]
+    return _of_tables(tables, "from_pandas", override_num_blocks)
 
 
 def from_numpy(ndarrays: Any, *, override_num_blocks: int | None = None) -> Dataset:
-    """Return the dataset of an array, or of several: a row for each entry of the first dimension, in `data`."""
-    tables = [blocks.from_batch({"data": np.asarray(one)}, "from_numpy") for one in _all(ndarrays)]
+    """Return the dataset of an array, or of several: a row for each entry of the first dimension, in `data`.
+
+    Arrays are copied, as the program may change them before the dataset runs; not so one that is read-only.
+    """
+    arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _all(ndarrays))]
+    tables = [blocks.from_batch({"data": one}, "from_numpy") for one in arrays]
     return _of_tables(tables, "from_numpy", override_num_blocks)
 
 
