@@ -156,3 +156,19 @@ def test_keepers_get_the_rows_without_waiting_for_the_next_look_for_hosts(
             return False
 
         until(has_rows)
+
+
+@pytest.mark.parametrize(("is_new", "found"), [(False, 1), (True, None)])
+def test_a_new_search_ignores_a_copy_of_one_that_has_ended(
+    mesh: Nodes, tmp_path: pathlib.Path, is_new: bool, found: int | None
+) -> None:
+    folder = tmp_path / "study"
+    with zmesh.init(mesh.all[0].name):
+        with contextlib.closing(Record(str(folder))) as record:
+            record.note(mark=1)
+            content = keepers.snapshot(record._base)
+        shutil.rmtree(folder)
+        stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{folder}:0", num_cpus=0).remote()
+        zmesh.get(stale.begin.remote(content, {}))
+        with contextlib.closing(Record(str(folder), is_shared=True, is_new=is_new)) as record:
+            assert record.facts().get("mark") == found

@@ -281,9 +281,8 @@ class Tuner:
         folder = self._folder or run.folder(name)
         storage = self._storage or run.storage(folder)
         self._ran_in = folder, storage
-        if self._resumes is None:
-            make_room(folder, storage)
-        record = Record(folder, storage, is_shared=True)
+        is_new = self._resumes is None and make_room(folder, storage)
+        record = Record(folder, storage, is_shared=True, is_new=is_new)
         try:
             study = self._study(record, name)
             record.note(checkpoints=asdict(run.checkpoint_config))

@@ -68,8 +68,7 @@ class Run:
         self.name = os.path.basename(self.folder)
         self._callbacks, self._context = list(config.callbacks), TrainRunContext(config)
         storage = config.storage(self.folder)
-        make_room(self.folder, storage)
-        self._record = Record(self.folder, storage, is_shared=True)
+        self._record = Record(self.folder, storage, is_shared=True, is_new=make_room(self.folder, storage))
         if self._record.facts().setdefault("trainable", KIND) != KIND:
             self._record.close()
             raise ConfigError(f"there is a search in {self.folder}: choose another name")

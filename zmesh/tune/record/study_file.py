@@ -58,12 +58,15 @@ class Record:
         folder: where they lie; it is made if it is missing.
         storage: where they are copied to, if `storage_path` is a URL.
         is_shared: whether other hosts of the mesh keep copies, too.
+        is_new: a run of this name has ended. A copy of it may be left on a host that was cut off then.
 
     Raises:
         ConfigError: another program runs the search, or the folder cannot be written.
     """
 
-    def __init__(self, folder: str, storage: Storage | None = None, *, is_shared: bool = False) -> None:
+    def __init__(
+        self, folder: str, storage: Storage | None = None, *, is_shared: bool = False, is_new: bool = False
+    ) -> None:
         self.folder = folder
         self._storage = storage
         self._sender = ThreadPoolExecutor(1, "tune-storage") if storage is not None else None
@@ -85,7 +88,7 @@ class Record:
         self._check_storage()
         self._keepers = Keepers(folder) if is_shared else None
         self._elsewhere: dict[tuple[int, int], Checkpoint] = {}  # {(trial, report): checkpoint that other hosts have}
-        self._base = self._open()
+        self._base = self._open(is_new=is_new)
 
     def _take_lock(self) -> None:
         try:
@@ -112,7 +115,7 @@ class Record:
             self._lock.close()
             raise ConfigError(f"{self.folder} has the copy of {url} on this host: remove it, or choose another name")
 
-    def _open(self) -> sqlite3.Connection:
+    def _open(self, *, is_new: bool) -> sqlite3.Connection:
         """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere."""
         path = os.path.join(self.folder, FILE)
         try:
@@ -121,7 +124,7 @@ class Record:
             copies = [] if self._keepers is None else self._keepers.read()
             if self._storage is not None:
                 copies.append((self._storage.read(FILE) or b"", {}))
-            for content, checkpoints in copies:
+            for content, checkpoints in [] if is_new else copies:
                 version = int.from_bytes(content[60:64], "big")  # Source: SQLite's file format
                 if version > ours:
                     base.close()
@@ -396,8 +399,8 @@ def _trials(
     return list(trials.values())
 
 
-def make_room(folder: str, storage: Storage | None) -> None:
-    """Move a run of the same name aside if it had ended."""
+def make_room(folder: str, storage: Storage | None) -> bool:
+    """Move a run of the same name aside if it had ended, and return whether that was so."""
     if Record.is_in(folder) or (storage is not None and storage.read(FILE)):
         record = Record(folder, storage)
         ended = record.facts().get("ended")
@@ -409,6 +412,8 @@ def make_room(folder: str, storage: Storage | None) -> None:
             rename(folder, folder + ending)
             if storage is not None:
                 storage.rename(ending)
+            return True
+    return False
 
 
 def _connect(path: str) -> sqlite3.Connection:
