@@ -3,7 +3,7 @@
 Headers that tell the length of the body leave with its first part, so a short answer is one packet. Those of a stream
 leave at once.
 
-Source: the specification of ASGI, "HTTP & WebSocket ASGI Message Format", version 2.3.
+Source: the specification of ASGI, "HTTP & WebSocket ASGI Message Format", version 2.4.
 """
 
 import asyncio
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 _LINES = {one.value: b"HTTP/1.1 %d %b\r\n" % (one.value, one.phrase.encode()) for one in HTTPStatus}
 _WITHOUT_BODY = (204, 304)  # Source: RFC 9112, 6.3
-# After so many messages that nobody reads, an app that never waits is made to: else it would not hear of the end.
-UNREAD_MAX = 16
 SPOOLED_BYTES_MAX = 1_000_000_000  # of all bodies in the files of a replica; beyond it a request reads its own
 PIECE_BYTES = 256 * 1024  # an app receives so much of such a file at a time
 _FAILED = b"Internal Server Error"
@@ -99,11 +97,12 @@ class Exchange:
         request_id: for a header of the answer.
         status: of the answer; 0: there is none yet.
         continues: the client sends the body when it is told to.
+        is_disconnected: it has left.
     """
 
     __slots__ = (
         *("scope", "request_id", "status", "continues", "is_ready", "_connection", "_stays", "_body", "_taken"),
-        *("_disconnected", "_unread", "_complete", "_news", "_head", "_left", "_is_stream", "_is_chunked", "_spool"),
+        *("is_disconnected", "_complete", "_news", "_head", "_left", "_is_stream", "_is_chunked", "_spool"),
     )
 
     def __init__(self, connection: "Connection", scope: dict[str, Any], *, stays: bool) -> None:
@@ -117,8 +116,7 @@ class Exchange:
         self._body = b""  # what the app has not received yet
         self._spool: Spool | None = None  # what comes before that
         self._taken = False  # the app has received the whole body
-        self._disconnected = self._complete = False
-        self._unread = 0  # messages sent since the client has left
+        self.is_disconnected = self._complete = False
         self._news: asyncio.Event | None = None  # set when there is something to receive
         self._head = b""  # of the answer, not written yet
         self._left = 0  # bytes that the answer still has
@@ -164,7 +162,7 @@ class Exchange:
 
     def disconnect(self) -> None:
         """The client has left."""
-        self._disconnected = True
+        self.is_disconnected = True
         self._drop_spool()
         self._tell()
 
@@ -181,7 +179,7 @@ class Exchange:
         except Exception as error:
             how = "failed" if self._complete else "failed in mid-answer"  # an app may answer, and then raise
             log_failure(f"request {self.request_id.decode('latin-1')} of {self.scope['path']} {how}", error)
-        if self._disconnected or self._complete:
+        if self.is_disconnected or self._complete:
             return
         if self.status:
             self._connection.transport.close()
@@ -201,7 +199,7 @@ class Exchange:
             if self._spool is not None and (piece := self._spool.read()):
                 return {"type": "http.request", "body": piece, "more_body": True}
             self._drop_spool()
-        while not (self._disconnected or self._complete):
+        while not (self.is_disconnected or self._complete):
             if self._body or (self.is_ready and not self._taken):
                 body, self._body = self._body, b""
                 self._taken = self.is_ready
@@ -217,15 +215,13 @@ class Exchange:
 
         Raises:
             RuntimeError: this is not what has to follow.
+            OSError: the client has left.
         """
         connection = self._connection
         if connection.drained is not None:
             await connection.drained.wait()
-        if self._disconnected:
-            self._unread += 1
-            if self._unread > UNREAD_MAX:
-                await asyncio.sleep(0)
-            return
+        if self.is_disconnected:
+            raise ConnectionResetError("the client has left")  # so a stream needs no second task that listens for it
         if self._is_chunked and message["type"] == "http.response.body":  # most often
             body = message.get("body")
             chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty one would be the last

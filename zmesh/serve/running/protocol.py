@@ -81,7 +81,7 @@ class Connection(asyncio.BufferedProtocol):
         told = {name: transport.get_extra_info(name) for name in ("sockname", "peername")}
         self._about = {
             "type": "http",
-            "asgi": {"version": "3.0", "spec_version": "2.3"},
+            "asgi": {"version": "3.0", "spec_version": "2.4"},
             "server": told["sockname"] and tuple(told["sockname"][:2]),
             "client": told["peername"] and tuple(told["peername"][:2]),
             "scheme": "http" if transport.get_extra_info("sslcontext") is None else "https",

@@ -15,6 +15,7 @@ from email.utils import formatdate
 from typing import Any
 
 from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
 
 import zmesh.serve.context as context
 from zmesh.exceptions import MeshError
@@ -363,6 +364,8 @@ class WebServer:
         except asyncio.CancelledError:
             return  # its client has left, and nobody else cancels it
         except Exception as error:
+            if answer.is_disconnected and isinstance(error, OSError | ClientDisconnect):
+                return
             if answer.status:
                 raise  # where it is logged
             await _say(kind, answer.send, *self._told(error, about.request_id, path))
@@ -561,6 +564,7 @@ class _Answer:
         self._send = send
         self.request_id = b""
         self.status = 0
+        self.is_disconnected = False  # its task is cancelled instead
 
     async def send(self, message: Any) -> None:
         """Send a message of ASGI."""
