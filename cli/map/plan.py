@@ -131,13 +131,15 @@ class Plan:
         """Return a task with the files that it needs, and the names of those that it makes."""
         if not (self._needed or self._made):
             return task
-        names = [one.fill(arguments, number) for one in self._needed]
+        names = _names(self._needed, arguments, number)
         files = {name: copy_of(name) for name in names if os.path.isfile(name)}
         for name in names:
             if name not in files:
                 print(f"zmesh: job {number} runs without {name}, which is no file here", file=sys.stderr)
-        made = tuple(one.fill(arguments, number) for one in self._made)
-        return task._replace(files=files, made=made, cleanup=self._given.cleanup or bool(self._given.trc))
+        made = _names(self._made, arguments, number)
+        folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, made)}))
+        cleanup = self._given.cleanup or bool(self._given.trc)
+        return task._replace(files=files, made=made, cleanup=cleanup, folders=folders)
 
     # Blocks of standard input, or of a file.
 
@@ -243,6 +245,15 @@ def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[
         meanwhile=meanwhile,
     )
     return read([*(Source(file=name) for name in given.arg_file), *sources], how)
+
+
+def _names(templates: Sequence[Template], arguments: Sequence[str], number: int) -> tuple[str, ...]:
+    """Return the files of a job: where `{}` stands for several arguments, one for each."""
+    names: list[str] = []
+    for one in templates:
+        each = [arguments] if one.has_positions or not arguments else [[argument] for argument in arguments]
+        names += [one.fill(some, number) for some in each]
+    return tuple(filter(None, dict.fromkeys(names)))
 
 
 def shuffled(items: Iterable[T]) -> list[T]:

@@ -124,6 +124,14 @@ def _value(record: Record, names: list[str]) -> Any:
     return record[0] if len(record) == 1 else record
 
 
+def _local_modules() -> list[str]:
+    """Return the files and directories of the modules and packages that were imported from this directory."""
+    here = os.getcwd()
+    files = (getattr(module, "__file__", None) or "" for name, module in list(sys.modules.items()) if "." not in name)
+    paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
+    return [path for path in paths if os.path.dirname(path) == here]
+
+
 def run_lines(words: Sequence[str], given: Settings) -> int:
     """Run --py or --call."""
     out, sys.stdout = streams()[0], sys.stderr  # what modules and workers print is no result
@@ -141,11 +149,18 @@ def run_lines(words: Sequence[str], given: Settings) -> int:
     found = read_inputs(sources, given)
     if given.shuf:
         found.records = iter(shuffled(found.records))
+    # Another host may have a directory of this name, as for the files of earlier jobs, but not the modules.
+    modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
     slots = slots_of(given.jobs, cpus)
     return run(
         out,
-        zmesh.remote(function).options(num_cpus=share_of(slots, cpus), name="Python", max_retries=1),
+        zmesh.remote(function).options(
+            num_cpus=share_of(slots, cpus),
+            name="Python",
+            max_retries=1,
+            runtime_env={"py_modules": modules} if modules else None,
+        ),
         found,
         keep_order=given.keep_order,
         batch=given.batch,

@@ -15,6 +15,7 @@ import zmesh
 from zmesh.exceptions import ConfigError
 
 from .amounts import load_of, share_of, size_of, slots_of
+from .arguments.inputs import split_command_line
 from .jobs import process, worker
 from .jobs.inherited import Inherited
 from .jobs.task import INLINE_BYTES, INSIDE, Ended, Surroundings, Task
@@ -22,7 +23,7 @@ from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
 
-AHEAD_MAX = 64  # pieces of live output that nobody has read; then the job waits, and others may have its CPU
+AHEAD_MAX = 64  # pieces of live output that are not read yet; then the job waits, and others may have its CPU
 NAME_MAX = 40  # characters
 
 Submit = Callable[[Sequence[Task]], Any]  # starts jobs, and returns the generator of what becomes of them
@@ -33,7 +34,9 @@ class Place:
 
     def __init__(self, words: Sequence[str], given: Settings) -> None:
         self._given = given
-        self.live = (given.line_buffer or given.ungroup) and not given.results  # live output is not kept
+        # Live output is not kept; and with -k nothing is heard of a job before its turn, not even that it has failed.
+        is_kept = given.results or (given.keep_order and given.halt != "never")
+        self.live = (given.line_buffer or given.ungroup) and not is_kept
         self.ended = Ended()
         self._dead: set[str] = set()  # IDs of members
         is_held_back = self.live and not given.keep_order  # with -k a job would wait until all before it have ended
@@ -42,14 +45,16 @@ class Place:
         self._around = surroundings(
             given.workdir,
             carried=frozenset(os.environb if "_" in carried else map(os.fsencode, carried)),
-            nice=given.nice or 0,
+            nice=given.nice,
             load=load_of(given.load) if given.load else None,
             memory_free=size_of(given.memfree) if given.memfree else 0,
             ended=self.ended.path,
             piece_bytes=INLINE_BYTES - 1024 if is_held_back else INLINE_BYTES,
         )
-        command = " ".join(itertools.takewhile(lambda word: not word.startswith(":::"), words))
-        self._function = job_function(self._around, command, live=self.live)
+        command, sources = split_command_line(words)
+        if self._around.inherited.openings(" ".join(itertools.chain(command, *(one.words for one in sources)))):
+            given.on = given.on or (self._around.node,)  # other hosts do not have what `<(...)` names
+        self._function = job_function(self._around, " ".join(command), live=self.live)
         if is_held_back:
             self._function = self._function.options(generator_backpressure=AHEAD_MAX)
         # Nothing to do: a worker starts while this program imports what it needs next, and asks for the members.

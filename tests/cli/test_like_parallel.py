@@ -239,6 +239,7 @@ RUNS: list[tuple[str, bytes]] = [
     ("-k --pipepart -a numbers -a numbers --block 100 wc", b""),
     ("-k --pipe --block 1Ki wc", NUMBERS * 100),
     ("-k -j2 --halt now,fail=1 'sleep {}; echo {}; test {} != 0' ::: 99 0 1", b""),
+    ("-k -j2 --lb --halt now,fail=1 'sleep {}; test {} != 0' ::: 99 0 1", b""),
     ("-k --timeout 99999d echo ::: 1", b""),
     ("-k -I @ echo 'x{1}' {1.} @ ::: a.b", b""),
     ("-k --wd / pwd ::: 1", b""),

@@ -248,7 +248,7 @@ def test_a_module_that_fails_is_told_in_one_line(tmp_path: Path, words: list[str
         "taskset -c 0 MAP 'nproc #' ::: a",
         "ulimit -S -v 8000000 -s 4096; MAP 'ulimit -v -s #' ::: a",
         "MAP -k cat ::: <(echo a) <(echo b)",
-        "MAP -j1 'echo {} >&3' ::: a b 3> three; cat three",
+        "rm -f log; { MAP -j1 'echo {} >&3' ::: a b; echo c >&3; } 3>> log; cat log",
     ],
 )
 def test_jobs_inherit_what_children_of_the_caller_would(tmp_path: Path, line: str) -> None:
@@ -370,6 +370,26 @@ def test_files_come_back_from_jobs_that_get_blocks(tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path / "there"), "--pipe", "-N1", "--return", "{#}.out", "cat > {#}.out"]
     zmesh("map", *words, text="a\nb\n", cwd=tmp_path)
     assert [(tmp_path / name).read_text() for name in ("1.out", "2.out")] == ["a\n", "b\n"]
+
+
+@pytest.mark.usefixtures("other")
+def test_each_of_several_arguments_is_a_file_that_travels(tmp_path: Path) -> None:
+    (tmp_path / "out").mkdir()
+    for name in "ab":
+        (tmp_path / name).write_text(name)
+    words = ["--on", "other", "--wd", str(tmp_path / "there"), "-n2", "--trc", "out/{}", "cp {} out/", ":::", "a", "b"]
+    assert zmesh("map", *words, cwd=tmp_path).stderr == ""
+    assert [(tmp_path / "out" / name).read_text() for name in "ab"] == ["a", "b"]
+
+
+@pytest.mark.usefixtures("other")
+def test_with_other_hosts_descriptors_stay_here_and_modules_are_sent(tmp_path: Path) -> None:
+    line = f"{ZMESH} map -k -j4 cat ::: <(echo a) <(echo b) <(echo c) <(echo d)"
+    assert subprocess.check_output(["bash", "-c", line], timeout=60).split() == [b"a", b"b", b"c", b"d"]
+    (tmp_path / "mine.py").write_text("def where(x): return __file__")
+    found = zmesh("map", "--call", "mine:where", text="a\n", cwd=tmp_path).stdout
+    assert found.endswith("/mine.py\n")
+    assert not found.startswith(str(tmp_path))
 
 
 def test_jobs_go_to_the_others_of_the_chosen_hosts_if_one_dies(other: int) -> None:

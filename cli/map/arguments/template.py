@@ -107,6 +107,11 @@ class Template:
         """Whether a command says in which place it runs."""
         return any(which == "%" for _, places in self._pieces for which, _ in places)
 
+    @property
+    def has_positions(self) -> bool:
+        """Whether it names an argument by its position."""
+        return any(which not in ("", "#", "%") for _, places in self._pieces for which, _ in places)
+
     def fill(self, arguments: Sequence[str], number: int = 1) -> str:
         """Return the command; SLOT stands in it for the place where it will run."""
         filled = []

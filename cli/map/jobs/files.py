@@ -58,13 +58,14 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
     with contextlib.ExitStack() as stack:
         for name in task.files.keys() - shared:
             stack.enter_context(_held(name, task.files[name], cleanup=task.cleanup))
+        for folder in task.folders:
+            os.makedirs(folder, exist_ok=True)
         try:
             yield lambda: {name: _read(name) if os.path.isfile(name) else None for name in _made(task)}
         finally:
-            for name in _made(task) if task.cleanup else ():
-                if name not in task.files:
-                    with contextlib.suppress(FileNotFoundError):
-                        os.unlink(name)
+            for name in {*task.made} - {*task.files} if task.cleanup else ():
+                with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # that may have files of other jobs
+                    os.unlink(name)
 
 
 def _made(task: Task) -> Iterator[str]:

@@ -59,6 +59,7 @@ class Task(NamedTuple):
     files: Mapping[str, Copy] = {}  # to be there before it starts, if this is another host
     made: tuple[str, ...] = ()  # files that are to come back from there
     cleanup: bool = False  # and are deleted there afterwards, as are the first ones
+    folders: tuple[str, ...] = ()  # of those, which the host of the program has
 
 
 class Outcome(NamedTuple):
@@ -107,7 +108,7 @@ class Surroundings:
     inherited: Inherited
     carried: frozenset[bytes] = frozenset()  # what of it is set on other nodes too
     shell: str = "/bin/sh"
-    nice: int = 0
+    nice: int | None = None
     load: float | None = None  # no job starts while the host's is higher
     memory_free: int = 0  # nor while it has fewer bytes
     ended: str = ""  # where Ended is
