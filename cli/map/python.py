@@ -33,7 +33,8 @@ def expression(text: str) -> Callable[[Any], Any]:
     try:
         tree = ast.parse(text.strip(), "--py", "eval")
     except SyntaxError as error:
-        raise ConfigError(f"--py {text}: {error.msg}, at character {error.offset or len(text)}") from None
+        hint = "; it is one expression, and modules need no import" if re.match(r"\s*(import|from) ", text) else ""
+        raise ConfigError(f"--py {text}: {error.msg}, at character {error.offset or len(text)}{hint}") from None
     bound = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
     bound |= {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)} | {*NAMES, *vars(builtins)}
     dotted = {ast.unparse(node) for node in ast.walk(tree) if isinstance(node, ast.Name | ast.Attribute)}
@@ -76,6 +77,8 @@ def named(text: str) -> Callable[[Any], Any]:
     module, _, name = text.partition(":")
     if not module or not name:
         raise ConfigError(f"--call {text}: say MODULE:FUNCTION, e.g. os.path:getsize")
+    if module.endswith(".py") and os.path.isfile(module):
+        raise ConfigError(f"--call {text}: name the module, not its file: {module[:-3].replace('/', '.')}:{name}")
     try:
         found: Any = functools.reduce(getattr, name.split("."), _imported(module, "--call"))
     except (ImportError, AttributeError) as error:

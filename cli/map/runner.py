@@ -212,6 +212,8 @@ class Runner:
                     self._lose(job, error)
                 self._give_back(batch, len(batch.jobs))
             else:
+                for job in batch.jobs:
+                    job.tries = 1  # a member that has died does not come back
                 self._fail(batch, error)
         except WorkerDiedError as error:
             self._take(self._ended.of(batch.slot)[batch.ended :], batch)

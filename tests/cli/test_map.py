@@ -140,8 +140,8 @@ def test_an_error_names_its_line_and_the_others_are_done() -> None:
 
 
 def test_a_line_that_exits_costs_only_itself() -> None:
-    done = zmesh("map", "-k", "--py", "sys.exit(3) if x == 'b' else x", text="a\nb\nc\n")
-    assert (done.stdout, done.stderr, done.returncode) == ("a\nc\n", "zmesh: 'b': SystemExit: 3\n", 1)
+    done = zmesh("map", "-k", "--py", "sys.exit(int(x)) if x.isdigit() else x", text="a\n3\n0\nc\n")
+    assert (done.stdout, done.stderr, done.returncode) == ("a\nc\n", "zmesh: '3': SystemExit: 3\n", 1)
 
 
 def test_blocks_that_were_done_are_left_out(tmp_path: Path) -> None:
@@ -406,6 +406,13 @@ def test_a_command_ends_on_the_other_hosts_if_one_dies(other: int, tmp_path: Pat
         words = [ZMESH, "exec", "--all", "--", command]
         done = subprocess.run(words, stdout=subprocess.PIPE, stderr=said, cwd=tmp_path, timeout=60, check=False)
     assert (done.stdout, done.returncode) == (b"default\tended\n", 1)
+
+
+def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) -> None:
+    words = ["--on", "other", "--wd", str(tmp_path), "-j1", "--retries", "0", f"kill -9 {other}; sleep 60; echo"]
+    done = zmesh("map", *words, ":::", "a", "b")
+    assert (done.stdout, done.returncode) == ("", 2)
+    assert "job 2: " in done.stderr
 
 
 def test_a_file_to_transfer_that_is_missing_is_named(tmp_path: Path) -> None:

@@ -64,6 +64,8 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
             texts = [f"{show(text)}\n" for text in (result if several else [result]) if text is not None]
             return _taken(printed) + "".join(texts), ""
         except (Exception, SystemExit) as error:
+            if isinstance(error, SystemExit) and not error.code:  # as the main function of a script ends
+                return _taken(printed), ""
             return _taken(printed), f"{reprlib.repr(given)}: {type(error).__name__}: {error}"
         finally:
             sys.stdout = before
