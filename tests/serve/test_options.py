@@ -198,9 +198,11 @@ def test_ctrl_c_does_not_end_a_version_that_has_taken_over(monkeypatch: pytest.M
 
     def interrupted(refs: Any, **options: Any) -> Any:
         value = get(refs, **options)
-        if value is None and threading.current_thread() is main:  # of the start
+        if threading.current_thread() is main:
             monkeypatch.undo()
-            raise KeyboardInterrupt
+            if serve.get_app_handle("default").remote().result(timeout_s=30) == 2:  # the start has just ended
+                raise KeyboardInterrupt
+            monkeypatch.setattr(zmesh.api, "get", interrupted)
         return value
 
     monkeypatch.setattr(zmesh.api, "get", interrupted)

@@ -201,9 +201,6 @@ class Keeper:
         """Wait until the application takes requests on this host."""
         await self._until(lambda: self._joined)
 
-    async def known(self) -> None:
-        """Return when the constructor has run."""
-
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
             await self._news.wait()

@@ -93,5 +93,5 @@ def moved(http: HTTPOptions, home: str, host: str) -> HTTPOptions:
 
 def _plant(served: Served, host: str) -> Any:
     made = keeper(served, host, door(moved(served.http, served.home, host), host))
-    api.get(made.known.remote())
+    api.get(made.__zmesh_ready__.remote())
     return made
