@@ -114,6 +114,7 @@ class Runner:
         self._usual = BATCH_S  # seconds that a job took of late
         self._order: deque[Job] = deque()  # of all that are not shown yet, with keep_order
         self._held = 0  # bytes of those that have ended
+        self._returned: dict[tuple[str, str], int] = {}  # see _write_files
         self._seconds: list[float] = []  # that each job took, with timeout_share
 
     def run(self) -> int:
@@ -204,9 +205,9 @@ class Runner:
                 self._take(zmesh.get(next(found)), batch)
                 if self._halt.now:
                     return
-        except (NodeDiedError, TaskUnschedulableError) as error:
+        except (NodeDiedError, ObjectLostError, TaskUnschedulableError) as error:
             zmesh.nodes()  # raises the same if it was our node: then no job can run
-            has_died = isinstance(error, NodeDiedError)
+            has_died = not isinstance(error, TaskUnschedulableError)
             if self._manner.again and (self._leave_out_dead() or has_died):
                 for job in batch.jobs if has_died else ():
                     self._lose(job, error)
@@ -246,7 +247,7 @@ class Runner:
                 batch.ended += 1
                 job = batch.jobs.popleft()
                 try:
-                    _write_files(job, outcome)
+                    _write_files(job, outcome, self._returned)
                     self._end(job, self._fetched(outcome))
                 except ObjectLostError as error:
                     self._lose(job, f"its output is lost: {error}")
@@ -349,12 +350,19 @@ class Runner:
         return share * statistics.median(self._seconds)
 
 
-def _write_files(job: Job, outcome: Outcome) -> None:
-    """Write the files that have come back from another host."""
+def _write_files(job: Job, outcome: Outcome, returned: dict[tuple[str, str], int]) -> None:
+    """Write the files that have come back from another host.
+
+    Args:
+        returned: {(host, name): when it was changed there} of those that a pattern or a directory has brought. A job
+            may bring the half-written file of another, and be heard of after that one.
+    """
     for name, copy in outcome.files.items():
         if copy is None:
             print(f"zmesh: job {job.number} has made no {name} on {outcome.host}", file=sys.stderr)
-        else:
+        elif copy.stamp[2] >= returned.get((outcome.host, name), 0):
+            if name not in job.task.made:
+                returned[outcome.host, name] = copy.stamp[2]
             with naming(name):
                 files.write(name, copy)
 

@@ -366,6 +366,24 @@ def test_files_come_back_by_patterns_with_their_mode_and_missing_ones_are_named(
 
 
 @pytest.mark.usefixtures("other")
+def test_what_comes_back_spares_originals_and_what_links_lead_to(tmp_path: Path) -> None:
+    (tmp_path / "kept").mkdir()
+    for name in ("s.txt", "kept/genome"):
+        (tmp_path / name).write_text("old")
+    command = "mkdir run; ln -s ../../kept run/db; ln -s ../kept latest; cp {} s.out; printf edited > ../{}"
+    wanted = ["--return", "s.*", "--return", "run/*", "--return", "latest", "--cleanup"]
+    zmesh("map", "--on", "other", "--wd", "there", "--tf", "{}", *wanted, command, ":::", "s.txt", cwd=tmp_path)
+    assert [(tmp_path / name).read_text() for name in ("s.txt", "s.out", "kept/genome")] == ["edited", "old", "old"]
+
+
+@pytest.mark.usefixtures("other")
+def test_an_older_state_of_a_file_does_not_replace_the_one_that_has_come_back(tmp_path: Path) -> None:
+    jobs = ["printf whole > a.out", "printf half > a.out; touch -d '1 minute ago' a.out"]
+    zmesh("map", "--on", "other", "--wd", "there", "-j1", "--return", "*.out", ":::", *jobs, cwd=tmp_path)
+    assert [(tmp_path / name).read_text() for name in ("a.out", "there/a.out")] == ["whole", "half"]
+
+
+@pytest.mark.usefixtures("other")
 def test_files_come_back_from_jobs_that_get_blocks(tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path / "there"), "--pipe", "-N1", "--return", "{#}.out", "cat > {#}.out"]
     zmesh("map", *words, text="a\nb\n", cwd=tmp_path)
@@ -406,6 +424,14 @@ def test_a_command_ends_on_the_other_hosts_if_one_dies(other: int, tmp_path: Pat
         words = [ZMESH, "exec", "--all", "--", command]
         done = subprocess.run(words, stdout=subprocess.PIPE, stderr=said, cwd=tmp_path, timeout=60, check=False)
     assert (done.stdout, done.returncode) == (b"default\tended\n", 1)
+
+
+def test_a_job_runs_again_if_its_lines_wait_for_their_turn_on_a_host_that_dies(other: int, tmp_path: Path) -> None:
+    first = f"until [ -e done ]; do sleep .01; done; sleep .2; kill -9 {other}"
+    words = ["--on", "default,other", "-k", "--line-buffer", ":::", first, "seq 300000; touch done"]
+    done = zmesh("map", *words, cwd=tmp_path)
+    assert (done.stdout.split()[-300000:], done.returncode) == ([str(n) for n in range(1, 300001)], 0)
+    assert "job 2 runs again" in done.stderr
 
 
 def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Files that travel with a job: to another host before it starts, and back when it has ended."""
 
 import contextlib
+import errno
 import fcntl
 import functools
 import os
@@ -29,6 +30,8 @@ def write(name: str, copy: Copy) -> None:
     """Write a file, and make the directory that it is in. Those that read one of that name go on undisturbed."""
     if _stamp(name) == copy.stamp:  # both hosts share it
         return
+    if os.path.isdir(name):
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
     folder = os.path.dirname(name) or "."
     os.makedirs(folder, exist_ok=True)
     begun = os.path.join(folder, f".zmesh-{os.urandom(8).hex()}")
@@ -54,6 +57,10 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
     if around.at_home:
         yield dict
         return
+
+    def is_new(name: str) -> bool:
+        return name not in task.files or _stamp(name)[1:] != task.files[name].stamp[1:]
+
     shared = {name for name, copy in task.files.items() if _stamp(name) == copy.stamp}  # the files themselves
     with contextlib.ExitStack() as stack:
         for name in task.files.keys() - shared:
@@ -61,7 +68,7 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
         for folder in task.folders:
             os.makedirs(folder, exist_ok=True)
         try:
-            yield lambda: {name: _read(name) if os.path.isfile(name) else None for name in _made(task)}
+            yield lambda: {name: _read(name) if os.path.isfile(name) else None for name in _made(task) if is_new(name)}
         finally:
             for name in {*task.made} - {*task.files} if task.cleanup else ():
                 with contextlib.suppress(FileNotFoundError, IsADirectoryError):  # that may have files of other jobs
