@@ -300,7 +300,8 @@ class Store:
                 why = (
                     f"(a segment of {size:,}), and {free:,} of {capacity:,} are free; {segments:,} segments are in use"
                 )
-                why += ". Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init()."
+                why += ". Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init()"
+                why += " (in the shell: `zmesh drop`, `zmesh up --store-memory`)."
                 raise full(why, nbytes, free, capacity, spilling)
             time.sleep(max(0.0, min(pause, left)))
             pause = min(2 * pause, 0.05)
