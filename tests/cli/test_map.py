@@ -434,6 +434,21 @@ def test_a_job_runs_again_if_its_lines_wait_for_their_turn_on_a_host_that_dies(o
     assert "job 2 runs again" in done.stderr
 
 
+@pytest.mark.usefixtures("other")
+def test_jobs_on_another_host_use_the_node_that_runs_them() -> None:
+    assert zmesh("map", "--on", "other", "echo $ZMESH_NODE", ":::", "x").stdout == "other x\n"
+
+
+@pytest.mark.parametrize("flags", [[], ["--line-buffer"]])
+def test_a_job_has_ended_when_its_process_substitutions_have(flags: list[str], tmp_path: Path) -> None:
+    after_the_shell = "while [ $(cut -d' ' -f3 /proc/$$/stat) != Z ]; do :; done"
+    command = f"echo {{}} | tee >({after_the_shell}; seq 200000 | sort > {{}}; echo late)"
+    bash = os.environ | {"PARALLEL_SHELL": "/bin/bash"}
+    done = zmesh("map", "-k", *flags, f"{command}; true", ":::", "a", "b", cwd=tmp_path, env=bash)
+    assert done.stdout.split() == ["a", "late", "b", "late"]
+    assert [(tmp_path / name).read_text().count("\n") for name in "ab"] == [200000, 200000]
+
+
 def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) -> None:
     words = ["--on", "other", "--wd", str(tmp_path), "-j1", "--retries", "0", f"kill -9 {other}; sleep 60; echo"]
     done = zmesh("map", *words, ":::", "a", "b")

@@ -13,6 +13,7 @@ from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surr
 
 POLL_MS_MAX = 2**31 - 1
 TERM_S = 0.2  # from SIGTERM to SIGKILL
+HELD_FD = 199  # see Process; shells take lower ones, and 255
 CALM_S = 1.0  # between two looks at the load
 
 
@@ -22,6 +23,9 @@ class FileMissingError(Exception):
 
 class Process:
     """A command under way, in a process group of its own; it ends with its `with` block.
+
+    The shell does not wait for what `>(...)` starts. So such a command is given one more pipe, which all its processes
+    inherit, and it has ended when none of them holds that any longer.
 
     Args:
         out, err: descriptors of what it writes to.
@@ -44,14 +48,19 @@ class Process:
             b"PARALLEL_TMP": os.fsencode(f"{around.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # a name, no file
         }
         opened = around.inherited.openings(task.command) if around.at_home else []
+        pipe = os.pipe() if ">(" in task.command else ()
+        held = [(os.POSIX_SPAWN_DUP2, writer, HELD_FD) for writer in pipe[1:]]
         self._pid = around.shell_here.start(
             task.command,
             variables | ({INSIDE: b"1"} if around.holds_cpu else {}),
-            file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *opened],
+            file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *held, *opened],
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )
-        self._ended, self._has_ended = os.pidfd_open(self._pid), False
+        self._ends = [os.pidfd_open(self._pid), *pipe[:1]]  # all are readable when it has ended
+        self._has_ended = False
+        if pipe:
+            os.close(pipe[1])
         if self._input is not None:
             os.close(self._input.reader)
 
@@ -63,11 +72,12 @@ class Process:
             self._end()
         if self._input is not None:
             self._input.close()
-        os.close(self._ended)
+        for fd in self._ends:
+            os.close(fd)
 
     def wait(self, seconds: float) -> bool:
         """Return whether it ends within some seconds."""
-        self._has_ended = bool(select.select([self._ended], [], [], seconds)[0])
+        self._has_ended = len(select.select(self._ends, [], [], seconds)[0]) == len(self._ends)
         return self._has_ended
 
     def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:  # never changed
@@ -90,8 +100,8 @@ class Process:
 
     def _watch(self, readers: Mapping[int, int]) -> Iterator[tuple[int, bytes]]:
         """Feed it, and yield what it writes, until it has ended or its time is over."""
-        poll = select.poll()
-        for fd in (self._ended, *readers):
+        poll, awaited = select.poll(), set(self._ends)
+        for fd in (*awaited, *readers):
             poll.register(fd, select.POLLIN)
         source = self._input
         if source is not None:
@@ -105,11 +115,12 @@ class Process:
                         poll.unregister(fd)
                         source.close()
                         self._input = source = None
-                elif fd != self._ended and (data := os.read(fd, self._piece_bytes)):
+                elif fd in readers and (data := os.read(fd, self._piece_bytes)):
                     yield readers[fd], data
-                elif fd != self._ended:
+                else:
                     poll.unregister(fd)
-            if self._ended in ready:
+                    awaited.discard(fd)
+            if not awaited:
                 return
             if left == 0:
                 self._end()
@@ -129,7 +140,7 @@ class Process:
         pid, self._pid = self._pid, 0
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGTERM)
-            select.select([self._ended], [], [], TERM_S)
+            select.select(self._ends[:1], [], [], TERM_S)
             os.killpg(pid, signal.SIGKILL)  # also what it started, and what heeds no SIGTERM
         os.waitpid(pid, 0)
 

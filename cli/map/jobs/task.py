@@ -136,7 +136,9 @@ class Surroundings:
         environment = self.environment
         if not self.at_home:
             carried = {name: environment[name] for name in self.carried if name in environment}
-            environment = dict(os.environb) | carried
+            here = zmesh.get_runtime_context().get_node_id()
+            name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == here)
+            environment = dict(os.environb) | carried | {b"ZMESH_NODE": os.fsencode(name)}
         launcher = self.inherited.launcher(self.nice, at_home=self.at_home)
         return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment, launcher)
 
