@@ -18,7 +18,7 @@ from .submit import Place, choose, job_function, names_of, pinned, surroundings
 def show(words: Sequence[str], given: Settings) -> int:
     """Print the commands of --dry-run; returns the exit code."""
     for one in Plan(words, given, slots_of(given.jobs, os.cpu_count() or 1)).jobs():
-        sys.stdout.buffer.write(one.tag + os.fsencode(one.task.command.replace(SLOT, "1")) + b"\n")
+        sys.stdout.buffer.write(os.fsencode((one.tag + one.task.command).replace(SLOT, "1")) + b"\n")
     return 0
 
 
@@ -68,7 +68,7 @@ def run_once(command: str, on: Sequence[str]) -> int:
     function = job_function(surroundings(holds_cpu=False), command, live=True).options(num_cpus=0)
     there = iter([pinned(function, node["NodeID"]) for node in nodes])
     names = names_of(nodes)
-    jobs = (Job(at, [], Task(command), tag=b"" if on else os.fsencode(f"{name}\t")) for at, name in enumerate(names, 1))
+    jobs = (Job(at, [], Task(command), tag="" if on else f"{name}\t") for at, name in enumerate(names, 1))
     manner = Manner(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, again=False)
     ends = Ends()
     failed = Runner(jobs, manner, Halt("never"), lambda tasks: next(there).remote(tasks), Ended(), ends).run()

@@ -54,6 +54,8 @@ class Plan:
         self._files = [*given.arg_file, *(one.file for one in sources if one.file is not None)]
         if not given.replace:
             raise ConfigError("-I needs a text that stands for the argument, e.g. -I @")
+        if any("{%}" in name for name in (given.results or "", *given.transferfile, *given.returned, *given.trc)):
+            raise ConfigError("{%} cannot name the files of a job: many jobs have the same slot. {#} is its number")
         pipe = given.pipe or given.pipe_part
         if pipe and not command:
             raise ConfigError("--pipe needs a command that reads its standard input, e.g. zmesh map --pipe wc -l")
@@ -73,7 +75,7 @@ class Plan:
         )
         tag = _printed(given.tagstring) if given.tagstring else "{}" if given.tag else None
         self._tag = None if tag is None else self._plain(tag)
-        self._needed = [self._plain(name) for name in (*given.transferfile, *(["{}"] if given.trc else []))]
+        self._needed = [self._plain(name) for name in (*given.transferfile, *([given.replace] if given.trc else []))]
         self._made = [self._plain(name) for name in (*given.returned, *given.trc)]
 
     def jobs(self) -> Iterator[Job]:
@@ -124,7 +126,7 @@ class Plan:
                 text = self.template.fill(arguments, number)
             if self._done is not None and any(map(self._done.take, self._as_logged(text))):
                 continue
-            tag = b"" if self._tag is None else os.fsencode(self._tag.fill(arguments, number)) + b"\t"
+            tag = "" if self._tag is None else self._tag.fill(arguments, number) + "\t"
             yield Job(number, arguments, self._with_files(Task(text), arguments, number), tag=tag)
 
     def _with_files(self, task: Task, arguments: Sequence[str], number: int) -> Task:
@@ -226,7 +228,7 @@ class Plan:
         return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, AS_MANY) + 1))
 
     def _block_job(self, number: int, given: Data | Part, sent: int) -> Job:
-        tag = b"" if self._tag is None else os.fsencode(self._tag.fill(_NOTHING, number)) + b"\t"
+        tag = "" if self._tag is None else self._tag.fill(_NOTHING, number) + "\t"
         task = self._with_files(Task(self.template.fill(_NOTHING, number), given=given), _NOTHING, number)
         return Job(number, [], task, sent=sent, tag=tag)
 

@@ -3,6 +3,7 @@
 Each worker gets a batch of jobs, which it runs one after the other: one job, or as many short ones as take a moment.
 """
 
+import os
 import sys
 import time
 from collections import deque
@@ -37,12 +38,13 @@ LOST = -1  # the exit code of a job whose host died
 class Job:
     """A job to run, and how it ended."""
 
-    __slots__ = ("arguments", "command", "err", "number", "out", "outcome", "sent", "tag", "task", "tries")
+    __slots__ = ("arguments", "command", "err", "number", "out", "outcome", "sent", "shown_tag", "tag", "task", "tries")
 
-    def __init__(self, number: int, arguments: list[str], task: Task, *, sent: int = 0, tag: bytes = b"") -> None:
+    def __init__(self, number: int, arguments: list[str], task: Task, *, sent: int = 0, tag: str = "") -> None:
         self.number, self.arguments, self.task, self.tag = number, arguments, task, tag
         self.sent = sent  # bytes of standard input
         self.command = task.command  # with the place in which it runs
+        self.shown_tag = b""  # the same of its tag
         self.tries = 1
         self.outcome: Outcome | None = None
         self.out: Lines | None = None  # with live output
@@ -173,10 +175,11 @@ class Runner:
         tasks = []
         for job in jobs:
             job.command = job.task.command.replace(SLOT, str(slot))
+            job.shown_tag = os.fsencode(job.tag.replace(SLOT, str(slot)))
             tasks.append(Task(job.command, job.number, slot, self._limit(), *job.task[4:]))
             if manner.live:
                 job.out, job.err = (
-                    Lines(stream.write, job.tag, whole=manner.whole_lines) for stream in (self._out, self._err)
+                    Lines(stream.write, job.shown_tag, whole=manner.whole_lines) for stream in (self._out, self._err)
                 )
             if manner.verbose:
                 print(job.command, file=sys.stderr, flush=True)
@@ -329,8 +332,8 @@ class Runner:
             if self._results is not None:
                 self._results.add(entry, job.arguments, outcome.out, outcome.err)
             else:
-                _write(self._out, job.tag, outcome.out)
-                _write(self._err, job.tag, outcome.err)
+                _write(self._out, job.shown_tag, outcome.out)
+                _write(self._err, job.shown_tag, outcome.err)
         except MeshError as error:
             print(f"zmesh: job {job.number}: the rest of its output is lost: {error}", file=sys.stderr)
             self._halt.failed += not entry.failed

@@ -349,6 +349,7 @@ def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() 
         (["map", "-a", "nosuchfile", "echo"], 2, "nosuchfile: No such file"),
         (["map", "--on", "nobody", "echo", ":::", "1"], 2, "no living member"),
         (["map", "--py", "x +", ":::", "1"], 2, "invalid syntax"),
+        (["map", "--results", "r{%}", "echo", ":::", "1"], 2, "{#} is its number"),
         (["map", "--py", "import re; x", ":::", "1"], 2, "modules need no import"),
         (["map", "--call", "os:nothing", ":::", "1"], 2, "no attribute"),
         (["frobnicate"], 2, "No such command"),

@@ -395,8 +395,8 @@ def test_each_of_several_arguments_is_a_file_that_travels(tmp_path: Path) -> Non
     (tmp_path / "out").mkdir()
     for name in "ab":
         (tmp_path / name).write_text(name)
-    words = ["--on", "other", "--wd", str(tmp_path / "there"), "-n2", "--trc", "out/{}", "cp {} out/", ":::", "a", "b"]
-    assert zmesh("map", *words, cwd=tmp_path).stderr == ""
+    words = ["--on", "other", "--wd", str(tmp_path / "there"), "-n2", "--trc", "out/@", "cp @ out/", ":::", "a", "b"]
+    assert zmesh("map", "-I@", *words, cwd=tmp_path).stderr == ""
     assert [(tmp_path / "out" / name).read_text() for name in "ab"] == ["a", "b"]
 
 
@@ -447,6 +447,13 @@ def test_a_job_has_ended_when_its_process_substitutions_have(flags: list[str], t
     done = zmesh("map", "-k", *flags, f"{command}; true", ":::", "a", "b", cwd=tmp_path, env=bash)
     assert done.stdout.split() == ["a", "late", "b", "late"]
     assert [(tmp_path / name).read_text().count("\n") for name in "ab"] == [200000, 200000]
+
+
+@pytest.mark.parametrize("flags", [[], ["--line-buffer"]])
+def test_a_tag_may_name_the_slot(flags: list[str]) -> None:
+    lines = zmesh("map", "-j2", *flags, "--tagstring", "gpu{%}", "echo {%}", text="a\nb\nc\n").stdout.splitlines()
+    assert len(lines) == 3
+    assert set(lines) <= {"gpu1\t1", "gpu2\t2"}
 
 
 def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) -> None:
