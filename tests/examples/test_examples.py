@@ -232,7 +232,7 @@ def test_the_manifests_for_kubernetes_have_its_schema() -> None:
             r"^[\d,]+ of 100,000 sales in 21 groups: polars finds the same$",
             "polars",
         ),
-        (("data_training.py", "--epochs", "4"), r"^449 pictures were held back: [89]\d\.\d% are right$", "torch"),
+        (("data_training.py", "--epochs", "4"), r"^450 pictures were held back: [89]\d\.\d% are right$", "torch"),
         (("data_kmers.py", "--letters", "500000"), r"^GATTACAGAT +1\d\d\n", "polars"),
     ],
 )
