@@ -5,6 +5,7 @@ import pathlib
 import pty
 import re
 import select
+import signal
 import sys
 import termios
 from collections.abc import Iterator
@@ -66,6 +67,7 @@ class Window:
         self.pid, self.terminal = pty.fork()
         if not self.pid:
             termios.tcsetwinsize(0, (24, 80))
+            signal.signal(signal.SIGHUP, signal.SIG_DFL)  # also if the tests run under nohup
             os.execv(command[0], command)
         self._told = b""
 
