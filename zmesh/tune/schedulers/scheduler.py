@@ -76,10 +76,6 @@ class TrialScheduler:
 class FIFOScheduler(TrialScheduler):
     """Lets each trial run to its end."""
 
-    def was_paused(self, trial: "Trial") -> bool:
-        """Return whether a trial of an earlier program waits for `choose_paused`, when all reports have been noted."""
-        return False
-
     def next_report(self, trial: "Trial", iteration: int) -> float:
         """No report needs a decision, unless a subclass makes one."""
         return inf if type(self).on_trial_result is TrialScheduler.on_trial_result else iteration + 1
