@@ -126,8 +126,11 @@ class Plan:
                 text = self.template.fill(arguments, number)
             if self._done is not None and any(map(self._done.take, self._as_logged(text))):
                 continue
-            tag = "" if self._tag is None else self._tag.fill(arguments, number) + "\t"
-            yield Job(number, arguments, self._with_files(Task(text), arguments, number), tag=tag)
+            task = self._with_files(Task(text), arguments, number)
+            yield Job(number, arguments, task, tag=self._tag_of(arguments, number))
+
+    def _tag_of(self, arguments: Sequence[str], number: int) -> str:
+        return "" if self._tag is None else self._tag.fill(arguments, number) + "\t"
 
     def _with_files(self, task: Task, arguments: Sequence[str], number: int) -> Task:
         """Return a task with the files that it needs, and the names of those that it makes."""
@@ -228,9 +231,8 @@ class Plan:
         return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, AS_MANY) + 1))
 
     def _block_job(self, number: int, given: Data | Part, sent: int) -> Job:
-        tag = "" if self._tag is None else self._tag.fill(_NOTHING, number) + "\t"
         task = self._with_files(Task(self.template.fill(_NOTHING, number), given=given), _NOTHING, number)
-        return Job(number, [], task, sent=sent, tag=tag)
+        return Job(number, [], task, sent=sent, tag=self._tag_of(_NOTHING, number))
 
 
 def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[[], bool] = lambda: False) -> Inputs:

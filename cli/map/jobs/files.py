@@ -59,7 +59,7 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
         return
 
     def is_new(name: str) -> bool:
-        return name not in task.files or _stamp(name)[1:] != task.files[name].stamp[1:]
+        return name not in task.files or _differs(name, task.files[name])
 
     shared = {name for name, copy in task.files.items() if _stamp(name) == copy.stamp}  # the files themselves
     with contextlib.ExitStack() as stack:
@@ -91,7 +91,7 @@ def _made(task: Task) -> Iterator[str]:
 def _held(name: str, copy: Copy, *, cleanup: bool) -> Iterator[None]:
     """Have a copy here. Several jobs may need it: each holds a shared lock on it, and the last one cleans up."""
     with _directory_locked(name):
-        if _stamp(name)[1:] != copy.stamp[1:]:
+        if _differs(name, copy):
             write(name, copy)
         file = open(name, "rb", 0)  # noqa: SIM115  # see below
         _lock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -123,6 +123,11 @@ def _lock(file: BinaryIO | int, how: int) -> bool:
     except OSError as error:
         return not isinstance(error, BlockingIOError)
     return True
+
+
+def _differs(name: str, copy: Copy) -> bool:
+    """Return whether a file has another size or time than a copy."""
+    return _stamp(name)[1:] != copy.stamp[1:]
 
 
 def _stamp(name: str) -> tuple[int, int, int]:
