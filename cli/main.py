@@ -95,7 +95,7 @@ class Commands(click.Group):
         if sys.stderr is None:
             sys.stderr = open(os.devnull, "w")  # noqa: SIM115  # as long as the program
         try:
-            return super().main(*args, **extra) if args or extra else self._run_program()
+            return self._flushed(*args, **extra) if args or extra else self._run_program()
         except OSError as error:
             nowhere = os.open(os.devnull, os.O_WRONLY)  # or the interpreter tries again to write the rest
             os.dup2(nowhere, 1)
@@ -104,6 +104,13 @@ class Commands(click.Group):
             except OSError:
                 os.dup2(nowhere, 2)
             sys.exit(1)
+
+    def _flushed(self, *args: Any, **extra: Any) -> Any:
+        try:
+            return super().main(*args, **extra)
+        finally:
+            if sys.stdout is not None:
+                sys.stdout.flush()
 
     def _run_program(self) -> Any:
         """Run as the only thing that this process does.
@@ -123,7 +130,7 @@ class Commands(click.Group):
 
         atexit.register(leave)  # the first that is registered runs last
         try:
-            return super().main()
+            return self._flushed()
         except SystemExit as end:
             code = 0 if end.code is None else end.code
             raise

@@ -124,7 +124,10 @@ MAY_IMPORT = {  # {room: the only rooms it knows}
     "zmesh.data": (*FACE, "zmesh.data", "zmesh.train.torch"),
     "zmesh.rl": (*FACE, "zmesh.runs", "zmesh.tune", "zmesh.rl"),
     "zmesh.web": (*FACE, "zmesh.web"),
-    "cli": (*FACE, "zmesh._dataclass", "zmesh.jobs", "zmesh.memo.kept", "cli", "zmesh.serve", "zmesh.web"),
+    "cli": (
+        *(*FACE, "zmesh._dataclass", "zmesh.jobs", "zmesh.memo.kept", "cli", "zmesh.serve", "zmesh.web"),
+        *("zmesh.runtime.host.handover", "zmesh.runtime.host.processes"),  # for stand-ins
+    ),
     "tests.sim": (
         *("tests.sim", "zmesh._dataclass", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
         "zmesh.runtime.node.table_sizes",

@@ -13,6 +13,7 @@ from typing import Any
 
 import zmesh
 from zmesh.exceptions import ConfigError
+from zmesh.runtime.host.processes import program_pid
 
 from .amounts import load_of, share_of, size_of, slots_of
 from .arguments.inputs import split_command_line
@@ -163,7 +164,7 @@ def surroundings(directory: str | None = None, **more: Any) -> Surroundings:
 
 def _calling_shell() -> str:
     """Return the shell that started this program, maybe by way of others; "" if none did."""
-    process = os.getppid()
+    process = program_pid()
     with contextlib.suppress(OSError):  # it has ended, or is another user's
         while process > 1:
             path = os.readlink(f"/proc/{process}/exe")

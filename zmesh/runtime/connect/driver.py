@@ -137,7 +137,7 @@ class DriverSession(Session):
         self.reactor.start(handle_sigint=is_driver)
         core = self.core
         with self.reactor.lock:
-            core.effects.append(fx.Send(core.node, Hello(self._kind, os.getpid(), config)))
+            core.effects.append(fx.Send(core.node, Hello(self._kind, processes.program_pid(), config)))
         answered = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
         self.reactor.wait(answered, monotonic() + HELLO_TIMEOUT_S)
         if core.welcome is None:

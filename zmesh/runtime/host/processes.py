@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 Child: TypeAlias = "subprocess.Popen[bytes]"
 
 libraries: list[str] = []  # modules that the libraries of zmesh which this program has imported need in its workers
+_commands: dict[int, int] = {}  # {this process, if it is a stand-in: its command}
 
 
 class NodeProcess:
@@ -81,6 +82,16 @@ class WallClock:
         if abs(offset - self._offset) > CLOCK_SET_S:
             self._offset = offset
         return self._offset
+
+
+def stand_in_for(pid: int) -> None:
+    """Note that this process does the work of a command, see runtime/host/handover.py."""
+    _commands[os.getpid()] = pid
+
+
+def program_pid() -> int:
+    """Return the process that the user has started for this program: this one, unless it is a stand-in."""
+    return _commands.get(os.getpid(), os.getpid())
 
 
 def command_of(pid: int) -> str:

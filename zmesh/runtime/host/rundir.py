@@ -156,6 +156,10 @@ class RunDir:
         """Return the path of the socket that serves shared memory."""
         return os.path.join(self.path, "segments")
 
+    def standby_socket(self) -> str:
+        """Return the path of the socket at which commands get a stand-in (runtime/host/handover.py)."""
+        return os.path.join(self.path, "standby")
+
     def log_path(self) -> str:
         """Return the path of the node's log."""
         return os.path.join(self.path, "log")

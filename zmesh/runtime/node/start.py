@@ -117,7 +117,7 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         boxes = BlackBoxes(BOX_SLOTS)
         node_id = os.urandom(NODE_ID_BYTES)
         named = node_peer(node_id)
-        make_worker = _no_worker if settings.get("guest") else _maker(named, run_dir, settings["libraries"])
+        make_worker = _no_worker if settings.get("guest") else _maker(named, run_dir, settings)
         forks = ForkServer.start(boxes, make_worker, [*run_dir.locks, *to_program], _prepare)
         from zmesh.runtime.node.main import Node
 
@@ -130,10 +130,11 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
     return node
 
 
-def _maker(node: PeerID, run_dir: RunDir, libraries: list[str]) -> Callable[[], Callable[[WorkerStart], None]]:
+def _maker(node: PeerID, run_dir: RunDir, settings: dict[str, Any]) -> Callable[[], Callable[[WorkerStart], None]]:
     """Return what the forkserver calls first. With libraries, all of that is done here, so the node shares it."""
+    libraries = settings["libraries"]
     if not libraries:
-        return lambda: _make_worker(node, run_dir)
+        return lambda: _make_worker(node, run_dir, for_commands=not settings["driver"])
     for name in ("zmesh.runtime.node.main", "zmesh.runtime.worker.main"):
         importlib.import_module(name)
     gc.collect()  # what these imports have left makes room for the next ones
@@ -145,8 +146,12 @@ def _maker(node: PeerID, run_dir: RunDir, libraries: list[str]) -> Callable[[], 
     return lambda: run
 
 
-def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]:
-    """Import what workers need, and return the function that each of them runs."""
+def _make_worker(node: PeerID, run_dir: RunDir, *, for_commands: bool = False) -> Callable[[WorkerStart], None]:
+    """Import what workers need, and return the function that each of them runs.
+
+    Args:
+        for_commands: fork the standby, which shares these imports.
+    """
     from zmesh.runtime.worker.main import make_worker
 
     for name in PICKLED:
@@ -154,6 +159,10 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
     with contextlib.suppress(ModuleNotFoundError):  # the library was copied without the command
         for name in JOBS:
             importlib.import_module(name)
+    if for_commands:
+        from zmesh.runtime.worker import standby
+
+        standby.start(run_dir)
     return make_worker(node, run_dir).run
 
 

@@ -9,7 +9,7 @@ import sys
 import time
 from typing import Any
 
-from zmesh.runtime.host.processes import PATH_VARIABLES
+from zmesh.runtime.host.processes import PATH_VARIABLES, program_pid
 
 # Each worker has its own values, for the CPUs and GPUs of its task.
 _OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
@@ -40,7 +40,7 @@ def process_state() -> dict[str, Any]:
 
 def _changed_variables() -> dict[bytes, bytes | None]:
     """Return {variable: value, or None if deleted} for variables that have changed since this process started."""
-    then = _started_with(os.getpid())
+    then = _started_with(program_pid())
     if not then:
         return {}
     now = dict(os.environb)
@@ -69,7 +69,7 @@ def compare_with(pid: int) -> None:
         pid: of a node on this host. Its workers have its environment.
     """
     theirs = _started_with(pid)
-    ours = _started_with(os.getpid())
+    ours = _started_with(program_pid())
     made_absolute = [name for name in _NODE_PATHS if not ours.get(name, b"").startswith(b"/")]
     theirs_alone = (*_OF_A_WORKER, *made_absolute)
     _lacking.clear()
