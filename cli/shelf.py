@@ -3,6 +3,7 @@
 A detached actor holds the references. The bytes lie in the stores of the nodes, and are read where they are needed.
 """
 
+import contextlib
 import os
 import secrets
 import sys
@@ -55,7 +56,7 @@ def _shelf(*, make: bool = False) -> Any:
     try:
         return zmesh.get_actor(_NAME)
     except ActorNotFoundError:
-        raise MeshError("nothing was put into this mesh yet: see `zmesh put --help`") from None
+        raise ActorNotFoundError("nothing was put into this mesh yet: see `zmesh put --help`") from None
 
 
 def _parts(name: str) -> tuple[str, Iterator[bytes]]:
@@ -94,11 +95,12 @@ def put(name: str | None, lists: bool, files: tuple[BinaryIO, ...]) -> None:
         raise ConfigError("--name names one file")
     if name == "":
         raise ConfigError("--name is empty: leave it out for a new name")
-    shelf = _shelf(make=True)
     if lists:
-        for called, name_of_file in zmesh.get(shelf.files.remote()).items():
-            click.echo(f"{called}\t{name_of_file}")
+        with contextlib.suppress(ActorNotFoundError):
+            for called, name_of_file in zmesh.get(_shelf().files.remote()).items():
+                click.echo(f"{called}\t{name_of_file}")
         return
+    shelf = _shelf(make=True)
     for file in files or (sys.stdin.buffer,):
         called = name or secrets.token_hex(6)
         parts = [zmesh.put(part) for part in iter(lambda: file.read(PART_BYTES), b"")]  # noqa: B023  # used at once

@@ -669,6 +669,18 @@ def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_list_of_what_was_put_starts_no_actor() -> None:
+    other = os.environ | {"ZMESH_NODE": "empty"}
+    zmesh("up", env=other)
+    try:
+        done = zmesh("put", "--list", env=other)
+        assert (done.stdout, done.stderr, done.returncode) == ("", "", 0)
+        assert "zmesh put" not in zmesh("status", env=other).stdout
+    finally:
+        zmesh("down", env=other)
+
+
+@pytest.mark.slow
 def test_a_command_runs_once_on_each_host() -> None:
     done = zmesh("exec", "default", "--", "echo $((6 * 7)); exit 3")
     assert (done.stdout, done.returncode) == ("42\n", 3)
