@@ -17,10 +17,15 @@ ZMESH = shlex.quote(str(Path(sys.executable).with_name("zmesh")))
 JOBS = 10_000
 LINES = 100_000
 PYTHONS = 100  # GNU parallel starts a Python for each line: few are enough
+FIRST = "the first output"
 
 
 def measures(text: str, size: int) -> dict[str, dict[str, tuple[str, int]]]:
     """Return {what is measured: {who does it: (command line, how many jobs, lines or bytes)}}."""
+    others = {
+        "GNU parallel": ("ls | parallel wc -l", 1),
+        "python -c 'import click'": (f"{sys.executable} -uc 'import click; print()'", 1),
+    }
     each = f"seq {JOBS} | sed 's/.*/x/' |"
     return {
         "a job of `true`": {
@@ -36,10 +41,8 @@ def measures(text: str, size: int) -> dict[str, dict[str, tuple[str, int]]]:
             "zmesh": (f"seq {LINES} | {ZMESH} map --py 'int(x) * 2'", LINES),
             "GNU parallel": (f"seq {PYTHONS} | parallel -j2 \"{sys.executable} -c 'print({{}} * 2)'\"", PYTHONS),
         },
-        "the first output": {
-            "zmesh": (f"echo . | {ZMESH} map ls | head -c1", 1),
-            "python -c 'import click'": (f"{sys.executable} -c 'import click'", 1),
-        },
+        FIRST: {"zmesh": (f"ls | {ZMESH} map wc -l", 1), **others},
+        f"{FIRST} without a node": {"zmesh": (f"ls | ZMESH_NODE=local {ZMESH} map wc -l", 1), **others},
     }
 
 
@@ -48,6 +51,18 @@ def seconds(command: str) -> float:
     begun = time.perf_counter()
     subprocess.run(["/bin/sh", "-c", command], stdout=subprocess.DEVNULL, check=True)
     return time.perf_counter() - begun
+
+
+def seconds_to_output(command: str) -> float:
+    """Return how long it takes until a command line has written a byte, in the directory of this script."""
+    begun = time.perf_counter()
+    how = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "cwd": Path(__file__).parent}
+    with subprocess.Popen(["/bin/sh", "-c", command], **how) as process:
+        if not process.stdout.read(1):
+            raise SystemExit(f"{command} has written nothing")
+        took = time.perf_counter() - begun
+        process.stdout.read()
+    return took
 
 
 def main() -> None:
@@ -68,8 +83,9 @@ def main() -> None:
             for name, peers in measures(text, given.megabytes * 1_000_000).items():
                 if given.only not in name:
                     continue
+                timed = seconds_to_output if name.startswith(FIRST) else seconds
                 rounds = [
-                    {peer: seconds(line) / many for peer, (line, many) in peers.items()} for _ in range(given.rounds)
+                    {peer: timed(line) / many for peer, (line, many) in peers.items()} for _ in range(given.rounds)
                 ]
                 for peer in peers:
                     took = statistics.median(one[peer] for one in rounds)
