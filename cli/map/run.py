@@ -1,9 +1,10 @@
 """Do on the mesh what a command line of `zmesh map` or `zmesh exec` asks for."""
 
+import contextlib
 import gc
 import os
 import signal
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import zmesh
 from zmesh.exceptions import ConfigError, NodeDiedError
@@ -59,7 +60,8 @@ def _connected(do: Callable[[], int], address: str | None = None) -> int:
     gc.freeze()
     gc.enable()  # cli/__init__.py did without it so far
     try:
-        return do()
+        with _blocking(0), _blocking(1), _blocking(2):
+            return do()
     except BrokenPipeError:
         # The reader has gone: end as `cat` would. The descriptor is replaced so that the interpreter's flush is quiet.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
@@ -70,6 +72,25 @@ def _connected(do: Callable[[], int], address: str | None = None) -> int:
         raise NodeDiedError(str(error).replace(*_ADVICE)) from None
     finally:
         zmesh.shutdown()  # ends what still runs
+
+
+@contextlib.contextmanager
+def _blocking(descriptor: int) -> Iterator[None]:
+    """Have reads and writes wait. Otherwise Python takes a pause of the input for its end, and may drop output."""
+    try:
+        was_blocking = os.get_blocking(descriptor)
+    except OSError:  # it is closed
+        was_blocking = True
+    if was_blocking:
+        yield
+        return
+    shared = os.dup(descriptor)  # with the program that has set the flag, and gets it back
+    os.set_blocking(shared, True)
+    try:
+        yield
+    finally:
+        os.set_blocking(shared, False)
+        os.close(shared)
 
 
 def _interrupt(number: int, frame: object) -> None:

@@ -79,6 +79,25 @@ def test_the_first_job_of_a_worker_imports_nothing() -> None:
     assert done.stdout == "[True, False]\n"
 
 
+def test_streams_that_do_not_block_lose_nothing() -> None:
+    """Node.js hands such pipes to its children."""
+    (source, given), (taken, target) = os.pipe(), os.pipe()
+    os.set_blocking(source, False)
+    os.set_blocking(target, False)
+    unbuffered = os.environ | {"PYTHONUNBUFFERED": "1"}
+    with subprocess.Popen([ZMESH, "map", "-k", "seq"], stdin=source, stdout=target, env=unbuffered) as process:
+        os.close(target)
+        with open(taken, "rb") as output:
+            os.write(given, b"1\n")
+            assert output.readline() == b"1\n"
+            os.write(given, b"100000\n")
+            os.close(given)
+            assert len(output.read().split()) == 100_000
+    assert process.returncode == 0
+    assert not os.get_blocking(source)
+    os.close(source)
+
+
 def test_columns_have_the_names_of_a_header() -> None:
     assert zmesh("map", "--header", ":", "-C", ",", "--py", "x['b'] * 2", text="a,b\n1,2\n").stdout == "22\n"
 
