@@ -13,9 +13,9 @@ def run() -> None:
     import sys
 
     gc.disable()
-    # A stand-in would take what is typed for the shell, also in the background.
-    may_read_terminal = os.isatty(0) and ":::" not in sys.argv
-    if sys.argv[1:2] == ["map"] and not may_read_terminal:
+    # A stand-in has no terminal of its own. It would take what is typed for the shell, also in the background.
+    needs_terminal = (os.isatty(0) and ":::" not in sys.argv) or any("/dev/tty" in word for word in sys.argv)
+    if sys.argv[1:2] == ["map"] and not needs_terminal:
         from zmesh.runtime.host.handover import hand_over
 
         hand_over()

@@ -155,7 +155,7 @@ def surroundings(directory: str | None = None, **more: Any) -> Surroundings:
     return Surroundings(
         node=zmesh.get_runtime_context().get_node_id(),
         directory=directory,
-        environment=dict(os.environb),
+        environment={name: value for name, value in os.environb.items() if name},  # `env =x` makes one without
         inherited=Inherited.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
         **more,

@@ -96,6 +96,17 @@ def test_a_command_that_is_unlike_the_standby_does_its_work_itself(standby: int,
     assert has_stand_in(env=os.environ | {"ZMESH_NODE": "default"})
 
 
+@pytest.mark.parametrize("before", ["ulimit -Sn 256; exec 255</dev/null;", "env =nameless"])
+def test_a_command_whose_state_cannot_be_taken_does_its_work_itself(standby: int, before: str) -> None:
+    done = shell(f"{before} zmesh map echo ::: a")
+    assert (done.stdout, done.stderr, done.returncode) == ("a\n", "", 0)
+
+
+def test_the_locks_of_a_command_are_free_when_it_has_ended(standby: int, tmp_path: Path) -> None:
+    done = shell("for _ in $(seq 20); do flock -n lock zmesh map true ::: a || echo held; done", cwd=tmp_path)
+    assert (done.stdout, done.stderr) == ("", "")
+
+
 def test_what_is_typed_is_read_by_the_command_itself(standby: int) -> None:
     ours, theirs = pty.openpty()
     try:

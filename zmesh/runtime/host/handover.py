@@ -52,12 +52,12 @@ def hand_over() -> None:
 
 
 def _ask(link: _socket.socket, path: str) -> int:
-    """Get a stand-in, and let it begin; returns its pidfd.
+    """Get a stand-in, and let it begin; returns its pid.
 
     Descriptors go last: in the queue of a standby that does not answer, they would keep a pipe open.
 
     Raises:
-        OSError: there is no standby, it is unlike this process, or there are too many descriptors for one message.
+        OSError: there is no standby, it is unlike this process, or cannot take its descriptors.
     """
     descriptors = [number for number in map(int, os.listdir("/proc/self/fd")) if _is_inherited(number)]
     umask = os.umask(0)
@@ -75,15 +75,20 @@ def _ask(link: _socket.socket, path: str) -> int:
     link.settimeout(ANSWER_S)
     link.connect(path)
     link.sendall(json.dumps(told).encode() + b"\n")
-    answer = link.recv(NUMBER.size)
-    if not answer:
-        raise ConnectionRefusedError
-    stand_in = os.pidfd_open(*NUMBER.unpack(answer))
+    _receive(link, 1)
     lifeline, _ = os.pipe()  # the other end stays open as long as this process lives
     rights = b"".join(map(NUMBER.pack, (lifeline, *descriptors)))
     link.sendmsg([b"\n"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
     link.settimeout(None)
-    return stand_in
+    (pid,) = NUMBER.unpack(_receive(link, NUMBER.size))
+    return int(pid)
+
+
+def _receive(link: _socket.socket, count: int) -> bytes:
+    answer = link.recv(count)
+    if not answer:
+        raise ConnectionResetError
+    return answer
 
 
 def _is_inherited(descriptor: int) -> bool:
@@ -93,13 +98,13 @@ def _is_inherited(descriptor: int) -> bool:
         return False
 
 
-def _wait(link: _socket.socket, stand_in: int) -> NoReturn:
+def _wait(link: _socket.socket, pid: int) -> NoReturn:
     """Pass on signals until the stand-in has ended, and end likewise. A signal that ends this process ends it, too."""
     last = 0
 
     def send(number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(stand_in, number)
+            os.kill(pid, number)
 
     def end(number: int, frame: object) -> None:
         nonlocal last
@@ -116,8 +121,7 @@ def _wait(link: _socket.socket, stand_in: int) -> NoReturn:
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, handler)
     with contextlib.suppress(ConnectionResetError):
-        if code := link.recv(NUMBER.size):
-            os._exit(*NUMBER.unpack(code))
+        os._exit(*NUMBER.unpack(_receive(link, NUMBER.size)))
     if not last:  # it was killed, as for want of memory
         signal.raise_signal(signal.SIGKILL)
     os._exit(128 + last)

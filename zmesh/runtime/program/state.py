@@ -46,7 +46,7 @@ def _changed_variables() -> dict[bytes, bytes | None]:
     now = dict(os.environb)
     changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if then.get(name) != value}
     changed |= {name: None for name in then if name not in now}
-    return {name: value for name, value in changed.items() if name not in _OF_A_WORKER}
+    return {name: value for name, value in changed.items() if name and name not in _OF_A_WORKER}
 
 
 def _started_with(pid: int) -> dict[bytes, bytes]:

@@ -79,11 +79,15 @@ def _stand_in(link: socket.socket, own: list[Any]) -> NoReturn:
             told = json.loads(lines.readline())
         if told["likeness"] == own:
             _take_state(told)
-            link.sendall(NUMBER.pack(os.getpid()))
+            link.sendall(b"\n")
             answers, lifeline = _take_descriptors(link, told["descriptors"])
             _die_with(lifeline)
             _open_streams(told["encodings"])
-            os.write(answers, NUMBER.pack(_run()))
+            os.write(answers, NUMBER.pack(os.getpid()))
+            code = _run()
+            for number in told["descriptors"]:  # one may hold a lock, which the next command of the user wants
+                os.close(number)
+            os.write(answers, NUMBER.pack(code))
     finally:
         os._exit(0)
 
@@ -117,6 +121,7 @@ def _take_descriptors(link: socket.socket, numbers: list[int]) -> list[int]:
 
     Raises:
         ValueError: the command has not waited.
+        OSError: there is no room for them below the limit of open files.
     """
     came = socket.recv_fds(link, 1, 1 + len(numbers))[1]
     aside = []
