@@ -9,6 +9,7 @@ Don't import anything heavy here: every command pays for it.
 import atexit
 import contextlib
 import importlib
+import io
 import json
 import os
 import sys
@@ -94,6 +95,10 @@ class Commands(click.Group):
             sys.stdin = open(os.devnull)  # noqa: SIM115  # as long as the program
         if sys.stderr is None:
             sys.stderr = open(os.devnull, "w")  # noqa: SIM115  # as long as the program
+        for name in ("stdout", "stderr"):  # with PYTHONUNBUFFERED, what a write has no room for would be dropped
+            stream = getattr(sys, name)
+            if isinstance(getattr(stream, "buffer", None), io.FileIO):
+                setattr(sys, name, open(stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False))  # noqa: SIM115  # as above
         try:
             return self._flushed(*args, **extra) if args or extra else self._run_program()
         except OSError as error:

@@ -98,6 +98,13 @@ def test_streams_that_do_not_block_lose_nothing() -> None:
     os.close(source)
 
 
+def test_a_write_that_is_cut_short_fails_also_without_buffers(tmp_path: Path) -> None:
+    line = f"ulimit -f 1000; head -c 1023900 /dev/zero > out; {ZMESH} map --dry-run {'x' * 200} ::: a >> out"
+    how = {"env": os.environ | {"PYTHONUNBUFFERED": "1", "ZMESH_NODE": "local"}, "cwd": tmp_path, "timeout": 60}
+    done = subprocess.run(["bash", "-c", line], capture_output=True, check=False, **how)
+    assert (done.stderr, done.returncode) == (b"zmesh: write error: File too large\n", 1)
+
+
 def test_columns_have_the_names_of_a_header() -> None:
     assert zmesh("map", "--header", ":", "-C", ",", "--py", "x['b'] * 2", text="a,b\n1,2\n").stdout == "22\n"
 
