@@ -78,17 +78,24 @@ def test_exit_codes_and_errors_are_those_of_the_command(standby: int) -> None:
     assert (full.returncode, full.stderr) == (1, "zmesh: write error: No space left on device\n")
 
 
-def test_the_variables_of_a_command_do_not_count_as_changes_which_other_hosts_get(standby: int, tmp_path: Path) -> None:
-    (tmp_path / "look.py").write_text(
-        "import os, sys\n"
-        "from zmesh.runtime.program.state import process_state\n"
-        "if 'click' in sys.modules: open('state', 'w').write(repr(process_state()))\n"
-        "f = str\n"
+def test_the_variables_of_a_command_do_not_count_as_changes_which_other_hosts_get() -> None:
+    code = """import os
+from zmesh.runtime.host.processes import stand_in_for
+from zmesh.runtime.program.state import process_state
+os.environ["SECRET"] = "1"
+print(b"SECRET" in process_state()["environment"])
+stand_in_for(os.getppid())
+print(b"SECRET" in process_state()["environment"])"""
+    variables = os.environ | {"SECRET": "1", "CODE": code}
+    assert shell(f'env -u SECRET {sys.executable} -c "$CODE"; true', env=variables).stdout == "True\nFalse\n"
+
+
+def test_a_module_of_the_user_ends_as_in_any_program(standby: int, tmp_path: Path) -> None:
+    (tmp_path / "late.py").write_text(
+        "import sys, threading\nf = str\nif 'click' in sys.modules: threading.Timer(0.5, print, ['late']).start()\n"
     )
-    assert shell("SECRET=1 zmesh map --call look:f ::: a", cwd=tmp_path).stdout == "a\n"
-    state = eval((tmp_path / "state").read_text())
-    assert b"SECRET" in state["inherited"]
-    assert b"SECRET" not in state["environment"]
+    done = shell("zmesh map --call=late:f ::: a", cwd=tmp_path)
+    assert sorted((done.stdout + done.stderr).split()) == ["a", "late"]
 
 
 def test_a_command_that_is_unlike_the_standby_does_its_work_itself(standby: int, tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from zmesh.runtime.host import rundir
 ANSWER_S = 1.0  # a standby that takes longer is suspended, or starved
 NUMBER = struct.Struct("i")  # a pid, a descriptor or an exit code
 _READ_AT_START = ("PYTHON", "LD_", "ZMESH_")  # variables that begin so
+_RIGHTS = ("Uid:", "Gid:", "Groups:", "CapEff:", "NoNewPrivs:", "Seccomp:")  # Source: proc_pid_status(5)
 
 
 def likeness() -> list[Any]:
@@ -28,10 +29,12 @@ def likeness() -> list[Any]:
     variables = {name: value for name, value in os.environ.items() if name.startswith(_READ_AT_START)}
     variables.pop("ZMESH_NODE", None)
     root = os.stat("/")
+    with open("/proc/self/status", errors="replace") as status:
+        rights = [line for line in status if line.startswith(_RIGHTS)]
     return [
         *(sys.prefix, sys.version, sys.getfilesystemencoding(), variables, __file__, os.stat(__file__).st_mtime_ns),
         *(os.readlink(f"/proc/self/ns/{kind}") for kind in ("mnt", "net", "pid", "user")),
-        *(root.st_dev, root.st_ino, os.getgid(), sorted(os.getgroups())),
+        *(root.st_dev, root.st_ino, rights),
     ]
 
 
@@ -77,8 +80,8 @@ def _ask(link: _socket.socket, path: str) -> int:
     link.sendall(json.dumps(told).encode() + b"\n")
     _receive(link, 1)
     lifeline, _ = os.pipe()  # the other end stays open as long as this process lives
-    rights = b"".join(map(NUMBER.pack, (lifeline, *descriptors)))
-    link.sendmsg([b"\n"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
+    numbers = b"".join(map(NUMBER.pack, (lifeline, *descriptors)))
+    link.sendmsg([b"\n"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, numbers)])
     link.settimeout(None)
     (pid,) = NUMBER.unpack(_receive(link, NUMBER.size))
     return int(pid)

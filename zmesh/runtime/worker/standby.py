@@ -4,7 +4,6 @@ runtime/host/handover.py is the command's side. Nothing depends on the standby: 
 stand-in ends with its command and not with the node, so it can tell the user that the node has died.
 """
 
-import atexit
 import contextlib
 import faulthandler
 import fcntl
@@ -27,7 +26,7 @@ from zmesh.runtime.worker.forkserver import die_with_parent, settle
 
 COMMAND = "zmesh_cli.main"
 MODULES = (
-    *(COMMAND, "zmesh_cli.map.command", "zmesh_cli.map.commands", "zmesh_cli.map.python", "zmesh.cluster"),
+    *(COMMAND, "zmesh_cli.map.command", "zmesh_cli.map.commands", "zmesh.cluster"),
     *("zmesh.remote_function", "zmesh.runtime.connect.connect", "zmesh.runtime.connect.driver"),
 )
 LIMITS = 16  # Source: RLIM_NLIMITS of include/uapi/asm-generic/resource.h
@@ -42,7 +41,6 @@ def start(run_dir: RunDir) -> None:
     try:
         die_with_parent(parent)
         faulthandler.unregister(stacks.SIGNAL)  # or `zmesh stack` would take it for a worker
-        atexit._clear()  # the node's
         for number in map(int, os.listdir("/proc/self/fd")):
             if number > 2:
                 with contextlib.suppress(OSError):  # that of the listing
@@ -154,7 +152,7 @@ def _die_with(lifeline: int) -> None:
 
 
 def _run() -> int:
-    """Run the command line, and do what the interpreter does at its end; returns the exit code."""
+    """Run the command line; returns the exit code."""
     code = 0
     try:
         sys.modules[COMMAND].main(sys.argv[1:])
@@ -165,5 +163,4 @@ def _run() -> int:
     except Exception:
         traceback.print_exc()
         code = 1
-    atexit._run_exitfuncs()
     return code
