@@ -17,7 +17,7 @@ import zmesh
 import zmesh.testing
 from zmesh import tune
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.runs import scratch
+from zmesh.runs import scratch, spares
 from zmesh.tune import RunConfig, TuneConfig, Tuner
 from zmesh.tune.logger import CSVLoggerCallback, JsonLoggerCallback, LoggerCallback
 from zmesh.tune.record import study_file
@@ -280,24 +280,60 @@ def test_a_state_is_what_it_was_when_it_was_reported_however_it_travels(tmp_path
         assert way.get_metadata() == {"by": "me"}
 
 
-def test_files_of_states_are_written_again_unless_somebody_has_them(tmp_path: pathlib.Path) -> None:
-    def lend(step: int) -> tune.Checkpoint:
-        made = tune.Checkpoint.from_dict({"step": step, "weights": numpy.full(10_000, step)}).lent(str(tmp_path))
-        made.own()
-        return made
+def lend(checkpoint: tune.Checkpoint, folder: pathlib.Path) -> tune.Checkpoint:
+    made = checkpoint.lent(str(folder))
+    made.own()
+    return made
 
-    first = lend(1)
-    inode = os.stat(first.path).st_ino
+
+def test_files_of_states_are_written_again_unless_somebody_has_them(tmp_path: pathlib.Path) -> None:
+    def state(step: int) -> tune.Checkpoint:
+        return lend(tune.Checkpoint.from_dict({"step": step, "weights": numpy.full(10_000, step)}), tmp_path)
+
+    first = state(1)
     reader = pickle.loads(pickle.dumps(first))
-    del first
-    second = lend(2)
-    assert os.stat(second.path).st_ino == inode
+    assert reader.to_dict()["step"] == 1
+    with open(f"{first.location}/values.0", "rb") as file:  # no user can open it so, and it keeps its number
+        del first
+        second = state(2)
+        assert os.path.samestat(os.fstat(file.fileno()), os.stat(f"{second.location}/values.0"))
     with pytest.raises(FileNotFoundError):
         reader.to_dict()
     second.keep(str(tmp_path / "kept"))
     del second
-    lend(3)
+    third = state(3)
     assert tune.Checkpoint(tmp_path / "kept").to_dict()["weights"].max() == 2
+    mapped = numpy.memmap(f"{pickle.loads(pickle.dumps(third)).path}/values.0", int, "r")
+    del third
+    state(4)
+    assert mapped.max() == 3
+
+
+def test_a_checkpoint_has_nothing_of_the_one_into_whose_files_it_is_written(tmp_path: pathlib.Path) -> None:
+    def files(name: str, contents: dict[str, str]) -> tune.Checkpoint:
+        for file, content in contents.items():
+            (tmp_path / name / file).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name / file).write_text(content)
+        return lend(tune.Checkpoint.from_directory(tmp_path / name), tmp_path / "lent")
+
+    first = files("first", {"a/same": "a long text", "emptied": "1", "gone": "1", "b/gone": "1", "c": "1", "d/e": "1"})
+    contents = {"a/same": "short", "emptied": "", "c/new": "2", "d": "2"}
+    with open(f"{first.location}/a/same") as file:
+        del first
+        second = pathlib.Path(str((kept := files("second", contents)).location))
+        assert os.path.samestat(os.fstat(file.fileno()), os.stat(second / "a/same"))
+    assert {str(one.relative_to(second)) for one in second.rglob("*")} == {*contents, "a", "c"}
+    assert {name: pathlib.Path(kept.path, name).read_text() for name in contents} == contents
+
+
+def test_memory_of_a_state_serves_the_next_one_when_no_array_has_it(tmp_path: pathlib.Path) -> None:
+    ones, twos = (lend(tune.Checkpoint.from_dict({"x": numpy.full(800_000, x)}), tmp_path) for x in (1, 2))
+    part = ones.to_dict()["x"][:10]
+    assert twos.to_dict()["x"].min() == 2
+    assert part.max() == 1
+    before = len(spares._mappings)
+    assert [one.to_dict()["x"].max() for one in (ones, twos, ones)] == [1, 2, 1]
+    assert len(spares._mappings) == before
 
 
 def test_folders_of_checkpoints_go_though_their_process_was_killed(

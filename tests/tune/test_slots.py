@@ -110,4 +110,4 @@ def test_checkpoints_that_would_not_be_kept_are_gone_before_the_driver_hears_of_
     rows = trial.take_rows()
     assert len(rows) == 6
     assert [row[4].to_dict()["loss"] for row in rows if row[4] is not None] == wanted
-    assert len(list(tmp_path.glob("*.values"))) == len(wanted)
+    assert len(list(tmp_path.glob("*/values.pickle"))) == len(wanted)

@@ -2,14 +2,13 @@
 
 import contextlib
 import json
-import mmap
 import os
 import pickle
 import shutil
 import tempfile
 import uuid
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ from typing import Any
 from zmesh import api
 from zmesh.exceptions import ObjectLostError
 from zmesh.object_ref import ObjectRef
-from zmesh.runs import scratch
+from zmesh.runs import scratch, spares
 from zmesh.runs.storage import Storage, is_url
 
 METADATA = ".metadata.json"
@@ -25,11 +24,7 @@ VALUES = "values.pickle"  # what `from_dict` was given, without ...
 BUFFER = "values.{}"  # ... its large arrays, each of which is a file
 BUFFER_BYTES_MIN = 64 * 1024
 LENT = ".work-checkpoints"  # the folder in that of a search where checkpoints are lent
-OF_VALUES = ".values"  # the ending of those folders in it that are of `from_dict`
-FREE = "free"  # the folder in it with up to FREE_MAX of these that may be written again
-FREE_MAX = 16
 _NO_FILES = "the directory of the checkpoint holds no files, or is missing: {}"
-HUGE_PAGE_BYTES = 2 * 2**20
 PIECE_BYTES = 64 * 2**20  # a larger checkpoint is several objects, so that it may be larger than the store
 
 # {(name of a file, where in it): what is there}. Bytes would be copied once more, for the pickle.
@@ -126,15 +121,15 @@ class Checkpoint:
             name = BUFFER.format(number)
             if parts:
                 return bytearray().join(parts[name])
-            with open(os.path.join(self.path, name), "rb") as file:
-                content = _memory(os.fstat(file.fileno()).st_size)
+            with open(os.path.join(self._folder, name), "rb") as file:
+                content = spares.memory(os.fstat(file.fileno()).st_size)
                 file.readinto(content)
             return content
 
-        stream = b"".join(parts[VALUES]) if parts else Path(self.path, VALUES).read_bytes()
+        stream = b"".join(parts[VALUES]) if parts else Path(self._folder, VALUES).read_bytes()
         values: dict[str, Any] = pickle.loads(stream, buffers=map(read, count()))
-        if not parts and not os.path.exists(self.path):  # `drop` has let others write into these files
-            raise FileNotFoundError(_NO_FILES.format(self.path))
+        if not parts and not os.path.exists(self._folder):  # it was dropped, and others may have written these files
+            raise FileNotFoundError(_NO_FILES.format(self._folder))
         return values
 
     def _pieces(self) -> Iterator[Piece]:
@@ -176,12 +171,8 @@ class Checkpoint:
         """
         path = os.path.join(folder, uuid.uuid4().hex)
         try:
-            if self._values:
-                path += OF_VALUES
-                _take_free(folder, path, self._values)
-                self._write(Path(path))
-            else:
-                shutil.copytree(self.path, path)
+            spares.take(path, self._has)
+            self._write(Path(path), spares.overwrite)
             if not any(files for _, _, files in os.walk(path)):
                 raise FileNotFoundError
         except (OSError, shutil.Error) as error:
@@ -193,14 +184,25 @@ class Checkpoint:
         made.is_lent = True
         return made
 
+    def _has(self, name: str) -> bool:
+        """Return whether it has a file of this name, as far as that is known without the mesh."""
+        return name in self._values or (self._path is not None and os.path.isfile(os.path.join(self._path, name)))
+
     def own(self, remove: Callable[[str], object] | None = None) -> None:
         """Have the copy that was lent go with this object; `remove` is given its path, and may do it later."""
         if self.is_lent:
-            weakref.finalize(self, remove or drop, self.path)
+            weakref.finalize(self, remove or spares.drop, self._folder)
 
     @property
     def path(self) -> str:
         """See the class."""
+        if self.is_lent:
+            spares.note_reader(self._folder)
+        return self._folder
+
+    @property
+    def _folder(self) -> str:
+        """`path`, for what keeps no file open or mapped."""
         if self._path is None:
             path = scratch.folder_of(self)
             self._write(Path(path))
@@ -229,21 +231,18 @@ class Checkpoint:
         return str(target)
 
     def _write(self, target: Path, copy: Callable[[str, str], object] = shutil.copy2) -> None:
+        if self._path is not None and (not self._files or os.path.isdir(self._path)):
+            shutil.copytree(self.path, target, dirs_exist_ok=True, copy_function=copy)
+            return
         target.mkdir(parents=True, exist_ok=True)
         if self._storage is not None and self._path is None:
             self._storage.fetch("", str(target))
             return
-        if self._path is not None and (not self._files or os.path.isdir(self._path)):
-            shutil.copytree(self._path, target, dirs_exist_ok=True, copy_function=copy)
-            return
         for piece in self._pieces():
             for (name, at), content in piece.items():
-                file = target / name
-                file.parent.mkdir(parents=True, exist_ok=True)
-                with file.open("r+b" if file.exists() else "wb") as output:
-                    output.seek(at)
-                    output.write(content)
-                    output.truncate()
+                if os.sep in name:
+                    (target / name).parent.mkdir(parents=True, exist_ok=True)
+                spares.write(os.path.join(target, name), content, at)
 
     @contextlib.contextmanager
     def as_directory(self) -> Iterator[str]:
@@ -280,7 +279,7 @@ class Checkpoint:
         if self._path is None and self._storage is None:
             found = next((piece[METADATA, 0] for piece in self._pieces() if (METADATA, 0) in piece), b"{}")
             return dict(json.loads(bytes(found)))
-        file = Path(self.path, METADATA)
+        file = Path(self._folder, METADATA)
         return dict(json.loads(file.read_text())) if file.exists() else {}
 
     def set_metadata(self, metadata: dict[str, Any]) -> None:
@@ -307,46 +306,6 @@ class Checkpoint:
         self._values = state["values"]
         self.is_kept, self.is_lent = False, state["lent"]
         _living[id(self)] = self
-
-
-def drop(path: str) -> None:
-    """Remove the files of a checkpoint that was lent.
-
-    Those of values are left to the next one, as it takes half the time to write into files that are there. `to_dict`
-    has copied them; other files may still be mapped by those who have read them.
-    """
-    folder, name = os.path.split(path)
-    free = os.path.join(folder, FREE)
-    with contextlib.suppress(OSError):
-        files = [os.stat(os.path.join(path, file)) for file in os.listdir(path)] if name.endswith(OF_VALUES) else []
-        if files and sum(file.st_size for file in files) <= PIECE_BYTES and all(file.st_nlink == 1 for file in files):
-            os.makedirs(free, exist_ok=True)
-            if len(os.listdir(free)) < FREE_MAX:
-                os.rename(path, os.path.join(free, name))
-                return
-    shutil.rmtree(path, ignore_errors=True)
-
-
-def _take_free(folder: str, path: str, names: Container[str]) -> None:
-    """Move a folder with files that may be written again to a path, if there is one; of these only some names."""
-    free = os.path.join(folder, FREE)
-    for name in os.listdir(free) if os.path.isdir(free) else ():
-        with contextlib.suppress(FileNotFoundError):  # another process was faster
-            os.rename(os.path.join(free, name), path)
-            for file in os.listdir(path):
-                if file not in names:
-                    os.unlink(os.path.join(path, file))
-            return
-
-
-def _memory(size: int) -> memoryview:
-    """Return so many bytes, in huge pages if they fill one: to map small pages takes longer than to fill them."""
-    if size < HUGE_PAGE_BYTES:
-        return memoryview(bytearray(size))
-    made = mmap.mmap(-1, size + -size % HUGE_PAGE_BYTES, mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # the kernel has none
-        made.madvise(mmap.MADV_HUGEPAGE)
-    return memoryview(made)[:size]
 
 
 def _link(source: str, target: str) -> None:

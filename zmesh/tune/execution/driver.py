@@ -20,7 +20,8 @@ from zmesh.exceptions import (
 )
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
-from zmesh.runs.checkpoints import Checkpoint, drop
+from zmesh.runs.checkpoints import Checkpoint
+from zmesh.runs.spares import drop
 from zmesh.tune.callback import Callback
 from zmesh.tune.execution import resources
 from zmesh.tune.execution.slots import FAILED, STOPPED, Slot, mark_of
