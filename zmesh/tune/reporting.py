@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh.exceptions import ArgumentError, StoreFullError
 from zmesh.runs.checkpoints import Checkpoint, folder_name
@@ -35,8 +35,7 @@ class TrialStopped(BaseException):  # `except Exception` lets it pass
     """Raised by `report` in a trial that is to end. `finally` blocks run; do not catch it."""
 
 
-@dataclass(slots=True)
-class Given:
+class Given(NamedTuple):
     """A trial as the driver hands it to a slot.
 
     Attributes:

@@ -271,7 +271,7 @@ class Driver:
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
         is_here = self._replicas == 1 and (place.where or {}).get("hostname") == socket.gethostname()
-        given = [self._given(trial, is_here=is_here) for trial in trials]
+        given = [tuple(self._given(trial, is_here=is_here)) for trial in trials]
         self._calls[place.actor.begin.remote(given, self._deadline - time.monotonic())] = place
 
     def _given(self, trial: Trial, *, is_here: bool) -> Given:

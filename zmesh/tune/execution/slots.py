@@ -85,11 +85,11 @@ class Slot:
         """Return the ID of the node, and what each result says of this process."""
         return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
 
-    def begin(self, trials: list[Given], seconds_left: float) -> tuple[list[Event], str]:
+    def begin(self, trials: list[tuple[Any, ...]], seconds_left: float) -> tuple[list[Event], str]:
         """Run trials, one after the other, and return what `advance` does.
 
         Args:
-            trials: the trials; none runs now.
+            trials: the fields of a Given each, as an object of a class costs more to send; none runs now.
             seconds_left: until the time of the whole search is over.
         """
         if len(trials) > 1 and self._mark is None and self._is_alone:
@@ -160,10 +160,10 @@ class Slot:
             interrupt(self._thread, TrialStopped)
         self._thread.join()
 
-    def _work(self, trials: list[Given]) -> None:
+    def _work(self, trials: list[tuple[Any, ...]]) -> None:
         get_runtime_context().work_in_this_thread()
         with suppress(TrialStopped):  # `interrupt` may come a moment after the end of a trial
-            for given in trials:
+            for given in map(Given._make, trials):
                 if time.time() >= self._deadline:
                     break
                 if self._mark is not None:

@@ -264,9 +264,12 @@ class OptunaSearch(Searcher):
                 self.on_trial_restored(trial_id, result["config"], result, error)
             return
         values = self._values(result or {})
+        states = self._optuna.trial.TrialState
         try:
             if error or values is None:
-                self.study.tell(trial, state=self._optuna.trial.TrialState.FAIL)
+                self.study.tell(trial, state=states.FAIL)
+            elif self._memory is not None:  # `tell` returns a deep copy of the trial, which is most of what it costs
+                self._memory.set_trial_state_values(trial.number, states.COMPLETE, values)
             else:
                 self.study.tell(trial, values)
         except RuntimeError as refusal:  # a sampler that has tried all stops the study, which only `optimize` allows
