@@ -41,6 +41,8 @@ class Progress:
         self._is_terminal = sys.stderr.isatty()
         self._every = (LIVE_S if self._is_terminal or self._notebook else ELSEWHERE_S) if verbose else inf
         self._shown: Any = None  # what a notebook shows, or True
+        self._standing = ""  # the line that is renewed on a terminal
+        self._is_hidden = False
 
     def show(self, study: Study, *, last: bool = False) -> None:
         """Write the line if it is time to, or at the end if there was one before."""
@@ -51,6 +53,8 @@ class Progress:
             return
         now = time.monotonic()
         if now - self._last < self._every and not (last and self._shown):
+            if self._is_hidden:
+                self._draw()
             return
         self._last = now
         line = self._line(study, now - self._begun)
@@ -58,17 +62,30 @@ class Progress:
             self._show_in_notebook(line)
             return
         self._shown = True
-        if self._is_terminal:
-            width = shutil.get_terminal_size().columns  # a line that is longer could not be renewed
-            sys.stderr.write(f"\r\x1b[K{line if last else line[: width - 1]}" + ("\n" if last else ""))
-        else:
-            sys.stderr.write(f"{line}\n")
-        sys.stderr.flush()
+        if self._is_terminal and not last:
+            self._standing = line[: shutil.get_terminal_size().columns - 1]  # a longer line could not be renewed
+            self._draw()
+            return
+        self.hide()
+        self._standing = ""
+        _write(f"{line}\n")
+
+    def _draw(self) -> None:
+        """Leave the cursor before the line: the output of tasks erases what is behind the cursor."""
+        self._is_hidden = False
+        _write(f"\r\x1b[K{self._standing}\r")
+
+    def hide(self) -> None:
+        """Remove the line until the next `show`, as this thread may print."""
+        if self._standing and not self._is_hidden:
+            self._is_hidden = True
+            _write("\x1b[K")
 
     def leave(self) -> None:
         """Let what follows begin on a line of its own, as the search was interrupted."""
-        if self._shown and self._is_terminal:
-            sys.stderr.write("\n")
+        if self._standing and not self._is_hidden:
+            self._standing = ""
+            _write("\n")
 
     def _tell_dashboard(self, study: Study, *, last: bool) -> None:
         now = time.monotonic()
@@ -111,6 +128,11 @@ class Progress:
             for name, value in _varying(best[0], study.trials[:OTHERS])
         )
         return f"{line}; best{called} {best[1]:.4g}{' with ' if found else ''}{found}"
+
+
+def _write(text: str) -> None:
+    sys.stderr.write(text)
+    sys.stderr.flush()
 
 
 def _varying(trial: Trial, others: list[Trial]) -> list[tuple[str, Any]]:

@@ -91,8 +91,11 @@ class Printer:
         if stream is None:
             return
         screen = self._screen(stream, effect)
+        is_new_line = screen.last is None
         texts = [screen.show((effect.worker, effect.stream, label), text) for label, text in effect.texts]
         text = "".join(texts) if texts else screen.end()
+        if text and is_new_line and isinstance(screen, Terminal):
+            text = f"\x1b[K{text}"  # a line of progress may stand behind the cursor. Source: ECMA-48, "erase in line"
         tqdm = _tqdm_with_bars() if isinstance(screen, Terminal) else None
         if text and tqdm is not None:
             with tqdm.external_write_mode(stream):  # its bars go, and come back below the text

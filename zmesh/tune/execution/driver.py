@@ -153,10 +153,10 @@ class Driver:
                 self._write_checkpoints()
                 if self._unsaved and time.monotonic() - self._saved_at > (BUNCH_S if self._is_urgent else SAVE_S):
                     self._save()
+                self._progress.show(self._study)
                 self._hear()
                 self._keep_time()
                 self._record.tend()
-                self._progress.show(self._study)
                 self._tell("on_step_end", iteration=self._round)
         except BaseException:
             self._progress.leave()
@@ -348,6 +348,7 @@ class Driver:
         self._end_dropped()
         if study.odd and not self._has_warned:
             self._has_warned = True
+            self._progress.hide()
             _log.warning("%s: such values count as the worst", study.odd)
         if state == IDLE:
             self._free(place)
@@ -468,6 +469,8 @@ class Driver:
         if trial is not None:
             facts |= {"iteration": self._round, "trial": trial}
         for callback in tuple(self._callbacks):
+            if not isinstance(callback, LoggerCallback):  # these write to files
+                self._progress.hide()
             try:
                 getattr(callback, name)(trials=self._study.trials, **facts)
             except Exception as error:

@@ -1,0 +1,57 @@
+"""The line of a search on a terminal, beside what trials and callbacks print."""
+
+import pathlib
+import re
+import sys
+
+import pytest
+
+from tests.mesh.test_terminal import Window
+
+PROGRAM = """
+import zmesh
+from zmesh import tune
+from zmesh.tune import progress
+
+progress.LIVE_S = 0.0
+
+class Prints(tune.Callback):
+    def on_trial_result(self, result, **info):
+        print("heard", result["step"], flush=True)
+
+def train(config):
+    for step in range(3):
+        print("step", step)
+        tune.report({"step": step})
+
+with zmesh.init("local", num_cpus=1):
+    tune.Tuner(train, run_config=tune.RunConfig(stop=lambda *_: False, callbacks=[Prints()])).fit()
+print("!", flush=True)
+"""
+
+
+def seen(told: str) -> list[str]:
+    """Return the lines that a terminal shows."""
+    lines, at = [""], 0
+    for part in re.findall(r"\x1b\[K|.|\n", told):
+        if part == "\n":
+            lines.append("")
+        elif part == "\r":
+            at = 0
+        elif part == "\x1b[K":
+            lines[-1] = lines[-1][:at]
+        else:
+            lines[-1], at = lines[-1][:at] + part + lines[-1][at + 1 :], at + 1
+    return lines
+
+
+@pytest.mark.slow
+def test_what_trials_and_callbacks_print_stands_above_the_line_of_the_search(tmp_path: pathlib.Path) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(PROGRAM)
+    window = Window(sys.executable, str(script))
+    *printed, last, _ = seen(window.read_until(b"!").decode())
+    window.close()
+    expected = [f"{word} {step}" for word in ("heard", "step") for step in range(3)]
+    assert sorted(re.sub(r"^\(train\S* pid=\d+\) ", "", line) for line in printed) == expected
+    assert re.fullmatch(r"1 of 1 trials, 0 running, \d+ s", last)
