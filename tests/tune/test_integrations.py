@@ -81,6 +81,24 @@ def test_each_round_of_boosting_is_a_report_and_the_model_a_checkpoint(boost: An
     assert Callback.get_model(chosen.checkpoint, "trees.json") is not None
 
 
+def test_cross_validation_of_xgboost_reports_means_and_spreads_and_has_no_model() -> None:
+    def validate(config: dict[str, Any]) -> dict[str, Any]:
+        import xgboost
+
+        from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback
+
+        settings = {"objective": "binary:logistic", "max_depth": 1, "nthread": 1}
+        callbacks = [TuneReportCheckpointCallback(frequency=2)]
+        table = xgboost.cv(settings, xgboost.DMatrix(X, Y), ROUNDS, as_pandas=False, callbacks=callbacks)
+        return {"mean": table["test-logloss-mean"][-1], "std": table["test-logloss-std"][-1]}
+
+    (result,) = tune.Tuner(validate).fit()
+    assert (result.error, result.checkpoint, len(result.reports)) == (None, None, ROUNDS + 1)
+    last = result.metrics
+    assert last["test-logloss"] == last["test-logloss-mean"] == pytest.approx(last["mean"])
+    assert last["test-logloss-std"] == pytest.approx(last["std"])
+
+
 def test_each_validation_of_lightning_is_a_report_with_a_checkpoint() -> None:
     pl = pytest.importorskip("pytorch_lightning")
     import torch
