@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,6 +20,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.tune.record import keepers
 from zmesh.tune.record.keepers import Keepers
 from zmesh.tune.record.study_file import Record
+from zmesh.util.placement_group import placement_group
 
 pytestmark = pytest.mark.slow
 
@@ -172,3 +174,62 @@ def test_a_new_search_ignores_a_copy_of_one_that_has_ended(
         zmesh.get(stale.begin.remote(content, {}))
         with contextlib.closing(Record(str(folder), is_shared=True, is_new=is_new)) as record:
             assert record.facts().get("mark") == found
+
+
+def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
+    mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also if the earlier one went on more often. Its keeper was cut off when it ended."""
+    folder = tmp_path / "study"
+    with zmesh.init(mesh.all[0].name):
+        with monkeypatch.context() as patch:
+            yesterday = time.time() - 86_400
+            patch.setattr(time, "time", lambda: yesterday)
+            earlier = Record(str(folder))
+        with contextlib.closing(earlier):
+            earlier.note(mark="earlier")
+            earlier.begin()
+            content = keepers.snapshot(earlier._base)
+        shutil.rmtree(folder)
+        with contextlib.closing(Record(str(folder))) as record:
+            record.note(mark="later")
+        stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{folder}:0", num_cpus=0).remote()
+        zmesh.get(stale.begin.remote(content, {}))
+        with contextlib.closing(Record(str(folder), is_shared=True)) as record:
+            assert record.facts()["mark"] == "later"
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_keeper_that_comes_back_during_a_search_is_replaced_or_ended(
+    mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, goes_on: bool
+) -> None:
+    with zmesh.init(mesh.all[0].name):
+        with contextlib.closing(Record(str(tmp_path), is_shared=True)) as record:
+            stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{tmp_path}:0", num_cpus=0).remote()
+            zmesh.get(stale.read.remote())
+            monkeypatch.setattr(keepers, "LOOK_S", 0.2)
+
+            def has_rows() -> bool:
+                record.tend()
+                with contextlib.suppress(zmesh.exceptions.MeshError):
+                    return bool(zmesh.get(zmesh.get_actor(f"tune:{tmp_path}:0").read.remote())[0])
+                return False
+
+            until(lambda: not goes_on or has_rows())
+        until(lambda: not keepers.has_keepers(str(tmp_path)))
+
+
+def test_the_name_of_a_search_is_asked_for_again_if_the_host_that_had_it_does_not_answer(
+    mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def silent(*arguments: Any, **options: Any) -> None:
+        monkeypatch.setattr(keepers, "placement_group", placement_group)
+        raise zmesh.exceptions.GetTimeoutError("no answer")
+
+    monkeypatch.setattr(keepers, "placement_group", silent)
+    with (
+        zmesh.init(mesh.all[0].name),
+        contextlib.closing(Record(str(tmp_path), is_shared=True)),
+        pytest.raises(ConfigError, match="another program runs this search now, on host"),
+    ):
+        Keepers(str(tmp_path))

@@ -72,6 +72,12 @@ def _make(name: str) -> Any:
     return remote(Keeper).options(name=name, lifetime="detached", num_cpus=0).remote()
 
 
+def _end_left(name: str) -> None:
+    """End a keeper that an earlier program has left, or whose host was cut off and is back; there may be none."""
+    with contextlib.suppress(MeshError):
+        kill(get_actor(name))
+
+
 def has_keepers(folder: str) -> bool:
     """Return whether other hosts have a search whose program or host has died."""
     with contextlib.suppress(MeshError):
@@ -96,7 +102,6 @@ class Keepers:
         self._name = f"tune:{folder}"
         self._living: dict[str, Any] = {}  # {name: handle}
         self._starting: dict[str, ObjectRef[Any]] = {}  # {name: result of _make}
-        self._former: dict[str, Any] = {}  # {name: handle} of keepers that an earlier program has made
         self._nodes: dict[str, str] = {}  # {name: ID of its node}
         self._calls: dict[str, ObjectRef[None]] = {}  # {name: the last call}
         self._checkpoints: Checkpoints = {}
@@ -122,8 +127,7 @@ class Keepers:
         found = []
         for name in self._names() if self.hosts > 1 else ():
             with contextlib.suppress(MeshError):
-                self._former[name] = get_actor(name)
-                found.append(api.get(self._former[name].read.remote(), timeout=ANSWER_S_MAX))
+                found.append(api.get(get_actor(name).read.remote(), timeout=ANSWER_S_MAX))
         return [(content, checkpoints) for content, checkpoints in found if content]
 
     def write(self, statements: list[Statement], checkpoints: Checkpoints) -> None:
@@ -139,8 +143,11 @@ class Keepers:
         for name, ref in list(self._starting.items()):
             if api.wait([ref], timeout=0)[0]:
                 del self._starting[name]
-                with contextlib.suppress(MeshError):
+                try:
                     keeper = self._living[name] = api.get(ref)
+                except MeshError:  # its host has left, or the name was not free yet: the next look tries again
+                    del self._nodes[name]
+                else:
                     self._calls[name] = keeper.begin.remote(snapshot(base), self._checkpoints)
         now = time.monotonic()
         if now - self._looked_at < LOOK_S:
@@ -153,8 +160,7 @@ class Keepers:
             del self._living[name], self._nodes[name]
         free = [name for name in self._names() if name not in self._living and name not in self._starting]
         for name, node in zip(free, [one for one in others if one not in self._nodes.values()], strict=False):
-            if name in self._former:
-                kill(self._former.pop(name))
+            _end_left(name)
             place = NodeAffinitySchedulingStrategy(node)
             self._starting[name] = _make.options(scheduling_strategy=place).remote(name)
             self._nodes[name] = node
@@ -188,5 +194,8 @@ class Keepers:
         for ref in self._starting.values():
             with contextlib.suppress(MeshError):
                 kill(api.get(ref, timeout=ANSWER_S_MAX))
-        for keeper in (*self._living.values(), *self._former.values()):
+        for keeper in self._living.values():
             kill(keeper)
+        for name in self._names() if self.hosts > 1 else ():
+            if name not in self._living:
+                _end_left(name)

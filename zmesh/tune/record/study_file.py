@@ -38,6 +38,7 @@ FILE = "study.db"
 LOCK = ".lock"
 ORIGIN = ".url"  # has that of the storage
 CHECKPOINT_S = 10.0  # a running trial's newest checkpoint is written this often, and all that are kept at its end
+EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 WARN_S = 60.0  # a disk that cannot be written is mentioned this often
 
 TABLES = """
@@ -116,16 +117,19 @@ class Record:
             raise ConfigError(f"{self.folder} has the copy of {url} on this host: remove it, or choose another name")
 
     def _open(self, *, is_new: bool) -> sqlite3.Connection:
-        """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere."""
+        """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere.
+
+        Newer is the search that began later, by `application_id`, and of one search the copy that went on more often.
+        """
         path = os.path.join(self.folder, FILE)
         try:
             base = _connect(path)
-            (ours,) = base.execute("pragma user_version").fetchone()
+            ours = tuple(base.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version"))
             copies = [] if self._keepers is None else self._keepers.read()
             if self._storage is not None:
                 copies.append((self._storage.read(FILE) or b"", {}))
             for content, checkpoints in [] if is_new else copies:
-                version = int.from_bytes(content[60:64], "big")  # Source: SQLite's file format
+                version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
                 if version > ours:
                     base.close()
                     for ending in ("-wal", "-shm"):
@@ -137,9 +141,10 @@ class Record:
                         self._elsewhere |= {(trial, at): one for at, one in kept.items()}
         except sqlite3.Error as error:  # the disk is full, or has no locks
             self._warn(error)
-            base, ours = _connect(":memory:"), 0
-        if not ours:
-            base.executescript(f"begin; {TABLES} {optuna_tables.TABLES} pragma user_version=1; commit")
+            base, ours = _connect(":memory:"), (0, 0)
+        if not any(ours):
+            marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
+            base.executescript(f"begin; {TABLES} {optuna_tables.TABLES} {marks} commit")
             base.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
         return base
 
