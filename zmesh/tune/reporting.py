@@ -23,7 +23,7 @@ from zmesh.tune.execution.resources import PlacementGroupFactory
 from zmesh.util.placement_group import get_current_placement_group
 
 # What ends a stretch of work, as the thread of the function tells the thread of the slot.
-REPORTED, PAUSED, IDLE = "reported", "paused", "idle"
+REPORTED, PAUSED, IDLE, SPENT = "reported", "paused", "idle", "spent"
 
 CAUGHT_MAX = 3  # reports of a trial that is to end, until it is warned; `finally` blocks may make some
 UNSAVED_S_MAX = 0.1  # after more work than this, `report` waits until the driver has the checkpoint

@@ -28,7 +28,7 @@ from zmesh.tune.execution.slots import FAILED, STOPPED, Slot, mark_of
 from zmesh.tune.logger import LoggerCallback
 from zmesh.tune.progress import Progress
 from zmesh.tune.record.study_file import Record
-from zmesh.tune.reporting import IDLE, PAUSED, Given, Row
+from zmesh.tune.reporting import IDLE, PAUSED, SPENT, Given, Row
 from zmesh.tune.schedulers import TrialScheduler
 from zmesh.tune.study import ERROR, PENDING, TERMINATED, Study, Trial, stronger
 from zmesh.tune.trainables import Prepared
@@ -350,8 +350,8 @@ class Driver:
             self._has_warned = True
             self._progress.hide()
             _log.warning("%s: such values count as the worst", study.odd)
-        if state == IDLE:
-            self._free(place)
+        if state in (IDLE, SPENT):
+            self._free(place, is_spent=state == SPENT)
             return
         answer: tuple[Any, ...] = ()
         if current is not None and (state == PAUSED or decision != TrialScheduler.CONTINUE):
@@ -414,12 +414,12 @@ class Driver:
         elif trial.status == PENDING and trial.failures:
             self._tell("on_trial_recover", trial)
 
-    def _free(self, place: Place) -> None:
+    def _free(self, place: Place, *, is_spent: bool) -> None:
         """The slot has nothing left to do."""
-        for trial in place.trials.values():  # the time was over before they began
+        for trial in place.trials.values():  # they have not begun
             self._study.untouched(trial)
         place.trials = {}
-        if not self._reuse:
+        if is_spent or not self._reuse:
             place.end()
             return
         if place.worked_s < BUNCH_S:

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from math import inf
 from queue import Empty, SimpleQueue
+from traceback import walk_stack
+from types import FrameType
 from typing import Any
 
 from zmesh import api
@@ -20,11 +22,12 @@ from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.log_files import LogFiles
-from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, Given, Row, Running, TrialStopped, enter
+from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, SPENT, Given, Row, Running, TrialStopped, enter
 from zmesh.tune.trainables import call
 
 DELIVER_S = 0.1  # reports that need no decision wait so long for more of them
 BEAT_S = 1.0  # `advance` returns at least this often, as `stop` waits for it
+THREAD = "trial"  # the name of that in which trials run
 
 # How a trial has ended.
 ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
@@ -43,6 +46,7 @@ class Slot:
         log_files: see LogFiles; () if trials have none.
         keeps: which checkpoints of a trial the search keeps; None: all.
         renews: whether each trial gets a copy of the function, with the variables that it uses as they were at first.
+            Then no trial begins beside a thread that an earlier one has left.
         replicas: how many hosts have a copy of each checkpoint.
 
     Attributes:
@@ -74,6 +78,7 @@ class Slot:
         self._mark: int | None = None  # the file that says which of several trials runs
         if self._is_alone:  # trials change the directory, and may import modules afterwards
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
+        self._others = set(threading.enumerate())  # threads that are not of trials
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[Running, str]] = deque()  # trials whose end the driver does not know
         self._trial: Running | None = None  # that runs, or waits for an answer
@@ -96,7 +101,7 @@ class Slot:
             self._mark = os.open(f"{self._scratch}.mark", os.O_CREAT | os.O_WRONLY, 0o600)
         self._ends_at = time.monotonic() + seconds_left
         self._deadline = time.time() + seconds_left
-        self._thread = threading.Thread(target=self._work, args=(trials,), name="trial", daemon=True)
+        self._thread = threading.Thread(target=self._work, args=(trials,), name=THREAD, daemon=True)
         self._thread.start()
         return self.advance()
 
@@ -108,7 +113,8 @@ class Slot:
             until: the report until which this trial goes on, None to end it.
 
         Returns:
-            (events, PAUSED if a trial waits for an answer, IDLE if none is left, REPORTED if one runs).
+            (events, PAUSED if a trial waits for an answer, IDLE if none is left, REPORTED if one runs, SPENT if this
+            process can run no more).
         """
         if answered:
             self._answer(answered, until)
@@ -162,6 +168,7 @@ class Slot:
 
     def _work(self, trials: list[tuple[Any, ...]]) -> None:
         get_runtime_context().work_in_this_thread()
+        state = IDLE
         with suppress(TrialStopped):  # `interrupt` may come a moment after the end of a trial
             for given in map(Given._make, trials):
                 if time.time() >= self._deadline:
@@ -187,7 +194,16 @@ class Slot:
                 trial.leave_directory()
                 self._trial = None  # first: what has been told to have ended is not told to run
                 self._ended.append((trial, end))
-        self._signals.put(IDLE)
+                if self._original is not None and self._has_left_thread():
+                    state = SPENT
+                    break
+        self._signals.put(state)
+
+    def _has_left_thread(self) -> bool:
+        """Return whether a thread that a trial has started may still report."""
+        left = [one for one in threading.enumerate() if one not in self._others and one.name != THREAD]
+        frames = sys._current_frames() if left else {}
+        return any(_may_report(frames[one.ident]) for one in left if one.ident in frames)
 
     def _call(self, trial: Running) -> None:
         """Run the function. What a trial changes of its parameters, as the weights of a model, no other one sees."""
@@ -200,6 +216,18 @@ class Slot:
         if isinstance(error, SystemExit):
             raise TuneError(f"the trial called sys.exit({error.code!r})") from error
         raise error
+
+
+def _may_report(frame: FrameType) -> bool:
+    """Return whether a thread runs code of the user, or is yet to call its function, as a timer is.
+
+    Libraries leave threads behind that only wait, as tqdm and pools do. They are not worth a process.
+    """
+    places = [(str(one.f_globals.get("__name__")).partition(".")[0], one.f_code) for one, _ in walk_stack(frame)]
+    return all(package == "threading" for package, _ in places) or not all(
+        package == "zmesh" or package in sys.stdlib_module_names or f"-packages{os.sep}" in code.co_filename
+        for package, code in places
+    )
 
 
 def mark_of(folder: str, where: dict[str, Any]) -> str:
