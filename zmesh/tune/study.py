@@ -246,6 +246,7 @@ class Study:
         self.ended_count = 0
         self.exhausted = False  # no new config will come
         self.closing = False  # all trials are to end
+        self._has_failed_fast = False  # ... because one has failed
         self._name, self._trainable = name, trainable
         self._folders: dict[str, Trial] = {}  # {name of a folder: its trial}, if users choose these names
         self._again: deque[Trial] = deque()  # that go on after a failure
@@ -399,6 +400,15 @@ class Study:
         else:
             self._finish(trial, TERMINATED)
 
+    def stopped(self, trial: Trial) -> None:
+        """Note that a trial was made to end. If the error of another was the reason, a later program goes on with it."""
+        if not self._has_failed_fast or trial.error is not None or trial.pruned:
+            self.ended(trial)
+            return
+        del self.running[trial.trial_id]
+        trial.status = PENDING
+        self._again.append(trial)
+
     def paused(self, trial: Trial) -> None:
         """Note that a trial was stopped to go on later, from its checkpoint."""
         if trial.checkpoint is None:
@@ -423,7 +433,8 @@ class Study:
         if final or self.closing or 0 <= tries < trial.failures:
             trial.error = error
             self._finish(trial, ERROR)
-            self.closing = self.closing or self.rules.fail_fast
+            if self.rules.fail_fast:
+                self.closing = self._has_failed_fast = True
         else:
             self._repeat(trial)
 

@@ -401,6 +401,8 @@ class Driver:
                     study.failed(trial, trial.error or error)
         elif place.told == TrialScheduler.PAUSE and end == STOPPED:
             study.paused(trial)
+        elif end == STOPPED:
+            study.stopped(trial)
         else:
             study.ended(trial)
         place.told = TrialScheduler.CONTINUE
@@ -443,7 +445,7 @@ class Driver:
         place.trials = {}
         for trial in trials:
             if self._study.closing:
-                self._study.ended(trial)
+                self._study.stopped(trial)
             elif trial is not ran:
                 self._study.untouched(trial)
             elif isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None:
