@@ -1,5 +1,6 @@
 """What a search leaves behind and shows: results of several goals, files of loggers, tables, a folder behind a URL."""
 
+import contextlib
 import csv
 import json
 import logging
@@ -22,6 +23,7 @@ from zmesh.tune import RunConfig, TuneConfig, Tuner
 from zmesh.tune.logger import CSVLoggerCallback, JsonLoggerCallback, LoggerCallback
 from zmesh.tune.record import study_file
 from zmesh.tune.schedulers import ASHAScheduler
+from zmesh.tune.study import Trial
 
 
 @pytest.fixture(autouse=True)
@@ -334,6 +336,21 @@ def test_memory_of_a_state_serves_the_next_one_when_no_array_has_it(tmp_path: pa
     before = len(spares._mappings)
     assert [one.to_dict()["x"].max() for one in (ones, twos, ones)] == [1, 2, 1]
     assert len(spares._mappings) == before
+
+
+def test_a_checkpoint_that_is_not_kept_any_longer_stays_for_a_trial_that_goes_on_from_it(
+    tmp_path: pathlib.Path,
+) -> None:
+    donor = Trial(0, "donor", "donor", {})
+    with contextlib.closing(study_file.Record(str(tmp_path))) as record:
+        wanted = []
+        for step in (1, 2):
+            donor.add((step, 0.0, 0.0, {}, lend(tune.Checkpoint.from_dict({"step": step}), tmp_path / "lent")))
+            donor.keep_best(tune.CheckpointConfig(num_to_keep=1))
+            record.keep_checkpoints(donor, last=True)
+            wanted.append(donor.rows[-1][4])
+        assert os.listdir(tmp_path / "donor") == ["checkpoint_000002"]
+        assert [one.shared().to_dict() for one in wanted if one is not None] == [{"step": 1}, {"step": 2}]
 
 
 def test_folders_of_checkpoints_go_though_their_process_was_killed(

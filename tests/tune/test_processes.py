@@ -1,13 +1,16 @@
 """What only real workers can show: deaths, time limits, CPUs. Few tests, as each takes a second."""
 
+import io
 import logging
 import os
 import pathlib
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -304,3 +307,109 @@ def test_a_trial_for_whose_config_no_host_has_room_fails_alone() -> None:
     trainable = tune.with_resources(lambda config: 1, lambda config: {"cpu": config["x"]})
     results = Tuner(trainable, param_space={"x": tune.grid_search([1, 64, 2])}).fit()
     assert [type(one.error) for one in results] == [type(None), TaskUnschedulableError, type(None)]
+
+
+@pytest.mark.parametrize("kind", ["loop", "timer", "pool"])
+def test_a_thread_that_outlives_its_trial_does_not_report_for_the_next(kind: str, tmp_path: pathlib.Path) -> None:
+    def train(config: dict[str, Any]) -> dict[str, int]:
+        def late() -> None:
+            until((tmp_path / "second").exists)
+            tune.report({"x": 1, "pid": os.getpid()})
+            (tmp_path / "reported").touch()
+
+        if config["x"] == 2:
+            (tmp_path / "second").touch()
+            if int((tmp_path / "first").read_text()) == os.getpid() and kind != "timer":
+                until((tmp_path / "reported").exists)
+            return {"x": 2, "pid": os.getpid()}
+        (tmp_path / "first").write_text(str(os.getpid()))
+        if kind == "pool":
+            job = ThreadPoolExecutor(1).submit(late)
+            until(job.running)
+        else:
+            (threading.Timer(600, late) if kind == "timer" else threading.Thread(target=late)).start()
+        return {"x": 1, "pid": os.getpid()}
+
+    config = TuneConfig(max_concurrent_trials=1)
+    first, second = Tuner(train, param_space={"x": tune.grid_search([1, 2])}, tune_config=config).fit()
+    assert [report["x"] for report in second.reports] == [2]
+    assert first.metrics["pid"] != second.metrics["pid"]
+
+
+def test_threads_that_libraries_leave_cost_no_process() -> None:
+    def train(config: dict[str, Any]) -> dict[str, int]:
+        import tqdm
+
+        list(tqdm.trange(2, file=io.StringIO()))  # its monitor stays
+        pool = vars(tqdm).setdefault("pool_of_the_test", ThreadPoolExecutor(1))
+        pool.submit(tune.report, {"pid": os.getpid()}).result()
+        return {"threads": sum(one.name.startswith(("tqdm", "ThreadPool")) for one in threading.enumerate())}
+
+    results = Tuner(train, tune_config=TuneConfig(num_samples=3, max_concurrent_trials=1)).fit()
+    assert {(one.metrics["pid"], one.metrics["threads"]) for one in results} == {(results[0].metrics["pid"], 2)}
+
+
+def test_trials_that_fail_fast_has_cut_off_go_on_after_restore(tmp_path: pathlib.Path) -> None:
+    def train(config: dict[str, Any]) -> None:
+        if config["x"] == 1:
+            until((tmp_path / "heard").exists)
+            raise ValueError("first")
+        if tune.get_checkpoint() is None:
+            tune.report({"step": 1}, tune.Checkpoint.from_dict({}))
+            until((tmp_path / "mended").exists)
+        tune.report({"step": 2})
+
+    class Hears(tune.Callback):
+        def on_trial_result(self, **info: Any) -> None:
+            (tmp_path / "heard").touch()
+
+    run = RunConfig(storage_path=tmp_path, failure_config=FailureConfig(fail_fast=True), callbacks=[Hears()])
+    results = Tuner(train, param_space={"x": tune.grid_search([1, 2, 3])}, run_config=run).fit()
+    assert (len(results), results.num_errors, results.num_terminated) == (2, 1, 0)
+    (tmp_path / "mended").touch()
+    again = Tuner.restore(results.experiment_path, train).fit()
+    assert [[report["step"] for report in one.reports] for one in again] == [[], [1, 2], [1, 2]]
+    assert (again.num_errors, again.num_terminated) == (1, 2)
+
+
+KEEPS_TWO = """
+import os, signal, sys
+import zmesh
+from zmesh import tune
+from zmesh.tune.execution import driver
+from zmesh.tune.record import study_file
+
+driver.SAVE_S = 0.0
+study_file.CHECKPOINT_S = float(sys.argv[2])
+
+def train(config):
+    for step in range(1, 10):
+        tune.report({"step": step}, tune.Checkpoint.from_dict({"step": step}))
+
+def stop(trial_id, result):
+    if result["step"] == 8 and os.getpid() == program:
+        os.kill(program, signal.SIGKILL)
+
+program = os.getpid()
+zmesh.init("local", num_cpus=1)
+keeps = tune.CheckpointConfig(num_to_keep=2)
+run = tune.RunConfig(name="study", storage_path=sys.argv[1], stop=stop, checkpoint_config=keeps)
+tune.Tuner(train, run_config=run).fit()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("written_s", [0, 600])
+@pytest.mark.parametrize("resumes", [True, False])
+def test_num_to_keep_holds_after_the_program_was_killed(resumes: bool, written_s: int, tmp_path: pathlib.Path) -> None:
+    def train(config: dict[str, Any]) -> None:
+        """It has nothing left to report."""
+
+    done = subprocess.run([sys.executable, "-c", KEEPS_TWO, str(tmp_path), str(written_s)], check=False)
+    assert done.returncode == -signal.SIGKILL
+    assert len(list(tmp_path.glob("study/*/checkpoint_*"))) <= 2
+    (result,) = Tuner.restore(tmp_path / "study", train, resume_unfinished=resumes).fit()
+    kept = sorted(tmp_path.glob("study/*/checkpoint_*"))
+    assert [str(path) for path in kept] == [checkpoint.path for checkpoint, _ in result.best_checkpoints]
+    steps = [tune.Checkpoint(path).to_dict()["step"] for path in kept]
+    assert steps == [result.metrics["step"] - 1, result.metrics["step"]]

@@ -269,6 +269,18 @@ class Checkpoint:
             raise
         self._path, self._values, self._storage, self.is_kept, self.is_lent = path, {}, None, True, False
 
+    def step_aside(self, folder: str) -> None:
+        """Move the directory that `keep` has written into a folder of lent ones, where it goes with this object.
+
+        Raises:
+            OSError: it cannot be moved.
+        """
+        path = os.path.join(folder, uuid.uuid4().hex)
+        os.makedirs(folder, exist_ok=True)
+        os.rename(self._folder, path)
+        self._path, self.is_kept = path, False
+        weakref.finalize(self, shutil.rmtree, path, ignore_errors=True)
+
     def release(self) -> None:
         """Let go of the object, if a directory has the files."""
         if self.is_kept:

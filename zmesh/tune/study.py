@@ -401,7 +401,7 @@ class Study:
             self._finish(trial, TERMINATED)
 
     def stopped(self, trial: Trial) -> None:
-        """Note that a trial was made to end. If the error of another was the reason, a later program goes on with it."""
+        """Note that a trial was made to end. If the error of another was the reason, it is not finished."""
         if not self._has_failed_fast or trial.error is not None or trial.pruned:
             self.ended(trial)
             return
@@ -488,6 +488,7 @@ class Study:
         self._folders = {trial.folder: trial for trial in trials} if rules.folder_of is not None else {}
         for trial in trials:
             trial.trainable_name, trial.parameters = self._trainable, rules.parameters
+            trial.keep_best(rules.checkpoints)  # the earlier program may not have removed the others yet
             rules.scheduler.on_trial_add(self, trial)
         rows = [(trial.number, at, row) for trial in trials for at, row in enumerate(trial.rows)]
         reports = [(row[1], number, at) for number, at, row in rows if self._mistake(row[3]) is None]

@@ -25,7 +25,7 @@ from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import goals_of
 from zmesh.tune.search.variants import classes, merged, outline, parts
 from zmesh.tune.stopper import FunctionStopper, Stopper
-from zmesh.tune.study import Rules, Study, Trial
+from zmesh.tune.study import ERROR, TERMINATED, Rules, Study, Trial
 from zmesh.tune.trainables import check_call, function_of, trainable_of
 
 _log = logging.getLogger("zmesh.tune")
@@ -347,7 +347,11 @@ class Tuner:
             for trial in trials:
                 trial.config = merged(self._space, trial.config)  # refs and actors are not in the record
             searcher.resume(facts["seed"], len(trials))
+            unfinished = [trial for trial in trials if trial.status not in (TERMINATED, ERROR)]
             study.resume(trials, **vars(self._resumes or ResumeConfig()))
+            for trial in unfinished:
+                if trial.status in (TERMINATED, ERROR):  # it is not to go on
+                    record.keep_checkpoints(trial, last=True)
             _log.warning("going on with the search in %s: %d trials have ended", record.folder, study.ended_count)
             return study
         record.note(prefix=prefix, drawn=drawn, trainable=name, seed=getattr(searcher, "seed", None))

@@ -22,6 +22,7 @@ from itertools import chain, count
 from math import inf
 from operator import is_
 from typing import Any
+from weakref import WeakValueDictionary
 
 import cloudpickle
 
@@ -76,6 +77,7 @@ class Record:
         self._saved: dict[int, int] = {}  # {trial: how many of its reports are written}
         self._states: dict[int, tuple[Any, tuple[str, bytes]]] = {}  # {trial: (of what, its config and state)}
         self._written: dict[int, float] = {}  # {trial: when a checkpoint of it was written, by time.monotonic()}
+        self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {folder: whose files it has}
         self._warned_at = -inf
         self._goals: tuple[tuple[str, str], ...] = ()
         try:
@@ -312,7 +314,7 @@ class Record:
         if kept and (last or now - self._written.setdefault(trial.number, now) >= CHECKPOINT_S):
             self._written[trial.number] = now
             try:
-                self._write_checkpoints(trial, kept if last else kept[-1:], last=last)
+                self._write_checkpoints(trial, kept, last=last)
             except (OSError, ObjectLostError) as error:
                 self._warn(error)
         if last and self._storage is not None and os.path.isdir(os.path.join(self.folder, trial.folder)):
@@ -322,9 +324,12 @@ class Record:
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
         paths = {}  # {path: number of the report}
-        for checkpoint, index in kept:
+        for checkpoint, index in kept if last else kept[-1:]:
             path = os.path.join(folder, folder_name(trial.rows[index][0]))
+            if self._holders.get(path, checkpoint) is not checkpoint:  # the trial went on from before this report
+                self._remove(path)
             checkpoint.keep(path)
+            self._holders[path] = checkpoint
             paths[path] = trial.rows[index][0]
             if not last:
                 self._send(os.path.relpath(path, self.folder))
@@ -335,14 +340,27 @@ class Record:
                 self._keepers.write([], {trial.number: _for_keepers(trial)})
             for checkpoint, _ in kept:
                 checkpoint.release()
-            for entry in os.scandir(folder):
-                if entry.name.startswith("checkpoint_") and entry.path not in paths:
-                    shutil.rmtree(entry.path, ignore_errors=True)
+        else:
+            self.save([trial], self._goals)  # first: else the file might know of no checkpoint that is there
+        wanted = {folder_name(trial.rows[index][0]) for _, index in kept}
+        for name in os.listdir(folder):
+            if name.startswith("checkpoint_") and name not in wanted:
+                self._remove(os.path.join(folder, name))
+
+    def _remove(self, path: str) -> None:
+        """Remove the folder of a checkpoint. Another trial may have it to go on from."""
+        holder = self._holders.pop(path, None)
+        if holder is not None:
+            with contextlib.suppress(OSError):
+                holder.step_aside(os.path.join(self.folder, LENT))
+        shutil.rmtree(path, ignore_errors=True)
 
     def load(self) -> list[Trial]:
         """Return all trials as they were when the program ended."""
         trials = _trials(self._base, self.folder, self._elsewhere, self._storage, lent=True)
         self._saved = {trial.number: len(trial.rows) for trial in trials}
+        kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
+        self._holders.update({str(one.location): one for one in kept})
         for trial in trials if self._elsewhere else ():
             if trial.status in (TERMINATED, ERROR) and any(one.is_shared for one, _ in trial.checkpoints()):
                 self.keep_checkpoints(trial, last=True)  # the folder that had them was lost with its host
