@@ -27,7 +27,7 @@ QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "population": ("PBT: 8 trials of 20 steps, checkpoints of 10 MB, s", "seconds", 8),
     "values": ("the same with the states as values, by Ray as files, s", "seconds", 8),
 }
-ALONE = {"optuna": ["optuna"], "population": ["loop", "copy"]}  # the same work without a search
+ALONE = {"optuna": ["optuna"], "population": ["loop", "copy"], "values": ["loop", "copy"]}  # without a search
 ONLY_HERE = ("many",)  # Ray would take an hour
 
 

@@ -11,12 +11,12 @@ import multiprocessing
 import os
 import pathlib
 import random
-import shutil
 import statistics
 import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from typing import Any
 
 import numpy
@@ -78,7 +78,7 @@ def grow_values(config: dict[str, Any]) -> None:
     state = {"height": 0.0, "weights": numpy.zeros(STATE_BYTES, numpy.uint8)}
     if checkpoint is not None:
         state = checkpoint.to_dict()
-    while True:
+    for _ in range(config.get("steps", sys.maxsize)):
         state["height"] += 1 - abs(config["rate"] - 0.5)
         state["weights"] += 1
         tune.report({"height": state["height"]}, checkpoint=tune.Checkpoint.from_dict(state))
@@ -141,20 +141,24 @@ def optuna_alone(trials: int) -> dict[str, float]:
     return {"seconds": time.perf_counter() - started}
 
 
-def copy_only(metrics: dict[str, Any], checkpoint: Any) -> None:
-    """Do the least that `report` must: copy the files once, as the function may change them afterwards."""
-    with tempfile.TemporaryDirectory() as folder:
-        shutil.copytree(checkpoint.path, folder, dirs_exist_ok=True)
+def copy_only(room: bytearray, metrics: dict[str, Any], checkpoint: Any) -> None:
+    """Do the least that `report` must, as the function may change its state afterwards: copy it once, to memory."""
+    if checkpoint.has_values:
+        memoryview(room)[:] = checkpoint._values["values.0"]
+        return
+    with open(os.path.join(checkpoint.path, "weights"), "rb") as file:
+        file.readinto(room)
 
 
-def loop_alone(trials: int, *, copies: bool) -> dict[str, float]:
+def loop_alone(what: str, trials: int, *, copies: bool) -> dict[str, float]:
     """Do the steps of the population in two processes, without a search: reports do nothing, or only copy."""
     if copies:
-        tune.report = copy_only  # type: ignore[assignment]
+        tune.report = partial(copy_only, bytearray(STATE_BYTES))  # type: ignore[assignment]
+    function = grow if what == "population" else grow_values
     with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
-        list(pool.map(grow, 2 * [{"rate": 0.5, "steps": 1}]))
+        list(pool.map(function, 2 * [{"rate": 0.5, "steps": 1}]))
         started = time.perf_counter()
-        list(pool.map(grow, 2 * [{"rate": 0.5, "steps": POPULATION_STEPS * trials // 2}]))
+        list(pool.map(function, 2 * [{"rate": 0.5, "steps": POPULATION_STEPS * trials // 2}]))
         return {"seconds": time.perf_counter() - started}
 
 
@@ -163,7 +167,7 @@ def main() -> None:
     library, what, trials = sys.argv[1], sys.argv[2], int(sys.argv[3])
     random.seed(1)
     if library in ("optuna", "loop", "copy"):
-        figures = optuna_alone(trials) if library == "optuna" else loop_alone(trials, copies=library == "copy")
+        figures = optuna_alone(trials) if library == "optuna" else loop_alone(what, trials, copies=library == "copy")
         print(json.dumps(figures))
         return
     quiet = {"include_dashboard": False, "log_to_driver": False, "logging_level": "ERROR"} if library == "ray" else {}

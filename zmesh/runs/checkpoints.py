@@ -173,7 +173,7 @@ class Checkpoint:
         try:
             spares.take(path, self._has)
             self._write(Path(path), spares.overwrite)
-            if not any(files for _, _, files in os.walk(path)):
+            if not self._values and not any(files for _, _, files in os.walk(path)):
                 raise FileNotFoundError
         except (OSError, shutil.Error) as error:
             shutil.rmtree(path, ignore_errors=True)
