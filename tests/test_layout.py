@@ -141,7 +141,7 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.runtime.network.bulk",
     ),
     "mmap": (
-        "zmesh.runs.checkpoints",  # for huge pages
+        "zmesh.runs.spares",  # for huge pages, and to copy files
         "zmesh.serve.running.board",
         "zmesh.runtime.store.client",
         "zmesh.runtime.store.mappings",
