@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 from zmesh.exceptions import ArgumentError, StoreFullError
 from zmesh.runs.checkpoints import Checkpoint, folder_name
@@ -23,7 +23,7 @@ from zmesh.tune.execution.resources import PlacementGroupFactory
 from zmesh.util.placement_group import get_current_placement_group
 
 # What ends a stretch of work, as the thread of the function tells the thread of the slot.
-REPORTED, PAUSED, IDLE = "reported", "paused", "idle"
+REPORTED, PAUSED, IDLE, SPENT = "reported", "paused", "idle", "spent"
 
 CAUGHT_MAX = 3  # reports of a trial that is to end, until it is warned; `finally` blocks may make some
 UNSAVED_S_MAX = 0.1  # after more work than this, `report` waits until the driver has the checkpoint
@@ -35,8 +35,7 @@ class TrialStopped(BaseException):  # `except Exception` lets it pass
     """Raised by `report` in a trial that is to end. `finally` blocks run; do not catch it."""
 
 
-@dataclass(slots=True)
-class Given:
+class Given(NamedTuple):
     """A trial as the driver hands it to a slot.
 
     Attributes:

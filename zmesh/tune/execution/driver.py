@@ -20,14 +20,15 @@ from zmesh.exceptions import (
 )
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
-from zmesh.runs.checkpoints import Checkpoint, drop
+from zmesh.runs.checkpoints import Checkpoint
+from zmesh.runs.spares import drop
 from zmesh.tune.callback import Callback
 from zmesh.tune.execution import resources
 from zmesh.tune.execution.slots import FAILED, STOPPED, Slot, mark_of
 from zmesh.tune.logger import LoggerCallback
 from zmesh.tune.progress import Progress
 from zmesh.tune.record.study_file import Record
-from zmesh.tune.reporting import IDLE, PAUSED, Given, Row
+from zmesh.tune.reporting import IDLE, PAUSED, SPENT, Given, Row
 from zmesh.tune.schedulers import TrialScheduler
 from zmesh.tune.study import ERROR, PENDING, TERMINATED, Study, Trial, stronger
 from zmesh.tune.trainables import Prepared
@@ -152,10 +153,10 @@ class Driver:
                 self._write_checkpoints()
                 if self._unsaved and time.monotonic() - self._saved_at > (BUNCH_S if self._is_urgent else SAVE_S):
                     self._save()
+                self._progress.show(self._study)
                 self._hear()
                 self._keep_time()
                 self._record.tend()
-                self._progress.show(self._study)
                 self._tell("on_step_end", iteration=self._round)
         except BaseException:
             self._progress.leave()
@@ -270,7 +271,7 @@ class Driver:
         if self._deadline == inf:
             self._deadline = time.monotonic() + self._budget_s
         is_here = self._replicas == 1 and (place.where or {}).get("hostname") == socket.gethostname()
-        given = [self._given(trial, is_here=is_here) for trial in trials]
+        given = [tuple(self._given(trial, is_here=is_here)) for trial in trials]
         self._calls[place.actor.begin.remote(given, self._deadline - time.monotonic())] = place
 
     def _given(self, trial: Trial, *, is_here: bool) -> Given:
@@ -347,9 +348,10 @@ class Driver:
         self._end_dropped()
         if study.odd and not self._has_warned:
             self._has_warned = True
+            self._progress.hide()
             _log.warning("%s: such values count as the worst", study.odd)
-        if state == IDLE:
-            self._free(place)
+        if state in (IDLE, SPENT):
+            self._free(place, is_spent=state == SPENT)
             return
         answer: tuple[Any, ...] = ()
         if current is not None and (state == PAUSED or decision != TrialScheduler.CONTINUE):
@@ -399,6 +401,8 @@ class Driver:
                     study.failed(trial, trial.error or error)
         elif place.told == TrialScheduler.PAUSE and end == STOPPED:
             study.paused(trial)
+        elif end == STOPPED:
+            study.stopped(trial)
         else:
             study.ended(trial)
         place.told = TrialScheduler.CONTINUE
@@ -412,12 +416,12 @@ class Driver:
         elif trial.status == PENDING and trial.failures:
             self._tell("on_trial_recover", trial)
 
-    def _free(self, place: Place) -> None:
+    def _free(self, place: Place, *, is_spent: bool) -> None:
         """The slot has nothing left to do."""
-        for trial in place.trials.values():  # the time was over before they began
+        for trial in place.trials.values():  # they have not begun
             self._study.untouched(trial)
         place.trials = {}
-        if not self._reuse:
+        if is_spent or not self._reuse:
             place.end()
             return
         if place.worked_s < BUNCH_S:
@@ -441,7 +445,7 @@ class Driver:
         place.trials = {}
         for trial in trials:
             if self._study.closing:
-                self._study.ended(trial)
+                self._study.stopped(trial)
             elif trial is not ran:
                 self._study.untouched(trial)
             elif isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None:
@@ -467,6 +471,8 @@ class Driver:
         if trial is not None:
             facts |= {"iteration": self._round, "trial": trial}
         for callback in tuple(self._callbacks):
+            if not isinstance(callback, LoggerCallback):  # these write to files
+                self._progress.hide()
             try:
                 getattr(callback, name)(trials=self._study.trials, **facts)
             except Exception as error:
