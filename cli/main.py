@@ -98,7 +98,9 @@ class Commands(click.Group):
         for name in ("stdout", "stderr"):  # with PYTHONUNBUFFERED, what a write has no room for would be dropped
             stream = getattr(sys, name)
             if isinstance(getattr(stream, "buffer", None), io.FileIO):
-                setattr(sys, name, open(stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False))  # noqa: SIM115  # as above
+                stream = open(stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False)  # noqa: SIM115  # stays
+                setattr(sys, name, stream)
+                setattr(sys, f"__{name}__", stream)  # or it would be closed when a command replaces it
         try:
             return self._flushed(*args, **extra) if args or extra else self._run_program()
         except OSError as error:
