@@ -344,8 +344,8 @@ def test_types_widen_and_else_are_an_error_that_names_them() -> None:
 def test_a_sort_cuts_blocks_that_are_alike_into_equal_parts() -> None:
     """Of many parts some were twice as large as meant, and others nearly empty."""
     table = pa.table({"key": range(10_000)})
-    keys = [key for number in range(50) for key in exchange._some_keys(["key"], number, 0, len(table), table)]
-    borders = [key for (key,) in kernels.borders(keys, 500, [False])]
+    keys = [key for number in range(50) for key in exchange._some_keys(["key"], number, 100, 0, len(table), table)]
+    borders = [key for key, *_ in kernels.borders(keys, 500, [False])]
     assert max(np.diff([0, *borders, len(table)])) < 2 * len(table) / 500
 
 
@@ -944,7 +944,7 @@ def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path
     with_extra = files._with_extra
 
     def noted(table: Any, file: Any) -> Any:
-        read.update(kernels.as_table(table).column_names)
+        read.update(kernels.as_table(table).column_names if len(table) else ())
         return with_extra(table, file)
 
     def columns_for(got: Any, wanted: Any) -> list[str]:

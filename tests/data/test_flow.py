@@ -29,7 +29,7 @@ def started(flow: Flow) -> list[Start]:
 
 
 def finish(flow: Flow, start: Start, size: int = 10, rest: int | None = None) -> None:
-    flow.done(start, Thing(f"{start.items[0].name}{'abc'[start.part]}", size), rest)
+    flow.done(start, [Thing(f"{start.items[0].name}{'abc'[start.part]}", size)], rest)
 
 
 def taken(flow: Flow) -> list[str]:

@@ -126,13 +126,27 @@ def memory() -> int:
     return total
 
 
-def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
-    """The store has 32 MiB, the data 320."""
-    peak, ended = [0], threading.Event()
+@contextlib.contextmanager
+def growth_below(most: int) -> Iterator[None]:
+    """Fail if all processes together take so many bytes more than now, beside the store."""
+    before = memory()
+    peak, ended = [before], threading.Event()
 
     def watch() -> None:
         while not ended.wait(0.1):
             peak[0] = max(peak[0], memory())
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+    print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
+    assert peak[0] - before < most
+
+
+def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
+    """The store has 32 MiB, the data 320."""
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 10_000))}
@@ -142,15 +156,11 @@ def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memor
         zmesh.data.range(10).map_batches(filled).sort("id").join(names, "inner", on="id").write_parquet(
             tmp_path / "few"
         )
-        before = memory()
-        threading.Thread(target=watch, daemon=True).start()
-        made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
-        made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
-        ended.set()
+        with growth_below(256 << 20):
+            made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
+            made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
         back = zmesh.data.read_parquet(tmp_path / "out").select_columns(["id", "name"])
         assert [(row["id"], row["name"]) for row in back.iter_rows()] == [(one, 2 * one) for one in range(4001)]
-    print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
-    assert peak[0] - before < 256 << 20
 
 
 @pytest.mark.usefixtures("mesh")

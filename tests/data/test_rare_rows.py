@@ -18,6 +18,7 @@ from pyarrow import parquet  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
+from zmesh.data.engine import exchange  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 
@@ -273,9 +274,33 @@ def test_the_parts_of_a_file_of_csv_have_the_same_types(tmp_path: pathlib.Path) 
 
 
 @pytest.mark.usefixtures("short_beginning")
-def test_a_key_of_the_first_lines_of_json_is_a_column_in_all_parts(tmp_path: pathlib.Path) -> None:
-    (tmp_path / "a.jsonl").write_text('{"id": 1, "rare": 2}\n' + '{"id": 1}\n' * 99)
-    assert data.read_json(tmp_path, lines=True, override_num_blocks=4).sum("rare") == 2
+@pytest.mark.parametrize("before", [0, 50_000])
+def test_a_key_of_any_line_of_json_is_a_column_in_all_parts(tmp_path: pathlib.Path, before: int) -> None:
+    usual = '{"id": 1, "in": {"a": 1}}\n'
+    (tmp_path / "a.jsonl").write_text(usual * before + '{"id": 1.5, "in": {"b": 3}, "rare": 2}\n' + usual * 99)
+    source = data.read_json(tmp_path, lines=True, override_num_blocks=4)
+    assert source.columns() == ["id", "in", "rare"]
+    assert source.sum("rare") == 2
+    assert source.sort("rare").take(2)[1] == {"id": 1, "in": {"a": 1, "b": None}, "rare": None}
+
+
+@pytest.mark.parametrize("blocks", [1, 2])
+@pytest.mark.parametrize("kind", ["csv", "json"])
+def test_a_column_that_a_file_lacks_is_null(tmp_path: pathlib.Path, kind: str, blocks: int) -> None:
+    texts = {"csv": ["a\n1\n", "b,a\nx,2\n"], "json": ['{"a": 1}', '{"b": "x", "a": 2}']}[kind]
+    for number, text in enumerate(texts):
+        (tmp_path / f"{number}.{kind}").write_text(text)
+    source = getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=blocks)
+    assert str(source.map(dict).take_all()) == "[{'a': 1, 'b': None}, {'a': 2, 'b': 'x'}]"
+    assert source.select_columns("b").take_all() == [{"b": None}, {"b": "x"}]
+    assert source.filter(expr=col("b") == "x").sum("a") == 2
+    assert source.groupby("b").count().take_all() == [{"b": "x", "count()": 1}, {"b": None, "count()": 1}]
+
+
+def test_a_key_of_json_with_numbers_and_texts_may_be_converted(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "0.json").write_text('{"a": 1}')
+    (tmp_path / "1.json").write_text('{"a": "x"}')
+    assert data.read_json(tmp_path).map(lambda row: {"a": str(row["a"])}).unique("a") == ["1", "x"]
 
 
 def test_a_text_whose_line_ends_have_two_bytes_is_not_cut(tmp_path: pathlib.Path) -> None:
@@ -347,3 +372,34 @@ def test_a_dataset_keeps_the_values_that_its_array_or_frame_had() -> None:
     both = data.from_numpy(array).union(data.from_pandas(frame))
     array[0] = frame.loc[0, "data"] = 1
     assert both.sum() == 0
+
+
+@pytest.mark.parametrize("how", exchange.KINDS)
+@pytest.mark.parametrize("part_bytes", [1 << 20, 300])
+def test_a_join_in_small_blocks_gives_what_one_gives(
+    monkeypatch: pytest.MonkeyPatch, how: str, part_bytes: int
+) -> None:
+    """Most rows have one key, or none. With small parts, the partitions of those are too large on both sides."""
+    keys = [1] * 40 + [None] * 40
+    left = data.from_items([{"k": key, "v": f"l{n}"} for n, key in enumerate([*keys, 2, 3, 3, 4])], parallelism=4)
+    right = data.from_items([{"j": key, "v": n} for n, key in enumerate([4, 4, 5, 6, *keys])], parallelism=4)
+    joined = left.join(right, how, on="k", right_on="j", right_suffix="_r")
+    whole = sorted(map(str, joined.take_all()))
+    monkeypatch.setattr("zmesh.data.engine.run.PART_BYTES", part_bytes)
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 2000)
+    done = joined.materialize()
+    assert sorted(map(str, done.take_all())) == whole
+    assert max(block.bytes for block in done._held()) <= 4000
+    assert sorted(map(str, joined.map(dict).take_all())) == whole
+
+
+def test_a_function_gets_all_of_a_partition_that_is_larger_than_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = data.range(4000, override_num_blocks=8).with_column("key", col("id") % 2).materialize()
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 2000)
+    for parts in (source.repartition(1), source.repartition(1, keys="key")):
+        assert parts.map_batches(lambda batch: {"rows": [len(batch["id"])]}).take_all() == [{"rows": 4000}]
+
+
+def test_many_files_of_one_block_are_read_in_their_order(tmp_path: pathlib.Path) -> None:
+    data.range(12, override_num_blocks=1).write_csv(tmp_path, max_rows_per_file=1)
+    assert [row["id"] for row in data.read_csv(tmp_path).take_all()] == list(range(12))

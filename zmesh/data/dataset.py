@@ -10,7 +10,7 @@ from zmesh._tracebacks import shortened
 from zmesh.data import aggregate as aggregates
 from zmesh.data import columns, plan
 from zmesh.data.engine import blocks, chain, exchange, sinks
-from zmesh.data.engine.pieces import Block, as_they_are, fitting, rows_of, views
+from zmesh.data.engine.pieces import Block, fitting, rows_of, views
 from zmesh.data.engine.report import Report
 from zmesh.data.engine.run import Settings, blocks_of
 from zmesh.data.expressions import Expr, of_text
@@ -222,8 +222,7 @@ class Dataset:
         name = f"repartition({sizes[0]})"
         if keys is not None:
             names = plan.names_in(self._node, keys)
-            make = partial(exchange.in_order, names, [False] * len(names)) if sort else as_they_are
-            return self._exchange(name, partial(exchange.by_hash, names, num_blocks, make))
+            return self._exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
         if shuffle:
             return self.random_shuffle(num_blocks=num_blocks)
         return self._exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
@@ -572,8 +571,7 @@ class Dataset:
     @shortened
     def write_sql(self, sql: str, connection_factory: Any, **options: Any) -> None:
         """Run a statement with the values of each row, as `INSERT INTO movie VALUES(?, ?)`; see read_sql."""
-        for _ in self._step("write_sql", partial(sinks.sql, sql, connection_factory), options)._noted(self):
-            pass
+        sinks.write_sql(self, sql, connection_factory, options)
 
     def __repr__(self) -> str:
         name = "" if self.name is None else f"name={self.name}, "

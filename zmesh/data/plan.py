@@ -9,6 +9,7 @@ from typing import Any
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 from zmesh.data.engine.blocks import EACH, check_names
 from zmesh.data.engine.chain import Call, Step, is_class, skips
+from zmesh.data.engine.files import Survey
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.expressions import Expr, needed_by, where, with_columns
 from zmesh.options import actors, tasks
@@ -154,6 +155,7 @@ class Read:
         narrow: called with names of columns, returns a source that may leave out others. None: it reads all.
         names: of its columns. A source may fill them in when it has found them.
         prune: called with an expression, returns a source that may leave out rows for which that is false.
+        survey: finds the columns of all files before a run; None: all pieces have the same.
     """
 
     name: str
@@ -164,6 +166,7 @@ class Read:
     narrow: "Callable[[Sequence[str]], Read] | None" = None
     names: Names = None
     prune: "Callable[[Expr], Read] | None" = None
+    survey: Survey | None = None
 
 
 @dataclass(frozen=True)
@@ -379,7 +382,7 @@ def fuse(node: Node) -> tuple[Node, list[Chain]]:
     while isinstance(node, Apply):
         following = chains[0] if chains and chains[0].resources.pool is None else None
         if following is not None and _fits(node, following):
-            resources = node.resources if node.step.is_users else following.resources
+            resources = node.resources if following.resources == Resources() else following.resources
             chains[0] = Chain((node.step, *following.steps), resources)
         else:
             chains.insert(0, Chain((node.step,), node.resources))
@@ -390,11 +393,12 @@ def fuse(node: Node) -> tuple[Node, list[Chain]]:
 
 
 def _fits(node: Apply, following: Chain) -> bool:
-    """Return whether a step runs in the tasks of what follows it. What calls no function of the user fits anywhere."""
+    """Return whether a step runs in the tasks of what follows it. What is ours and has no options fits anywhere."""
     if node.resources.pool is not None:
         return False
-    are_ours = not node.step.is_users or not any(step.is_users for step in following.steps)
-    return node.resources == following.resources or are_ours
+    is_free = node.resources == Resources() and not node.step.is_users
+    are_free = following.resources == Resources() and not any(step.is_users for step in following.steps)
+    return node.resources == following.resources or is_free or are_free
 
 
 def rows_known(node: Node) -> int | None:

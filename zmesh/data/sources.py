@@ -331,13 +331,21 @@ def _reads(node: Read, options: Mapping[str, Any]) -> Dataset:
 
 
 def _read_files(
-    name: str, paths: Any, endings: Sequence[str], make: Callable[..., Any], options: Any, *, may_narrow: bool = False
+    name: str,
+    paths: Any,
+    endings: Sequence[str],
+    make: Callable[..., Any],
+    options: Any,
+    *,
+    may_narrow: bool = False,
+    look: Any = None,
 ) -> Dataset:
     """Read files of another kind.
 
     Args:
         make: files.pieces or files.line_pieces with its first arguments.
         may_narrow: `make` takes `columns=`, the names of those that are needed.
+        look: as `make`, for the columns of files that may have unlike ones; see files.Survey.
     """
     extensions = options.pop("file_extensions", None)
     found = paths_.found(
@@ -352,7 +360,8 @@ def _read_files(
     )
     wanted = options.pop("override_num_blocks", None) or 0
     ordered = paths_.in_random_order(found, options.pop("shuffle", None))
-    read = Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found])
+    survey = look and files.Survey(ordered, partial(look, ordered, wanted))
+    read = Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found], survey=survey)
 
     def narrow(columns: Sequence[str]) -> Read:
         return replace(read, pieces=partial(make, ordered, wanted, columns=columns), narrow=narrow)
@@ -386,7 +395,8 @@ def read_csv(paths: Any, **options: Any) -> Dataset:
         return cut(partial(files.csv, own, columns), "csv", *how)
 
     endings = ("", ".csv", ".tsv", ".txt", ".gz", ".bz2", ".zst")
-    return _read_files("read_csv", paths, endings, make, options, may_narrow=True)
+    look = partial(files.pieces, partial(files.csv_header, own), "csv")
+    return _read_files("read_csv", paths, endings, make, options, may_narrow=True, look=look)
 
 
 @takes_parallelism
@@ -394,12 +404,15 @@ def read_json(paths: Any, *, lines: bool = False, **options: Any) -> Dataset:
     """Read files with an object of JSON in each line, or with one list of objects.
 
     With `lines` each line is an object, so that a large file may be read in parts. `read_options` and `parse_options`
-    are those of pyarrow.json.
+    are those of pyarrow.json. Before the first run all is read once to find the keys, unless `parse_options` has an
+    `explicit_schema`.
     """
     own = _taken(options, "read_options", "parse_options")
     read = partial(files.json_, own)
     make = partial(files.line_pieces, read, "json") if lines else partial(files.pieces, read, "json")
-    return _read_files("read_json", paths, (".json", ".jsonl", ".ndjson", ".gz", ".bz2", ".zst"), make, options)
+    look = make if getattr(own.get("parse_options"), "explicit_schema", None) is None else None
+    endings = (".json", ".jsonl", ".ndjson", ".gz", ".bz2", ".zst")
+    return _read_files("read_json", paths, endings, make, options, look=look)
 
 
 @takes_parallelism

@@ -1,12 +1,15 @@
 """What a worker does with a piece of a dataset: it reads it, passes it through a chain of steps and returns a block.
 
 A step takes tables and yields tables. A chain whose functions make more than a block of it stops early and says where:
-the next task goes on there. So every block is the result of one task, which the mesh can make again.
+the next task goes on there. So a block is the result of one task, which the mesh can make again. Only what a single
+call makes cannot wait for the next task: if it is too much, it is cut, and the task stores the blocks as they come.
 """
 
 import asyncio
+import bisect
 import functools
 import inspect
+import itertools
 import threading
 import time
 from collections import deque
@@ -16,11 +19,14 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from zmesh import api, cluster
 from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine.pieces import Block, Later
 
 FIRST_ROWS = 16  # so many rows go through user functions before it is known how much they make of them
 GROWTH = 8  # the next share of the input is at most so many times the last
 SHARE_MAX = 1 << 20  # rows
+MADE_ROWS_MAX = 1 << 15  # so many dicts of a function are held at most before they become a table
 ASYNC_MAX = 16  # calls of an `async def` function that run at once
 TOLD_MAX = 1000  # files and rows that a task leaves out: more are not listed
 TEXT_MAX = 500  # characters of their errors
@@ -40,6 +46,9 @@ class Task:
         reads: the piece comes from a source, and may become several blocks.
         is_shifted: earlier steps have left out or added rows, so that the number of a row is not that in the file.
         first: rows of the input of the chain that come before the piece; None if that is not known.
+        block_bytes: with so many the block is complete, and another task does the rest.
+        most_bytes: what is larger than this is cut to `block_bytes`.
+        share: of a step that wants all rows at once: how often it was called before, as they were too many.
     """
 
     number: int = 0
@@ -49,6 +58,9 @@ class Task:
     reads: bool = False
     is_shifted: bool = False
     first: int | None = None
+    block_bytes: int = 1
+    most_bytes: int = 1
+    share: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,20 +68,15 @@ class Made:
     """What a task has made: its second result, a small one.
 
     Attributes:
-        rows, bytes: of the block.
-        schema: of the block.
+        blocks: in their order. The one without a ref is the first result.
         rest: the row of the piece from which another task must go on; None if it is done.
         seconds: that the task took.
-        kept: ref of the block, if an actor has stored it on two hosts.
         left_out: files and rows; see `noting`.
     """
 
-    rows: int
-    bytes: int
-    schema: Any
+    blocks: Sequence[Block]
     rest: int | None
     seconds: float
-    kept: Any = None
     left_out: Sequence[tuple[int | None, dict[str, Any]]] = ()
 
 
@@ -80,7 +87,7 @@ class Step:
     Attributes:
         name: for `explain`, `stats` and errors.
         function: what it calls, with a table and the Task; it returns a table.
-        whole: it needs all rows of the piece in one table.
+        whole: it gets all rows of a block in one table.
         keeps_rows: it gives as many rows as it gets.
         takes_frames: it takes what `kernels` return, too.
     """
@@ -93,11 +100,8 @@ class Step:
 
     def apply(self, tables: Iterable[Any], task: Task) -> Iterator[Any]:
         """Yield what the step makes of the tables."""
-        if self.whole:
-            found = [(table, last_file()) for table in tables]
-            tables = [kernels.unite([table for table, _ in found], [file for _, file in found])]
-            del found
-        for table in tables:
+        for share, table in enumerate(tables):
+            task = replace(task, share=share) if share and self.whole else task
             # Of a function that got no rows the columns are not known, so none is missing.
             yield table if table.shape == (0, 0) else self.function(table, task)
 
@@ -112,7 +116,7 @@ class Step:
 
     @property
     def gathers(self) -> bool:
-        """Whether it holds all that it gets before it gives something."""
+        """Whether its tables are put together to blocks before it gets them."""
         return self.whole
 
     @property
@@ -195,7 +199,7 @@ class Batches(Call):
     """`map_batches`: the function gets batches, and returns or yields others.
 
     Attributes:
-        size: rows of a batch; None: all of the piece; blocks.EACH: a table of the piece, as a group is.
+        size: rows of a batch; None: a block; blocks.EACH: a table of the piece, as a group is.
         batch_format: see blocks.FORMATS.
         writable: the function may change the batch.
     """
@@ -214,7 +218,7 @@ class Batches(Call):
         lengths: deque[int] = deque()
 
         def batches() -> Iterator[Any]:
-            for table in blocks.in_sizes(tables, self.size, where=last_file):
+            for table in blocks.in_sizes(tables, self.size or blocks.EACH, where=last_file):
                 if len(table):
                     lengths.append(len(table))
                     yield blocks.to_batch(table, self.batch_format, writable=self.writable)
@@ -269,28 +273,47 @@ class Rows(Call):
         return self.kind != MAP or self.skips
 
     def apply(self, tables: Iterable[Any], task: Task) -> Iterator[Any]:
-        """Yield a table for each table."""
+        """Yield a table for each table, or several if the function makes much of it."""
         row = task.start
         for table in tables:
-            made: list[Any] = []
-            for index, (item, call) in enumerate(self.begun(blocks.to_rows(table))):
-                try:
-                    got = call()
-                    if self.kind == FLAT_MAP:
-                        made.extend(map(_copied, got))
-                    else:
-                        made.append(_copied(got))
-                except Exception as error:
-                    self.fail(error, task, row + index, item)
-                    if self.kind == FILTER:
-                        made.append(False)
+            made = self._made(table, task, row)
             row += len(table)
-            if self.kind != FILTER:
-                yield blocks.from_rows(made, self.name)
-            elif all(made):
-                yield table
+            if self.kind == FILTER:
+                kept = [bool(one) for one in made]
+                yield table if all(kept) else table.filter(kept)
             else:
-                yield table.filter([bool(one) for one in made])
+                yield from self._tables(made, task.block_bytes / GROWTH)  # as dicts, rows take many times the room
+
+    def _tables(self, rows: Iterator[Any], enough: float) -> Iterator[Any]:
+        """Yield rows as tables of about `enough` bytes. How large they are is asked of ever fewer of them."""
+        held: list[Any] = []
+        size, count = 0.0, FIRST_ROWS
+        while True:
+            before = len(held)
+            held += itertools.islice(rows, count)
+            if len(held) < before + count:
+                break
+            each = blocks.from_rows(held[-1:], self.name).nbytes + 1
+            size += each * count
+            if size >= enough or len(held) >= MADE_ROWS_MAX:
+                yield blocks.from_rows(held, self.name)
+                held, size = [], 0.0
+            count = max(1, min(GROWTH * count, int(enough / each), MADE_ROWS_MAX))
+        if held:
+            yield blocks.from_rows(held, self.name)
+
+    def _made(self, table: Any, task: Task, first: int) -> Iterator[Any]:
+        """Yield the rows that the function makes of a table; of a filter, whether each is kept."""
+        for row, (item, call) in enumerate(self.begun(blocks.to_rows(table)), first):
+            try:
+                if self.kind == FLAT_MAP:
+                    yield from map(_copied, call())
+                else:
+                    yield _copied(call())
+            except Exception as error:
+                self.fail(error, task, row, item)
+                if self.kind == FILTER:
+                    yield False
 
 
 def _copied(row: Any) -> Any:
@@ -306,10 +329,8 @@ class _Source:
         rest: where another task must go on; None if all was given out.
     """
 
-    def __init__(
-        self, tables: Iterable[Any], steps: Sequence[Step], task: Task, enough: int, rows_max: int | None
-    ) -> None:
-        self._tables, self._start, self._enough = tables, task.start, enough
+    def __init__(self, tables: Iterable[Any], steps: Sequence[Step], task: Task, rows_max: int | None) -> None:
+        self._tables, self._start, self._enough, self._most = tables, task.start, task.block_bytes, task.most_bytes
         self._first = FIRST_ROWS if rows_max is None else min(FIRST_ROWS, rows_max)
         first = steps[0] if steps else None
         size = first.size if isinstance(first, Batches) else 1
@@ -319,7 +340,6 @@ class _Source:
         self._may_cut = calls and bool(size) and not (first is not None and first.gathers)
         self.made = 0
         self.rest: int | None = None
-        self.is_over = False
 
     def __iter__(self) -> Iterator[Any]:
         before = self._start  # rows that earlier tasks have done
@@ -329,17 +349,17 @@ class _Source:
             if before and before >= len(table):
                 before -= len(table)
                 continue
-            rest = table.slice(before) if before else table
-            before = 0
+            if (self._may_stop or isinstance(table, Later)) and self.made >= self._enough:
+                self.rest = self._start + given
+                return
+            rest = table.make() if isinstance(table, Later) else table
+            rest, before = rest.slice(before) if before else rest, 0
             if not self._may_cut:
-                if self._may_stop and self.made >= self._enough:
-                    self.rest = self._start + given
-                    return
                 given += len(rest)
                 yield rest
                 continue
             while len(rest):
-                if self.is_over or self.made >= self._enough:
+                if self.made >= self._enough:
                     self.rest = self._start + given
                     return
                 share = self._next(share, given)
@@ -347,13 +367,35 @@ class _Source:
                 given += min(share, len(rest))
                 rest = rest.slice(share)
 
-    def counted(self, tables: Iterable[Any]) -> Iterator[Any]:
-        """Pass on tables that will be held, and note their bytes."""
-        held = 0
+    def gathered(self, tables: Iterable[Any]) -> Iterator[Any]:
+        """Yield all rows as one table, and note its bytes. If that would be too large, yield tables of a block each."""
+        held: deque[tuple[Any, int, str]] = deque()  # (table, its bytes, its file)
+        total = size = 0
         for table in tables:
-            held += table.nbytes if hasattr(table, "nbytes") else table.estimated_size()
-            self.made = max(self.made, held)
-            yield table
+            for part, part_bytes in self._cut(table):
+                held.append((part, part_bytes, last_file()))
+                total, size = total + part_bytes, size + part_bytes
+                self.made = max(self.made, total)
+                while size > self._most and len(held) > 1:
+                    ends = list(itertools.accumulate(one[1] for one in held))
+                    count = max(1, bisect.bisect_right(ends, self._enough))
+                    size -= ends[count - 1]
+                    yield _united(held, count)
+        table = part = None  # the steps that follow need the room
+        yield _united(held, len(held))
+
+    def _cut(self, table: Any) -> Iterator[tuple[Any, int]]:
+        """Yield a table and its bytes, or parts of it if it is too large. A row is not cut."""
+        size = table.nbytes if hasattr(table, "nbytes") else table.estimated_size()
+        if size > self._most:
+            table = kernels.as_table(table)
+            size = table.nbytes - table.slice(0, 0).nbytes  # each part has all words of a column of categories
+        if size <= self._most or len(table) < 2:
+            yield table, size
+            return
+        rows = max(1, len(table) * self._enough // size)
+        for start in range(0, len(table), rows):
+            yield from self._cut(table.slice(start, rows))
 
     def _next(self, share: int, given: int) -> int:
         """Return the number of rows to give out next: as many as make a block, if they are like those before."""
@@ -364,40 +406,65 @@ class _Source:
         return -(-share // self._unit) * self._unit
 
 
-def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, enough: int, rows_max: int | None) -> Any:
-    """Return the block that a chain makes of tables, and its Made.
+def _united(held: deque[tuple[Any, int, str]], count: int) -> Any:
+    """Take the first tables out, and return them as one."""
+    some = [held.popleft() for _ in range(count)]
+    return kernels.unite([table for table, _, _ in some], [file for _, _, file in some])
+
+
+def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, rows_max: int | None, *, keeps: bool = False) -> Any:
+    """Return the last block that a chain makes of tables, and its Made. Others are stored.
 
     Args:
-        enough: with more bytes than this the block is complete, and another task does the rest.
         rows_max: more rows are not needed.
+        keeps: the last one is stored, too, and None is returned for it.
     """
-    with noting() as errors:
-        block, made = _work(steps, tables, task, enough, rows_max)
-    return block, replace(made, left_out=errors) if errors else made
-
-
-def _work(steps: Sequence[Step], tables: Iterable[Any], task: Task, enough: int, rows_max: int | None) -> Any:
     began = time.perf_counter()
-    source = _Source(tables, steps, task, enough, rows_max)
+    source = _Source(tables, steps, task, rows_max)
+    made: list[Block] = []
+    last = None
+    with noting() as errors:
+        for table in _blocks(source, steps, task, rows_max):
+            if last is not None:
+                made.append(_kept(last))
+            last = blocks.compact(table)
+    assert last is not None
+    made.append(_kept(last) if keeps else Block(None, len(last), last.nbytes, last.schema))
+    return None if keeps else last, Made(made, source.rest, time.perf_counter() - began, errors)
+
+
+def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | None) -> Iterator[Any]:
+    """Return the blocks that a chain makes: one at least."""
     stream: Iterable[Any] = source
     for step in steps:
-        stream = source.counted(stream) if step.gathers else stream
+        stream = source.gathered(stream) if step.gathers else stream
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
         task = replace(task, is_shifted=True) if step.shifts else task
-    made, files, rows = [], [], 0
-    for table in source.counted(map(kernels.as_table, stream)):
-        made.append(table)
-        files.append(last_file())
-        rows += len(table)
-        if rows_max is not None and rows >= rows_max:
-            source.is_over = True
-            break
-    block = blocks.unite(made, files)
-    if source.is_over:
-        block = block.slice(0, rows_max)
-    block = blocks.compact(block)
-    rest = None if source.is_over else source.rest
-    return block, Made(len(block), block.nbytes, block.schema, rest, time.perf_counter() - began)
+    stream = map(kernels.as_table, stream)
+    if steps and steps[-1].whole:  # two tables that are sorted would not be so as one
+        return stream
+    return source.gathered(stream if rows_max is None else _first(stream, rows_max, source))
+
+
+def _first(tables: Iterable[Any], rows: int, source: _Source) -> Iterator[Any]:
+    """Yield so many rows at most. If there are as many, no other task has to go on."""
+    for table in tables:
+        yield table.slice(0, rows) if len(table) > rows else table
+        rows -= len(table)
+        if rows <= 0:
+            source.rest = None
+            return
+
+
+def hosts() -> int:
+    """Return the number of hosts that live."""
+    return sum(node["Alive"] for node in cluster.nodes())
+
+
+def _kept(table: Any) -> Block:
+    """Store a block that the mesh cannot make again: on two hosts, if there are several."""
+    copies = min(2, hosts())
+    return Block(api.put(table, replicas=copies), len(table), table.nbytes, table.schema, is_kept=copies > 1)
 
 
 # Where rows come from, and what is left out

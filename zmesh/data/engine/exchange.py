@@ -6,34 +6,56 @@ each block; then a piece is the parts with one number. What fits into one part i
 Source: shuffles as a library over futures, Luan et al., Exoshuffle, SIGCOMM 2023.
 """
 
+import functools
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
 from zmesh import api
 from zmesh.data.context import RandomSeedConfig
 from zmesh.data.engine import blocks as tables_
 from zmesh.data.engine import kernels
-from zmesh.data.engine.pieces import Block, Piece, as_they_are, needs_of, views
+from zmesh.data.engine.pieces import SLACK, Block, Piece, as_they_are, needs_of, views
 from zmesh.remote_function import remote
 
-SAMPLES = 100  # keys of each block that are looked at before a sort
+SAMPLES = 100  # keys of a block of the usual size that are looked at before a sort
 GOLDEN = 0.618  # its multiples, without the whole part, are spread evenly. Source: Knuth, TAOCP 3, 6.4, theorem S
 LEAST_BYTES = 128 << 10  # of a part, on average: smaller ones would lie in the memory of the program, not in the store
 
 Blocks = Iterable[Block]
 Seed = int | RandomSeedConfig | None
 
+_log = logging.getLogger("zmesh.data")
+
 
 def parts_for(total_bytes: int, settings: Any, wanted: int | None = None) -> int:
-    """Return into how many parts to cut so many bytes."""
-    if wanted is not None:
-        return wanted
-    return 1 if total_bytes <= settings.part_bytes else max(settings.cpus, -(-total_bytes // settings.part_bytes))
+    """Return into how many parts to cut so many bytes: as many as are wanted, if the store has room for such."""
+    needed = 1 if total_bytes <= settings.part_bytes else max(settings.cpus, -(-total_bytes // settings.part_bytes))
+    if wanted is None:
+        return needed
+    largest = min(total_bytes, SLACK * total_bytes // wanted)  # they are not equal
+    return wanted if _fits(largest, settings) else max(wanted, needed)
+
+
+def _fits(size: int, settings: Any) -> bool:
+    """Return whether there may be a block of a size that the program has asked for. If not, say so once in a run."""
+    if size <= settings.most_bytes(size):
+        return True
+    if not settings.has_cut:
+        settings.has_cut = True
+        _log.warning(
+            "a block of %s bytes is too large for the store, so there are more blocks than were asked for: "
+            "raise object_store_memory",
+            f"{size:,}",
+        )
+    return False
 
 
 def _held(source: Blocks) -> list[Block]:
@@ -108,10 +130,10 @@ def _cut(found: list[Block], cut: Callable[[Any, int], list[Any]], parts: int, s
     return _given_out(columns)
 
 
-def _given_out(columns: list[list[Block]]) -> Iterator[list[Block]]:
-    """Yield the lists, and keep none."""
-    waiting = deque(columns)
-    columns.clear()
+def _given_out(items: list[Any]) -> Iterator[Any]:
+    """Yield the items, and keep none."""
+    waiting = deque(items)
+    items.clear()
     while waiting:
         yield waiting.popleft()
 
@@ -125,29 +147,31 @@ def sort(
     """Sort by keys. The blocks are sorted already, each by itself."""
     found = _fitting(source)
     make = partial(in_order, keys, descending)
-    parts = parts_for(_size(found), settings)
-    if boundaries is not None:
-        at = [border if isinstance(border, tuple) else (border,) for border in boundaries]
-        at = at[::-1] if descending[0] else at
-    elif parts == 1:
-        yield _piece(make if len(found) > 1 else as_they_are, found)
-        return
-    else:
+    total = _size(found)
+    at = [border if isinstance(border, tuple) else (border,) for border in boundaries or ()]
+    if boundaries is None or not _fits(total // (len(at) + 1), settings):
+        parts = parts_for(total, settings)
+        if parts == 1:
+            yield _piece(make if len(found) > 1 else as_they_are, found)
+            return
         look = remote(name="sort: sample", **settings.options)(_some_keys)
-        refs = [look.remote(keys, number, block.start, block.rows, block.ref) for number, block in enumerate(found)]
-        at = kernels.borders([key for keys_ in api.get(refs) for key in keys_], parts, descending)
+        counts = [-(-SAMPLES * len(found) * block.bytes // total) or 1 for block in found]
+        refs = [look.remote(keys, n, counts[n], block.start, block.rows, block.ref) for n, block in enumerate(found)]
+        at += kernels.borders([key for keys_ in api.get(refs) for key in keys_], parts, descending)
+    at.sort(key=len)  # of equal borders, that of the program is the first
+    at.sort(key=functools.cmp_to_key(partial(kernels.compare, descending=descending)))
     cut = partial(_cut_at, keys, descending, at)
     for column in _cut(found, cut, len(at) + 1, settings, "sort: cut"):
         yield _piece(make, column)
 
 
-def _some_keys(keys: Sequence[str], number: int, start: int, rows: int, table: Any) -> list[Any]:
+def _some_keys(keys: Sequence[str], number: int, count: int, start: int, rows: int, table: Any) -> list[Any]:
     """Return keys of a block. Of blocks that are alike each gives others, or there would be SAMPLES borders at most."""
-    return kernels.sample(table.slice(start, rows), keys, SAMPLES, number * GOLDEN % 1)
+    return kernels.sample(table.slice(start, rows), keys, number, count, number * GOLDEN % 1)
 
 
 def _cut_at(keys: Sequence[str], descending: Sequence[bool], at: Sequence[Any], table: Any, number: int) -> list[Any]:
-    return kernels.cut_at(table, keys, descending, at)
+    return kernels.cut_at(table, keys, descending, at, number)
 
 
 def in_order(keys: Sequence[str], descending: Sequence[bool], *tables: Any) -> Iterator[Any]:
@@ -212,12 +236,38 @@ def repartition(count: int | None, rows_each: int | None, source: Blocks, settin
     found = _fitting(source)
     rows = sum(block.rows for block in found)
     if count is not None:
-        sizes = [rows * (part + 1) // count - rows * part // count for part in range(count)]
+        sizes = _evenly(rows, count)
     else:
         assert rows_each is not None
         sizes = [min(rows_each, rows - start) for start in range(0, rows, rows_each)] or [0]
     for part in views(found, sizes):
-        yield _piece(as_they_are, part or [found[0].view(0, 0)] if found else [])
+        yield from _as_one(
+            as_they_are if len(part) < 2 else _united, part or [one.view(0, 0) for one in found[:1]], settings
+        )
+
+
+def repartition_by(
+    keys: Sequence[str], count: int | None, sorts: bool, source: Blocks, settings: Any
+) -> Iterator[Piece]:
+    """Return blocks in which rows with equal keys are together."""
+    make = partial(in_order, keys, [False] * len(keys)) if sorts else _united
+    for piece in by_hash(keys, count, make, source, settings):
+        yield from _as_one(make, list(piece.blocks), settings)
+
+
+def _as_one(make: Callable[..., Iterable[Any]], found: list[Block], settings: Any) -> list[Piece]:
+    """Return the piece of blocks that shall become one; several if the store has no room for that."""
+    return [_piece(make, some) for some in ([found] if _fits(_size(found), settings) else _together(found, settings))]
+
+
+def _united(*tables: Any) -> Iterator[Any]:
+    """Yield one table: between two a task might stop."""
+    yield tables_.unite(tables)
+
+
+def _evenly(rows: int, count: int) -> list[int]:
+    """Return the rows of each of `count` parts."""
+    return [rows * (part + 1) // count - rows * part // count for part in range(count)]
 
 
 def by_hash(
@@ -269,23 +319,62 @@ def join(
 ) -> Iterator[Piece]:
     """Join two inputs. If one is small, the blocks of the other are joined with all of it, and nothing is cut."""
     ones, others = _fitting(left), _fitting(right)
-    make = partial(_joined, how, on, right_on, suffixes)
-    if _size(ones) + _size(others) <= settings.part_bytes:
-        yield _piece(partial(make, len(ones)), [*ones, *others])
-    elif _size(others) <= settings.part_bytes and (how in BESIDE_LEFT or not any(one.rows for one in others)):
-        for some in _together(ones, settings):
-            yield _piece(partial(make, len(some)), [*some, *others])
-    elif _size(ones) <= settings.part_bytes and (how in BESIDE_RIGHT or not any(one.rows for one in ones)):
-        for some in _together(others, settings):
-            yield _piece(partial(make, len(ones)), [*ones, *some])
-    else:
-        parts = max(parts_for(_size(ones) + _size(others), settings), wanted or 1)
-        empty = ones[0].view(0, 0), others[0].view(0, 0)  # a part without rows of one side needs its columns
-        of_left = _cut(ones, partial(_hashed, on, parts), parts, settings, "join: cut")
-        of_right = _cut(others, partial(_hashed, right_on, parts), parts, settings, "join: cut")
-        for here, there in zip(of_left, of_right, strict=True):
-            here, there = here or [empty[0]], there or [empty[1]]
-            yield _piece(partial(make, len(here)), [*here, *there])
+    joining = kernels.Join(how, on, right_on, suffixes, settings.block_bytes)
+    found = _uncut(joining, ones, others, settings.part_bytes, settings)
+    if found:
+        yield from _given_out(found)
+        return
+    parts = max(parts_for(_size(ones) + _size(others), settings), wanted or 1)
+    empty = ones[0].view(0, 0), others[0].view(0, 0)  # a part without rows of one side needs its columns
+    of_left = _cut(ones, partial(_hashed, on, parts), parts, settings, "join: cut")
+    of_right = _cut(others, partial(_hashed, right_on, parts), parts, settings, "join: cut")
+    for here, there in zip(of_left, of_right, strict=True):
+        here, there = here or [empty[0]], there or [empty[1]]
+        found = _uncut(joining, here, there, SLACK * settings.part_bytes, settings)
+        yield from found or _crowded(joining, here, there, settings)
+
+
+def _uncut(joining: kernels.Join, ones: list[Block], others: list[Block], most: int, settings: Any) -> list[Piece]:
+    """Return the pieces of a join of which one side has `most` bytes at most; none if it is not that simple."""
+    if _size(ones) + _size(others) <= most:
+        return [_pair(joining.of, ones, others)]
+    if _size(others) <= most and (joining.how in BESIDE_LEFT or not any(one.rows for one in others)):
+        return [_pair(joining.of, some, others) for some in _together(ones, settings)]
+    if _size(ones) <= most and (joining.how in BESIDE_RIGHT or not any(one.rows for one in ones)):
+        return [_pair(joining.of, ones, some) for some in _together(others, settings)]
+    return []
+
+
+def _crowded(joining: kernels.Join, ones: list[Block], others: list[Block], settings: Any) -> Iterator[Piece]:
+    """Join a partition that is too large, as very many rows share a key: each part of one side with each of the other.
+
+    Which rows have no partner is told by the unlike keys of the other side, which are few.
+    """
+
+    def keys_of(found: list[Block], keys: Sequence[str]) -> list[Block]:
+        return [*next(_cut([*found], lambda table, _: [kernels.distinct(table, keys)], 1, settings, "join: keys"))]
+
+    lefts, rights = list(_together(ones, settings)), list(_together(others, settings))
+    side, _, kind = joining.how.partition("_")
+    if kind in ("", "outer"):
+        pairs = partial(joining.of, only_pairs=True)
+        yield from (_pair(pairs, some, more) for some in lefts for more in rights)
+    if side in ("left", "full"):
+        keys = keys_of(others, joining.right_on)
+        yield from (_pair(partial(_alone, joining, "left", others[0].schema), some, keys) for some in lefts)
+    if side in ("right", "full"):
+        keys = keys_of(ones, joining.on)
+        yield from (_pair(partial(_alone, joining, "right", ones[0].schema), keys, some) for some in rights)
+
+
+def _alone(joining: kernels.Join, side: str, columns: Any, left: Any, right: Any) -> Iterator[Any]:
+    """Yield what a join makes of the rows of one side, but for pairs. The other has only keys, of all its `columns`."""
+    if not joining.how.endswith("outer"):
+        yield from joining.of(left, right)
+        return
+    (rest,) = map(kernels.as_table, replace(joining, how=f"{side}_anti").of(left, right))
+    nothing = tables_.conform(pa.table({}), columns)
+    yield from joining.of(rest, nothing) if side == "left" else joining.of(nothing, rest)
 
 
 def _together(found: list[Block], settings: Any) -> Iterator[list[Block]]:
@@ -300,17 +389,15 @@ def _together(found: list[Block], settings: Any) -> Iterator[list[Block]]:
     yield from lists.values()
 
 
-def _joined(
-    how: str,
-    on: Sequence[str],
-    right_on: Sequence[str],
-    suffixes: tuple[str | None, str | None],
-    left: int,
-    *tables: Any,
-) -> Iterator[Any]:
+def _pair(make: Callable[[Any, Any], Iterator[Any]], ones: list[Block], others: list[Block]) -> Piece:
+    """Return the piece that `make` makes of the tables of two sides."""
+    return _piece(partial(_joined, make, len(ones)), [*ones, *others])
+
+
+def _joined(make: Callable[[Any, Any], Iterator[Any]], left: int, *tables: Any) -> Iterator[Any]:
     one, other = tables_.unite(tables[:left]), tables_.unite(tables[left:])
     if one.num_columns or other.num_columns:
-        yield kernels.join(tables_.with_keys(one, on), tables_.with_keys(other, right_on), how, on, right_on, suffixes)
+        yield from make(one, other)
 
 
 def beside(first: Blocks, *others_and_settings: Any) -> Iterator[Piece]:
@@ -319,20 +406,20 @@ def beside(first: Blocks, *others_and_settings: Any) -> Iterator[Piece]:
     Raises:
         ValueError: they have unlike numbers of rows.
     """
-    *others, _ = others_and_settings
+    *others, settings = others_and_settings
     found = [_held(one) for one in (first, *others)]
     counts = [sum(block.rows for block in one) for one in found]
     if len(set(counts)) > 1:
         raise ValueError(f"zip needs datasets with equally many rows, not {' and '.join(map(str, counts))}")
-    sizes = [block.rows for block in found[0]]
-    for row in zip(*(views(one, sizes) for one in found), strict=True):
-        yield _piece(partial(_beside, tuple(len(side) for side in row)), [block for side in row for block in side])
+    for row in zip(*(views(one, [block.rows for block in found[0]]) for one in found), strict=True):
+        rows, size = sum(block.rows for block in row[0]), sum(map(_size, row))
+        count = 1 if size <= settings.most_bytes(_size(row[0])) else min(rows, -(-size // settings.block_bytes))
+        for part in zip(*(views(side, _evenly(rows, count)) for side in row), strict=True):
+            yield _piece(partial(_beside, tuple(map(len, part))), [block for side in part for block in side])
 
 
 def _beside(lengths: tuple[int, ...], *tables: Any) -> Iterator[Any]:
     rest = iter(tables)
     sides = [tables_.unite([next(rest) for _ in range(length)]) for length in lengths]
-    import pyarrow as pa
-
     names = tables_.unlike([name for side in sides for name in side.column_names])
     yield pa.table([column for side in sides for column in side.columns], names=names)

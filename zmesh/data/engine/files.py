@@ -7,6 +7,7 @@ import contextlib
 import copy
 import io
 import json
+import pickle
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,6 +25,7 @@ from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import leave_out, noting, of_file
 from zmesh.data.engine.paths import File
 from zmesh.data.engine.pieces import Piece, Sizes
+from zmesh.exceptions import SchemaError
 
 LEAST_BYTES = 1 << 20  # smaller files are read together
 FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
@@ -124,6 +126,56 @@ def line_pieces(
     return found_
 
 
+@dataclass
+class Survey:
+    """The columns of all files of a kind that has no footer, so that each piece has all, whichever lines it reads.
+
+    Attributes:
+        look: called with Sizes, returns pieces that yield all columns, with or without rows.
+        schemas: the unlike ones that these have; None: they have not run yet.
+    """
+
+    files: Sequence[File]
+    look: Callable[[Sizes], Iterable[Piece]]
+    schemas: list[Any] | None = None
+
+    def looks(self, sizes: Sizes) -> list[Piece]:
+        """Return the pieces whose tables `hear` needs."""
+        return [replace(piece, make=partial(_schemas, piece.make)) for piece in self.look(sizes)]
+
+    def hear(self, tables: Iterable[Any]) -> None:
+        """Take in what the pieces of `looks` have made."""
+        texts = dict.fromkeys(text for table in tables if len(table) for text in table["schema"].to_pylist())
+        self.schemas = [pickle.loads(text) for text in texts]
+
+    def evened(self, found: list[Piece]) -> list[Piece]:
+        """Return pieces with all columns. One whose types do not fit together stays as it is: a map may convert it."""
+        if not self.schemas:
+            return found
+        kinds = {}
+        for name in dict.fromkeys(name for schema in self.schemas for name in schema.names):
+            try:
+                own = [pa.schema([schema.field(name)]) for schema in self.schemas if name in schema.names]
+                kinds[name] = blocks.union(own)[0].type
+            except SchemaError:
+                kinds[name] = pa.null()
+        return [replace(piece, make=partial(_evened, pa.schema(kinds), piece.make)) for piece in found]
+
+
+def _schemas(make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    """Yield a row with each schema of a piece. What cannot be read is told by the run itself, when it gets there."""
+    texts: dict[bytes, None] = {}
+    with noting(), contextlib.suppress(pa.ArrowException, ValueError, OSError):
+        for table in make():
+            texts[pickle.dumps(table.schema)] = None
+    yield pa.table({"schema": [*texts]})
+
+
+def _evened(schema: Any, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    for table in make():
+        yield blocks.conform(table, blocks.union([schema, table.schema]))
+
+
 def has_plain_lines(encoding: str) -> bool:
     """Return whether the end of a line is one byte in an encoding. Texts in others, as UTF-16, are not cut."""
     return b"\n".decode(encoding, "replace") == "\n"
@@ -180,13 +232,11 @@ def csv(
     text = _lines(file, start, end)
     if not text.strip():
         return
-    if options.get("parse_options") is None and re.search(r"\.tsv(\.\w+)?$", file.path):
-        options = {**options, "parse_options": arrow_csv.ParseOptions(delimiter="\t")}
+    parsing = _parsing(options, file)
     reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
-    if end is not None and end < file.size and _ends_in_quotes(text, options.get("parse_options")):
+    if end is not None and end < file.size and _ends_in_quotes(text, parsing):
         raise ValueError("a value holds an end of line: parse_options needs newlines_in_values=True")
     reading.use_threads = False
-    parsing = options.get("parse_options") or arrow_csv.ParseOptions()
     converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
     first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
     texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
@@ -206,6 +256,30 @@ def csv(
         table = _csv_table(text, start, reading, parsing, converting)
     table = table.rename_columns(blocks.unlike(table.column_names))
     yield _as_at_first(table, dict(zip(blocks.unlike(first.names), first.types, strict=True)), converting, file)
+
+
+def csv_header(options: dict[str, Any], file: File) -> Iterator[Any]:
+    """Read the names of the columns: a table without rows and types."""
+    from pyarrow import csv as arrow_csv
+
+    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
+    reading.use_threads, reading.block_size = False, FIRST_BYTES
+    parsing = copy.copy(_parsing(options, file))
+    parsing.invalid_row_handler = lambda row: "skip"
+    with file.filesystem.open_input_stream(file.path) as stream:
+        text = stream.read(FIRST_BYTES)
+    names = arrow_csv.read_csv(pa.BufferReader(text), reading, parsing).column_names
+    wanted = getattr(options.get("convert_options"), "include_columns", None)
+    yield pa.table({name: pa.nulls(0) for name in wanted or blocks.unlike(names)})
+
+
+def _parsing(options: dict[str, Any], file: File) -> Any:
+    """Return the ParseOptions for a file of CSV."""
+    from pyarrow.csv import ParseOptions
+
+    return options.get("parse_options") or ParseOptions(
+        delimiter="\t" if re.search(r"\.tsv(\.\w+)?$", file.path) else ","
+    )
 
 
 def _is_part(file: File, start: int, end: int | None) -> bool:
@@ -249,7 +323,7 @@ def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File)
 
 def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
     """Return whether the last value has an opening quote, but no closing one. Others may hold quotes: 5" long."""
-    quote, comma = ('"', ",") if parsing is None else (parsing.quote_char or "", parsing.delimiter)
+    quote, comma = parsing.quote_char or "", parsing.delimiter
     if not quote or text.count(quote.encode()) % 2 == 0:
         return False
     q = re.escape(quote)
@@ -266,15 +340,6 @@ def _left_out(file: File, start: int, row: Any) -> str:
 
 def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
     """Read JSON: an object in each line, or one list of objects."""
-    for table in _json_tables(options, file, start, end):
-        if _is_part(file, start, end):
-            with noting(), contextlib.suppress(ValueError):  # the first part tells what is wrong there
-                for first in _json_tables(options, file, 0, FIRST_BYTES):
-                    table = blocks.conform(table, blocks.union([first.schema, table.schema]))
-        yield table
-
-
-def _json_tables(options: dict[str, Any], file: File, start: int, end: int | None) -> Iterator[Any]:
     from pyarrow import json as arrow_json
 
     text = _lines(file, start, end)

@@ -64,7 +64,7 @@ class Stage:
     again: list[Start] = field(default_factory=list)  # pieces that were too much for one task
     running: int = 0
     places: deque[Place] = field(default_factory=deque)
-    largest: int = 0  # bytes of its largest block so far
+    largest: int = 0  # bytes that one of its tasks has made at most
     count: int = 0  # inputs that were started
     rows: int | None = 0  # of those; None if that is not known
     is_fed: bool = False  # no further input comes
@@ -132,18 +132,19 @@ class Flow:
                 return self._next(index)
         return None
 
-    def done(self, start: Start, made: Sized, rest: int | None) -> None:
+    def done(self, start: Start, made: Sequence[Sized], rest: int | None) -> None:
         """Say what a task has made.
 
         Args:
-            made: the block.
+            made: the blocks.
             rest: the row from which another task must go on, None if the items are done.
         """
         stage = self.stages[start.stage]
         stage.running -= 1
-        stage.largest = max(stage.largest, made.bytes)
-        start.place.made.append(made)
-        self._held += made.bytes
+        size = sum(block.bytes for block in made)
+        stage.largest = max(stage.largest, size)
+        start.place.made.extend(made)
+        self._held += size
         if rest is None:
             start.place.is_done = True
             self._held -= sum(item.bytes for item in start.items) if start.stage else 0

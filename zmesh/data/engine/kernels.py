@@ -9,13 +9,16 @@ import functools
 import itertools
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from zmesh.data.engine import blocks
+from zmesh.data.engine.pieces import SLACK, Later
 
 
 class _Polars:
@@ -164,17 +167,22 @@ def sort_lists(cells: Any, order: str = "ascending", null_placement: str = "at_e
     return _table(frame.select(pl.col("cells").list.sort(**how)))["cells"]
 
 
-def sample(table: Any, keys: Sequence[str], count: int, begin: float) -> list[Key]:
-    """Return the keys of `count` rows at even distances; the first is at this share of the first distance."""
+def sample(table: Any, keys: Sequence[str], number: int, count: int, begin: float) -> list[Key]:
+    """Return the keys of `count` rows at even distances; the first is at this share of the first distance.
+
+    Each key ends with the `number` of the block and that of the row, so that a border may lie among equal keys.
+    """
     blocks.check_columns(table, keys)
     step = max(1, len(table) // count)
-    rows = table.select(list(keys)).take(list(range(int(begin * step), len(table), step)))
-    return list(zip(*(one.to_pylist() for one in rows.columns), strict=True))
+    places = list(range(int(begin * step), len(table), step))
+    rows = table.select(list(keys)).take(places)
+    return list(zip(*(one.to_pylist() for one in rows.columns), itertools.repeat(number), places, strict=False))
 
 
 def compare(one: Key, other: Key, descending: Sequence[bool]) -> int:
     """Return -1, 0 or 1: which of two keys comes first. NaN and then nulls are last, as in `sort`."""
-    for left, right, falls in zip(one, other, descending, strict=False):  # a border may have the first key only
+    # A border may have the first key only, or the numbers of a block and a row after all keys.
+    for left, right, falls in zip(one, other, (*descending, False, False), strict=False):
         if left == right or (left != left and right != right):
             continue
         if left is None or right is None:
@@ -195,15 +203,15 @@ def borders(samples: list[Key], parts: int, descending: Sequence[bool]) -> list[
     return [ordered[len(ordered) * part // parts] for part in range(1, parts)] if ordered else []
 
 
-def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequence[Key]) -> list[Any]:
-    """Return the parts of a sorted table between the borders. A row that is equal to a border is behind it."""
+def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequence[Key], number: int) -> list[Any]:
+    """Return the parts of a sorted block between the borders. A row that is equal to a border is behind it."""
     columns = [table[name] for name in keys]
     places = [0]
     for border in at:
         low, high = places[-1], len(table)
         while low < high:
             middle = (low + high) // 2
-            key = tuple(one[middle].as_py() for one in columns)
+            key = (*(one[middle].as_py() for one in columns), number, middle)
             low, high = (middle + 1, high) if compare(key, border, descending) < 0 else (low, middle)
         places.append(low)
     places.append(len(table))
@@ -437,32 +445,129 @@ def _without_nan(frame: Any, names: Sequence[str]) -> Any:
     return frame.with_columns(pl.col(found).fill_nan(None)) if found else frame
 
 
-def join(
-    left: Any, right: Any, how: str, on: Sequence[str], right_on: Sequence[str], suffixes: tuple[str | None, str | None]
-) -> Any:
-    """Return the rows of two tables whose keys are equal; null and NaN are equal to nothing.
+def distinct(table: Any, keys: Sequence[str]) -> Any:
+    """Return the columns of the keys, with a row for each key."""
+    blocks.check_columns(table, keys)
+    table = table.select(list(dict.fromkeys(keys)))
+    return _table(_frame(table).unique(maintain_order=True), _kinds(table))
 
-    Raises:
-        ValueError: other columns have the same name, and there is no suffix.
-        SchemaError: the types of two keys do not fit together.
+
+@dataclass(frozen=True)
+class Join:
+    """Joins two tables where their keys are equal; null and NaN are equal to nothing.
+
+    Attributes:
+        how: one of HOW.
+        suffixes: of the other columns that both sides have.
+        block_bytes: what is much larger than this is made in parts.
     """
-    blocks.check_columns(left, on)
-    blocks.check_columns(right, right_on)
-    for here, there in zip(on, right_on, strict=True):
-        types = _plain_type(left[here].type), _plain_type(right[there].type)
-        kind = blocks.wider(here, *types, ("the left side of the join", "the right"))
-        left, right = _cast(left, here, kind), _cast(right, there, kind)
-    one, other = _without_nan(_frame(left), on), _without_nan(_frame(right), right_on)
-    if how.startswith("right_") and HOW[how] in ("semi", "anti"):
-        return _table(other.join(one, left_on=list(right_on), right_on=list(on), how=HOW[how]), _kinds(right))
-    if HOW[how] not in ("semi", "anti"):
-        equal = [name for name in left.column_names if name in right.column_names and name not in right_on]
-        if equal and suffixes == (None, None):
+
+    how: str
+    on: Sequence[str]
+    right_on: Sequence[str]
+    suffixes: tuple[str | None, str | None]
+    block_bytes: int
+
+    def of(self, left: Any, right: Any, *, only_pairs: bool = False) -> Iterator[Any]:
+        """Yield the rows, as tables, frames or `Later`.
+
+        Args:
+            only_pairs: leave out rows without a partner, also in an outer join: other tables may have one.
+
+        Raises:
+            ValueError: other columns have the same name, and there is no suffix.
+            SchemaError: the types of two keys do not fit together.
+        """
+        left, right = blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)
+        blocks.check_columns(left, self.on)
+        blocks.check_columns(right, self.right_on)
+        for here, there in zip(self.on, self.right_on, strict=True):
+            types = _plain_type(left[here].type), _plain_type(right[there].type)
+            kind = blocks.wider(here, *types, ("the left side of the join", "the right"))
+            left, right = _cast(left, here, kind), _cast(right, there, kind)
+        one, other = _without_nan(_frame(left), self.on), _without_nan(_frame(right), self.right_on)
+        how = HOW[self.how]
+        if how in ("semi", "anti"):
+            if self.how.startswith("right_"):
+                yield _table(_joined(other, one, self.right_on, self.on, how), _kinds(right))
+            else:
+                yield _typed(_joined(one, other, self.on, self.right_on, how), _kinds(left))
+            return
+        equal = [name for name in left.column_names if name in right.column_names and name not in self.right_on]
+        if equal and self.suffixes == (None, None):
             raise ValueError(f"both sides of the join have {', '.join(equal)}: give left_suffix= or right_suffix=")
-        one = one.rename({name: f"{name}{suffixes[0] or ''}" for name in equal if name not in on})
-        other = other.rename({name: f"{name}{suffixes[1] or ''}" for name in equal})
-        left, right = left.rename_columns(one.columns), right.rename_columns(other.columns)
-    facts: dict[str, Any] = {} if HOW[how] in ("semi", "anti") else {"coalesce": True, "maintain_order": "left_right"}
-    joined = one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=HOW[how], **facts)
-    made, kinds = joined.collect(), _kinds(left, right)  # lazy, it takes half the time of DataFrame.join
-    return _table(made, kinds) if kinds else made
+        one = one.rename({name: f"{name}{self.suffixes[0] or ''}" for name in equal if name not in self.on})
+        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal})
+        kinds = _kinds(left.rename_columns(one.columns), right.rename_columns(other.columns))
+        if only_pairs:
+            one = _joined(one, other, self.on, self.right_on, "semi")
+            other = _joined(other, one, self.right_on, self.on, "semi")
+        if self._is_small(one, other):
+            yield _typed(_joined(one, other, self.on, self.right_on, how), kinds)
+        else:
+            yield from self._in_parts(one, other, kinds)
+
+    def _is_small(self, one: Any, other: Any) -> bool:
+        """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
+        widths = [_widths(side).max() or 0 for side in (one, other)]
+        most = SLACK * self.block_bytes
+        if (len(one) + 1) * (len(other) + 1) * sum(widths) <= most:
+            return True
+        keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
+        rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
+        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
+
+    def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
+        """Yield the result for some rows of the left side after the other, and then what only the right side has."""
+        how, names = HOW[self.how], [str(number) for number in range(len(self.on))]
+
+        def keys(side: Any, own: Sequence[str]) -> Any:
+            return side.select(pl.col(key).alias(name) for key, name in zip(own, names, strict=True))
+
+        def made(some: Any, others: Any, is_paired: bool) -> Any:
+            if is_paired and how in ("right", "full"):
+                others = _joined(others, some, self.right_on, self.on, "semi")
+            return _table(_joined(some, others, self.on, self.right_on, how), kinds)
+
+        own, others = _widths(one), _widths(other)
+        told = keys(other, self.right_on).with_columns(size=others).group_by(names).agg(pl.len(), pl.sum("size"))
+        found = _joined(keys(one, self.on), told, names, names, "left")
+        rows = found["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
+        sizes = rows * own + found["size"].fill_null(rows * (others.min() or 0))
+        del told, found
+        for start, count in self._spans(sizes):
+            yield Later(rows.slice(start, count).sum(), functools.partial(made, one.slice(start, count), other, True))
+        if how in ("right", "full"):
+            alone = _joined(other, one, self.right_on, self.on, "anti")
+            for start, count in self._spans(_widths(alone) + (own.min() or 0)):
+                yield Later(count, functools.partial(made, one.clear(), alone.slice(start, count), False))
+
+    def _spans(self, sizes: Any) -> Iterator[tuple[int, int]]:
+        """Yield (first row, rows) of parts with half a block each, from the bytes of all rows; one at least."""
+        shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
+        for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
+            yield start, end - start
+
+
+def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+    """Return the join of two frames. Its rows have the same order each time, as several tasks may share them out."""
+    is_filter = how in ("semi", "anti")
+    facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
+    # Lazy, it takes half the time of DataFrame.join.
+    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts).collect()
+
+
+def _typed(frame: Any, kinds: dict[str, Any]) -> Any:
+    """Return a frame as it is, or as a table if it has types that polars does not keep."""
+    return _table(frame, kinds) if kinds else frame
+
+
+def _widths(frame: Any) -> Any:
+    """Return the bytes of each row, about: texts and bytes as long as they are, lists as they are on average."""
+    texts = [name for name, kind in frame.schema.items() if kind in (pl.String, pl.Binary)]
+    usual = frame.drop(texts).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
+    widths = pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True)
+    for name in texts:
+        cells = frame[name]
+        widths += (cells.str.len_bytes() if cells.dtype == pl.String else cells.bin.size()).fill_null(0)
+    return widths

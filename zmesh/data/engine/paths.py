@@ -1,9 +1,13 @@
 """Paths to files: directories, file systems, and columns from names of directories."""
 
+import contextlib
+import json
 import logging
 import os
 import random
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import unquote
@@ -12,6 +16,8 @@ import pyarrow as pa
 import pyarrow.fs
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
+WAITING = ".zmesh-"  # and the id of a write: the directory of its files until all are there; with .json, its plan
+MOVES_MAX = 16  # files that are moved at once: in a store of objects each is copied
 
 _log = logging.getLogger("zmesh.data")
 
@@ -31,6 +37,104 @@ class File:
     filesystem: Any
     extra: Mapping[str, Any] = field(default_factory=dict)
     skips: bool = False
+
+
+@dataclass(frozen=True)
+class Folder:
+    """A directory that is written to.
+
+    Files replace others in three steps. They are written to a hidden directory. Then a plan beside it says which
+    files go; from then on the write counts. Then the plan is carried out, by the next reader or writer if need be.
+
+    Attributes:
+        space: the filesystem of Arrow.
+    """
+
+    space: Any
+    path: str
+
+    def files(self, part: str = "") -> list[str]:
+        """Return the paths that have this part below the directory. Those behind links lie elsewhere."""
+        if isinstance(self.space, pyarrow.fs.LocalFileSystem):
+            paths = [f"{folder}/{name}" for folder, _, names in os.walk(self.path) for name in names]
+        else:
+            inside = self.space.get_file_info(pyarrow.fs.FileSelector(self.path, allow_not_found=True, recursive=True))
+            paths = [one.path for one in inside if one.is_file]
+        return [one for one in paths if part in one.removeprefix(self.path)]
+
+    def remove(self, paths: Iterable[str], folders: Iterable[str] = ()) -> None:
+        """Remove files, and the directories within this one that they leave empty; those of `folders`, if they are."""
+        emptied = {*folders}
+        for path in paths:
+            with contextlib.suppress(FileNotFoundError):  # another process carries out the same plan
+                self.space.delete_file(path)
+            emptied.add(path.rpartition("/")[0])
+        for folder in sorted(emptied, key=len, reverse=True):
+            with contextlib.suppress(FileNotFoundError):
+                while len(folder) > len(self.path) and self.is_empty(folder):
+                    self.space.delete_dir(folder)
+                    folder = folder.rpartition("/")[0]
+
+    def is_empty(self, folder: str) -> bool:
+        """Return whether a directory is there, and has nothing."""
+        is_there = self.space.get_file_info(folder).type == pyarrow.fs.FileType.Directory
+        return is_there and not self.space.get_file_info(pyarrow.fs.FileSelector(folder))
+
+    def plan(self, run: str, old: Iterable[str]) -> None:
+        """Decide that the files of a write, which all wait, take the place of these."""
+        path = f"{self.path}/{WAITING}{run}.json"
+        self._moves(path.removesuffix(".json"))  # an error comes while the write can be undone
+        with self.space.open_output_stream(f"{path}.begun") as stream:
+            stream.write(json.dumps([one.removeprefix(self.path) for one in old]).encode())
+        self.space.move(f"{path}.begun", path)
+
+    def carry_out(self, plan: str) -> None:
+        """Do what is left of the plan at this path. Whatever it says, no file outside of the directory is touched."""
+        waiting = plan.removesuffix(".json")
+        try:
+            with self.space.open_input_stream(plan) as stream:
+                old = {f"{self.path}{one}" for one in json.loads(stream.read())}
+        except FileNotFoundError:  # another process has done it
+            return
+        new = self._moves(waiting)
+        self.remove(old.intersection(self.files()))
+        for folder in {one.rpartition("/")[0] for one in new.values()}:
+            self.space.create_dir(folder, recursive=True)
+        with ThreadPoolExecutor(MOVES_MAX) as pool:
+            list(pool.map(self._move, new, new.values()))
+        with contextlib.suppress(FileNotFoundError):
+            self.space.delete_dir(waiting)
+        self.remove([plan])
+
+    def _moves(self, waiting: str) -> dict[str, str]:
+        """Return {path of a file in the hidden directory: its place}.
+
+        Raises:
+            OSError: a place is behind a link, which may lead anywhere.
+        """
+        new = {one: self.path + one.removeprefix(waiting) for one in self.files() if one.startswith(f"{waiting}/")}
+        if isinstance(self.space, pyarrow.fs.LocalFileSystem):
+            for folder in {os.path.dirname(one) for one in new.values()}:
+                if not f"{os.path.realpath(folder)}/".startswith(f"{os.path.realpath(self.path)}/"):
+                    raise OSError(f"{folder} is behind a link that leaves {self.path}: files are not moved there")
+        return new
+
+    def _move(self, path: str, to: str) -> None:
+        try:
+            self.space.move(path, to)
+        except FileNotFoundError:
+            if not self.space.get_file_info(to).is_file:  # else another process has moved it
+                raise
+
+
+def finish_writes(space: Any, paths: Iterable[str]) -> bool:
+    """Carry out the plans among these files, which killed programs have left, and return whether there was one."""
+    plans = [path for path in paths if WAITING in path and re.search(rf"/\{WAITING}[0-9a-f]{{32}}\.json$", path)]
+    for plan in plans:
+        folder = plan.rpartition("/")[0]
+        _log.warning("%s: a write has not put all its files in their place; that is done now", folder)
+        Folder(space, folder).carry_out(plan)
+    return bool(plans)
 
 
 @dataclass(frozen=True)
@@ -147,6 +251,8 @@ def found(
             missing += 1
         elif info.type == pyarrow.fs.FileType.Directory:
             inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
+            if finish_writes(space, (each.path for each in inside)):
+                inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
             names = {each.path: each.size for each in inside if each.is_file and not _is_hidden(each.path, path)}
             fitting = [name for name in sorted(names) if _fits(name, endings)]
             if not fitting:
@@ -177,7 +283,7 @@ def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the filesystem of Arrow and the path there."""
     if filesystem is not None:
         if not isinstance(filesystem, pyarrow.fs.FileSystem):
-            filesystem = pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(filesystem))
+            return pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(filesystem)), filesystem._strip_protocol(path)
         return filesystem, path.partition("://")[2] or path
     if "://" not in path:
         return pyarrow.fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))

@@ -8,6 +8,8 @@ from typing import Any
 from zmesh import api
 from zmesh.data.engine.blocks import is_flat, to_rows, widened, wider
 
+SLACK = 2  # blocks and parts are cut only if they are so many times as large as they should be
+
 
 def as_they_are(*tables: Any) -> Iterator[Any]:
     """Yield the tables: what a task makes of a piece that is blocks."""
@@ -24,7 +26,7 @@ class Block:
         schema: of the table.
         start: its first row in the table.
         is_part: the table has other rows, too.
-        is_kept: an actor made it, and two hosts have a copy: the mesh could not make it again.
+        is_kept: two hosts have a copy, as the mesh could not make it again: it is no result of a task.
         needs: refs of such tables from which it was made, which must stay as long as it may have to be made again.
         where: the file or whatever else its rows are from, for errors; "": they are from several blocks.
     """
@@ -55,7 +57,7 @@ class Piece:
     """What a task makes into a block.
 
     Attributes:
-        make: called in the worker with the tables of `blocks`; it yields tables.
+        make: called in the worker with the tables of `blocks`; it yields tables, or `Later`.
         blocks: what it needs.
         rows: that it will yield, None if that is not known.
         bytes: about as many as it will yield; 0 if that is not known.
@@ -72,6 +74,17 @@ class Piece:
     def of(cls, block: Block) -> "Piece":
         """Return a block as a piece."""
         return cls(as_they_are, (block,), block.rows, block.bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class Later:
+    """What a piece may yield in place of a table: `make` returns it, unless its `rows` are those of another task."""
+
+    rows: int
+    make: Callable[[], Any]
+
+    def __len__(self) -> int:
+        return self.rows
 
 
 @dataclass(frozen=True, slots=True)

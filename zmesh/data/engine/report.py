@@ -43,8 +43,8 @@ class Count:
     def add(self, made: Any) -> None:
         """Add what a task has made; see chain.Made."""
         self.tasks += 1
-        self.rows += made.rows
-        self.bytes += made.bytes
+        self.rows += sum(block.rows for block in made.blocks)
+        self.bytes += sum(block.bytes for block in made.blocks)
         self.seconds += made.seconds
         self.longest = max(self.longest, made.seconds)
 

@@ -13,13 +13,15 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import kill
+from zmesh.data.columns import same
 from zmesh.data.context import DataContext
 from zmesh.data.engine import blocks
 from zmesh.data.engine import chain as chains
+from zmesh.data.engine.files import Survey
 from zmesh.data.engine.flow import Flow, Stage, Start
-from zmesh.data.engine.pieces import Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
+from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report
-from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Union, fuse
+from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse
 from zmesh.exceptions import ActorError, StoreFullError, TaskError, WorkerDiedError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -43,6 +45,7 @@ class Settings:
         part_bytes: what is larger is cut before it is sorted, grouped or joined.
         is_followed: what takes the blocks works on them while others are made.
         errors_left: so many tasks may still raise an error, and their blocks are left out; below 0: any number.
+        has_cut: it was said that blocks are smaller than the program has asked for.
         report: what the parts of the run did.
         options: of all its tasks and actors, whatever the steps ask for.
 
@@ -60,15 +63,28 @@ class Settings:
         limits = context.execution_options.resource_limits
         self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
+        self._store_bytes = store
         self.budget_bytes = int(limits.object_store_memory or STORE_SHARE * store)
         self.block_bytes = max(1, min(context.target_max_block_size, self.budget_bytes // 2))
         self.part_bytes = max(1, min(PART_BYTES, self.budget_bytes // 2))
         self.keeps_order = context.execution_options.preserve_order
+        self.has_cut = False
         self.errors_left = context.max_errored_blocks
         self.report = report or Report()
         self.report.has_line = context.enable_progress_bars and sys.stderr.isatty()
         are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
         self.options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+
+    @functools.cached_property
+    def largest_bytes(self) -> int:
+        """Of a block that the program has asked for, as by `repartition`: a task needs room for it several times."""
+        return max(SLACK * self.block_bytes, int(STORE_SHARE * self._store_bytes / chains.hosts()))
+
+    def most_bytes(self, given_bytes: int) -> int:
+        """Return how large a block may be that a task makes of so many bytes: what has not grown is not cut."""
+        if given_bytes <= self.block_bytes:
+            return SLACK * self.block_bytes
+        return min(SLACK * given_bytes, self.largest_bytes)
 
     def wait(self, refs: list[Any]) -> bool:
         """Wait for one of the refs, LIVE_S at most, and return whether one is ready.
@@ -134,12 +150,22 @@ def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
 def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
     """Yield what the first tasks of a line of steps work on."""
     if isinstance(node, Read):
-        yield from node.pieces(sizes)
+        yield from node.pieces(sizes) if node.survey is None else _surveyed(node, node.survey, settings, sizes)
     elif isinstance(node, Exchange):
         inputs = [blocks_of(one, settings, may_be_few=node.needs_rows) for one in node.inputs]
         yield from node.function(*inputs, settings)
     else:
         yield from map(Piece.of, blocks_of(node, settings))
+
+
+def _surveyed(node: Read, survey: Survey, settings: Settings, sizes: Sizes) -> list[Piece]:
+    """Return the pieces of a source, each with the columns of all. Tasks look for those before the first run."""
+    pieces = list(node.pieces(sizes))
+    if survey.schemas is None and max(len(pieces), len(survey.files)) > 1:
+        line = [Chain((chains.Step(f"{node.name}: columns", same),), Resources())]
+        found = _Run(iter(survey.looks(sizes)), line, settings, None, node.name).blocks()
+        survey.hear(block.table() for block in found)
+    return survey.evened(pieces)
 
 
 def _limited(node: Limit, settings: Settings) -> Iterator[Block]:
@@ -159,13 +185,13 @@ class Server:
     """The actor that runs the steps of a class, which are made at the first call: their error is that of a call.
 
     Args:
-        copies: so many hosts get each block, as the mesh cannot make again what an actor gave.
+        keeps: two hosts get each block, as the mesh cannot make again what an actor gave.
     """
 
     __preload__ = NEEDED
 
-    def __init__(self, steps: tuple[chains.Step, ...], enough: int, rows_max: int | None, copies: int) -> None:
-        self._steps, self._enough, self._rows_max, self._copies = steps, enough, rows_max, copies
+    def __init__(self, steps: tuple[chains.Step, ...], rows_max: int | None, keeps: bool) -> None:
+        self._steps, self._rows_max, self._keeps = steps, rows_max, keeps
         self._is_made = False
 
     def work(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
@@ -173,10 +199,7 @@ class Server:
         if not self._is_made:
             self._steps = tuple(step.ready() for step in self._steps)
             self._is_made = True
-        block, made = chains.work(self._steps, tables_of(parts, tables), task, self._enough, self._rows_max)
-        if self._copies == 1:
-            return block, made
-        return None, replace(made, kept=api.put(block, replicas=self._copies))
+        return chains.work(self._steps, tables_of(parts, tables), task, self._rows_max, keeps=self._keeps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,12 +209,11 @@ class Work:
     __preload__ = NEEDED
 
     steps: tuple[chains.Step, ...]
-    enough: int
     rows_max: int | None
 
     def __call__(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
         """Return the block that the steps make of pieces, and its Made."""
-        return chains.work(self.steps, tables_of(parts, tables), task, self.enough, self.rows_max)
+        return chains.work(self.steps, tables_of(parts, tables), task, self.rows_max)
 
 
 class _Tasks:
@@ -199,9 +221,7 @@ class _Tasks:
 
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
         options = dict(chain.resources.options) | settings.options
-        self._function = remote(num_returns=2, name=chain.name, **options)(
-            Work(chain.steps, settings.block_bytes, rows_max)
-        )
+        self._function = remote(num_returns=2, name=chain.name, **options)(Work(chain.steps, rows_max))
         self.slots = chain.resources.limit or AHEAD * chain.resources.places(settings.cpus)
 
     def submit(self, parts: Any, task: chains.Task, refs: list[Any]) -> Any:
@@ -232,8 +252,7 @@ class _Actors:
             options["num_cpus"] = cpus
         options = {"max_restarts": -1, "max_task_retries": RETRIES} | options | settings.options
         made: Any = remote(Server).options(**options)
-        hosts = sum(node["Alive"] for node in cluster.nodes())
-        facts = chain.steps, settings.block_bytes, rows_max, min(2, hosts)
+        facts = chain.steps, rows_max, chains.hosts() > 1
         self._make: Callable[[], Any] = lambda: made.remote(*facts)
         self._starting: dict[Any, Any] = {}  # {ref that is ready when the actor is: actor}
         self._busy: dict[Any, int] = {}  # {actor: its calls}
@@ -353,7 +372,11 @@ class _Run:
                 return
             items = [Piece.of(one) if isinstance(one, Block) else one for one in start.items]
             parts, refs = parts_of(items)
-            task = chains.Task(start.number, start.part, start.row, items[0].where, not refs, first=start.first)
+            task = chains.Task(
+                start.number, start.part, start.row, items[0].where, not refs, first=start.first,
+                block_bytes=self._settings.block_bytes,
+                most_bytes=self._settings.most_bytes(sum(item.bytes for item in items)),
+            )  # fmt: skip
             block, made = self._workers[start.stage].submit(parts, task, refs)
             self._calls[made] = block, start
 
@@ -371,7 +394,7 @@ class _Run:
                 self._settings.errors_left -= 1
                 told = {"file": self._file_of(start), "row": None, "text": str(error)}
                 nothing = blocks.unite([])
-                made = chains.Made(0, 0, nothing.schema, None, 0.0, api.put(nothing), [(None, told)])
+                made = chains.Made([Block(api.put(nothing), 0, 0, nothing.schema)], None, 0.0, [(None, told)])
             except (ActorError, StoreFullError, WorkerDiedError) as error:
                 where = self._file_of(start)
                 error.add_note(f"zmesh.data: it ran {self._counts[start.stage].name}{where and f' for {where}'}")
@@ -383,19 +406,9 @@ class _Run:
                 self._settings.report.left_out[id(self), start.stage, start.number, row, *one.values()] = one
             used = [part for item in start.items for part in ((item,) if isinstance(item, Block) else item.blocks)]
             places = {one.where for one in used} or {start.items[0].where or self._source}
-            self._flow.done(
-                start,
-                Block(
-                    made.kept or block,
-                    made.rows,
-                    made.bytes,
-                    made.schema,
-                    is_kept=made.kept is not None,
-                    needs=needs_of(used),
-                    where=places.pop() if len(places) == 1 else "",
-                ),
-                made.rest,
-            )
+            needs, where = needs_of(used), places.pop() if len(places) == 1 else ""
+            found = [replace(one, ref=one.ref or block, needs=needs, where=where) for one in made.blocks]
+            self._flow.done(start, found, made.rest)
 
     def _file_of(self, start: Start) -> str:
         """Return the file or whatever else a task worked on; "" if no more is known than the name of the source."""

@@ -1,11 +1,12 @@
 """Blocks to files. A file has another name until it is whole, so that no reader and no second run meets half of one."""
 
+import contextlib
 import io
 import os
 import tempfile
 import uuid
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -18,10 +19,12 @@ import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import Task
-from zmesh.data.engine.paths import NO_VALUE, place_of
+from zmesh.data.engine.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
+from zmesh.data.plan import Union
 from zmesh.exceptions import SchemaError
 
 LOOKED_AT = 1000  # values of a column, to see whether they repeat
+NAMED_MAX = 20  # files in an error
 MODES = ("append", "overwrite", "error", "ignore")
 
 
@@ -66,28 +69,6 @@ class Sink:
             except OSError as error:
                 raise OSError(error.errno, error.strerror, path) from None
 
-    def files(self, part: str = "") -> list[str]:
-        """Return the paths of files whose names have this part. Those in directories that are links lie elsewhere."""
-        space, path = place_of(self.path, self.filesystem)
-        if isinstance(space, pyarrow.fs.LocalFileSystem):
-            found = [f"{folder}/{name}" for folder, _, names in os.walk(path) for name in names]
-        else:
-            inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
-            found = [one.path for one in inside if one.is_file]
-        return [one for one in found if part in one.rpartition("/")[2]]
-
-    def remove(self, paths: Iterable[str], *, with_root: bool = False) -> None:
-        """Remove files, and the directories that they leave empty, but the one of all only if that is asked for."""
-        space, root = place_of(self.path, self.filesystem)
-        folders = {root}
-        for path in paths:
-            space.delete_file(path)
-            folders.add(path.rpartition("/")[0])
-        for folder in sorted(folders, key=len, reverse=True):
-            while len(folder) >= len(root) + (not with_root) and _is_empty(space, folder):
-                space.delete_dir(folder)
-                folder = folder.rpartition("/")[0]
-
     def __call__(self, table: Any, task: Task) -> Any:
         """Write a table or a frame, and return a table that says what was written."""
         if not len(table):
@@ -96,25 +77,28 @@ class Sink:
             table = kernels.as_table(table)
         written = []
         for folder, part in self._by_folder(table):
-            for number, some in enumerate(blocks.in_sizes([part], self.rows_max) if self.rows_max else [part]):
-                path = self.write_file(folder, self._name(task, number), some)
+            parts = list(blocks.in_sizes([part], self.rows_max)) if self.rows_max else [part]
+            for number, some in enumerate(parts):
+                path = self.write_file(folder, self._name(task, number, len(parts)), some)
                 schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
                 written.append({"path": path, "folder": folder, "schema": schema})
         return pa.Table.from_pylist(written)
 
-    def _name(self, task: Task, number: int) -> str:
-        """Return the name of a file: of the task's `number`-th."""
+    def _name(self, task: Task, number: int, count: int) -> str:
+        """Return the name of the `number`-th of `count` files of a block. Names have the order of the rows."""
+        part = f"{task.part:06}_{task.share:06}" if task.share else f"{task.part:06}"
         if self.names is None:
-            return f"{self.run}_{task.number:06}_{task.part:06}-{number}.{self.ending}"
+            return f"{self.run}_{task.number:06}_{part}-{number:0{len(str(count - 1))}}.{self.ending}"
         name: str = self.names.get_filename_for_task(self.run, task.number)
-        if not (task.part or number or self.rows_max):
+        if not (task.part or task.share or self.rows_max):
             return name
         base, ending = os.path.splitext(name)
-        return f"{base}_{task.part:06}_{number:06}{ending}"
+        return f"{base}_{task.part:06}_{task.share:06}_{number:06}{ending}"
 
     def write_file(self, folder: str, name: str, table: Any) -> str:
         """Write one file, and return its path."""
         space, path = place_of(self.path, self.filesystem)
+        path = path.rstrip("/")
         if folder:
             space.create_dir(f"{path}/{folder}", recursive=True)
         whole = "/".join(part for part in (path, folder, name) if part)
@@ -168,12 +152,6 @@ class Sink:
             )
             found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
         return [(folder, blocks.unite(groups)) for folder, groups in found.items()]
-
-
-def _is_empty(space: Any, folder: str) -> bool:
-    """Return whether a directory is there, and has nothing."""
-    is_there = space.get_file_info(folder).type == pyarrow.fs.FileType.Directory
-    return is_there and not space.get_file_info(pyarrow.fs.FileSelector(folder))
 
 
 def parquet(options: dict[str, Any], table: Any, stream: Any) -> None:
@@ -290,9 +268,25 @@ def sql(statement: str, connection_factory: Callable[[], Any], table: Any, task:
     return table.slice(0, 0)
 
 
-def folder_of(path: str | os.PathLike[str]) -> str:
+def write_sql(dataset: Any, statement: str, connection_factory: Callable[[], Any], options: dict[str, Any]) -> None:
+    """Run a dataset, and a statement for each row. No task runs twice: one that died may have committed its rows."""
+    options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
+    # Through the store, so that the tasks before may run again.
+    source = dataset._with(Union((dataset._node,)))
+    written = source._step("write_sql", partial(sql, statement, connection_factory), options, whole=True)
+    try:
+        for _ in written._noted(dataset):
+            pass
+    except BaseException as error:
+        error.add_note("zmesh.data: each block is a transaction; those that were committed before stay in the database")
+        raise
+
+
+def folder_of(path: str | os.PathLike[str], filesystem: Any) -> str:
     """Return a path as text; one on this machine whole, as workers may be in another directory."""
     text = os.fspath(path)
+    if filesystem is not None and not isinstance(filesystem, pyarrow.fs.LocalFileSystem):
+        return place_of(text, filesystem)[1]
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 
@@ -314,36 +308,81 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
         function(pa.table({}), io.BytesIO())  # a wrong option is said here, not by the first task
     elif options:
         raise TypeError(f"there is no option {next(iter(options))!r}")
-    sink = Sink(folder_of(path), function, ending, filesystem, **{"rows_max": most, "names": names, **facts})
+    sink = Sink(
+        folder_of(path, filesystem), function, ending, filesystem, **{"rows_max": most, "names": names, **facts}
+    )
     is_new = not sink.exists()
     if not is_new and mode == "error":
         raise FileExistsError(f"{sink.path} exists: write elsewhere, or say mode='append' or mode='overwrite'")
     if not is_new and mode == "ignore":
         return
-    place, folder = place_of(sink.path, filesystem)
-    place.create_dir(folder, recursive=True)
-    replaced = sink.files() if mode == "overwrite" else []
-    given = dataset
-    if least is not None:
-        dataset = dataset.repartition(target_num_rows_per_block=max(least, 1))
-    written = dataset._step(f"write {ending}", sink, resources, whole=True, takes_frames=True)
+    space, root = place_of(sink.path, filesystem)
+    folder = Folder(space, root.rstrip("/"))
+    space.create_dir(root, recursive=True)
+    finish_writes(space, folder.files())
+    replaced = folder.files() if mode == "overwrite" else []
+    waits = bool(replaced) or names is not None  # names of a provider may be those of files that are there
+    waiting = f"{folder.path}/{WAITING}{sink.run}"
     try:
         sink.try_out()
-        made = [one | {"where": block.where} for block in written._noted(given) for one in block.table().to_pylist()]
-        if len({one["path"] for one in made}) < len(made):
-            raise ValueError("the filename_provider gave one name twice, so rows are lost: put the task's index in it")
-        if ending == "parquet":
-            sink.give_types(made)
-        if not made and ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
-            schema = dataset.schema()
-            empty = pa.table({}) if schema is None else schema.base_schema.empty_table()
-            sink.write_file("", f"{sink.run}_000000_000000-0.{ending}", empty)
+        if waits:
+            space.create_dir(waiting)
+            sink = replace(sink, path=f"{sink.path.rstrip('/')}/{WAITING}{sink.run}")
+        made = _written(dataset, sink, least, resources)
+        there = {*folder.files(sink.run)}
+        if waits and not there >= made:
+            raise FileNotFoundError(f"{min(made - there)} was written, but is not here: all hosts must share {root}")
+        folder.remove(one for one in there - made if os.path.basename(one).startswith("."))  # of killed tasks
+        if waits:
+            folder.plan(sink.run, {*replaced} - {folder.path + one.removeprefix(waiting) for one in made})
     except BaseException as error:
-        sink.remove(sink.files(sink.run), with_root=is_new)
-        if isinstance(error, OSError) and names is None:
-            error.add_note(f"zmesh.data: no file of this write is left in {sink.path}; those from before are unchanged")
+        error.add_note(_undone(folder, sink.run, is_new))
         raise
-    if isinstance(place, pyarrow.fs.LocalFileSystem):  # elsewhere files appear when they are whole
-        begun = [one for one in sink.files(sink.run) if one.rpartition("/")[2].startswith(".")]
-        sink.remove(begun)  # by tasks that were killed
-    sink.remove(set(replaced) - {one["path"] for one in made})  # last, as the dataset may read them
+    if waits:
+        try:
+            folder.carry_out(f"{waiting}.json")
+        except BaseException as error:
+            error.add_note(
+                f"zmesh.data: all files are whole; the next read or write of {root} puts them in their place"
+            )
+            raise
+
+
+def _written(dataset: Any, sink: Sink, least: int | None, resources: dict[str, Any]) -> set[str]:
+    """Run a dataset into a sink, and return the paths of its files; each has `least` rows, but for the last."""
+    source = dataset if least is None else dataset.repartition(target_num_rows_per_block=max(least, 1))
+    written = source._step(f"write {sink.ending}", sink, resources, whole=True, takes_frames=True)
+    made = [one | {"where": block.where} for block in written._noted(dataset) for one in block.table().to_pylist()]
+    paths = {one["path"] for one in made}
+    if len(paths) < len(made):
+        raise ValueError("the filename_provider gave one name twice, so rows are lost: put the task's index in it")
+    if sink.ending == "parquet":
+        sink.give_types(made)
+    if not made and sink.ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
+        schema = source.schema()
+        empty = pa.table({}) if schema is None else schema.base_schema.empty_table()
+        return {sink.write_file("", f"{sink.run}_000000_000000-0.{sink.ending}", empty)}
+    return paths
+
+
+def _undone(folder: Folder, run: str, is_new: bool) -> str:
+    """Remove the files of a write that has failed, and return a note that says which files there are."""
+    with contextlib.suppress(OSError):  # the error of the write is the one to tell
+        folder.remove(sorted(folder.files(run)), [f"{folder.path}/{WAITING}{run}"])  # a plan before its files
+        if is_new and folder.is_empty(folder.path):
+            folder.space.delete_dir(folder.path)
+    try:
+        there = sorted(one.removeprefix(f"{folder.path}/") for one in folder.files())
+    except OSError:
+        return f"zmesh.data: files in {folder.path} whose names begin with {run} are whole, and of this write"
+    whole = [one for one in there if "/." not in f"/{one}"]
+    own, others = [one for one in whole if run in one], [one for one in whole if run not in one]
+    note = f"zmesh.data: no file of this write is left in {folder.path}"
+    if own:
+        note = f"zmesh.data: these files of this write are whole, and stay in {folder.path}: {_listed(own)}"
+    return f"{note}; those from before are unchanged: {_listed(others)}" if others else note
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more

@@ -1,0 +1,133 @@
+"""Writes that fail, or whose worker or program is killed: what is there afterwards, and what is said."""
+
+import contextlib
+import json
+import os
+import pathlib
+import signal
+import sqlite3
+import subprocess
+import sys
+import traceback
+import types
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import zmesh
+from zmesh.exceptions import WorkerDiedError
+
+pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
+pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+
+from pyarrow import fs  # noqa: E402
+
+from zmesh import data  # noqa: E402
+
+KILLED = """
+import os, signal, sys
+import zmesh
+from zmesh.data.engine.paths import Folder
+
+def die(*_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def after(method):
+    return lambda *args: die(method(*args))
+
+setattr(Folder, sys.argv[2], after(getattr(Folder, sys.argv[2])))
+with zmesh.testing.mesh(num_cpus=2):
+    rows = zmesh.data.from_items([{"id": 10 + n, "part": n} for n in range(3)])
+    rows.write_parquet(sys.argv[1], partition_cols=["part"], mode="overwrite")
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh() -> Iterator[None]:
+    with zmesh.init("local", num_cpus=2):
+        yield
+
+
+def ids(path: Any, **options: Any) -> list[int]:
+    return sorted(row["id"] for row in data.read_parquet(path, **options).take_all())
+
+
+@pytest.mark.parametrize(("after", "found"), [("remove", [0, 1]), ("plan", [10, 11, 12]), ("_move", [10, 11, 12])])
+def test_a_program_that_is_killed_while_it_overwrites_leaves_the_old_rows_or_the_new(
+    tmp_path: pathlib.Path, after: str, found: list[int]
+) -> None:
+    """The first `remove` comes when all new files are whole."""
+    data.range(2).write_parquet(tmp_path)
+    assert subprocess.run([sys.executable, "-c", KILLED, tmp_path, after], check=False).returncode == -signal.SIGKILL
+    assert ids(tmp_path) == found
+    data.range(1).write_parquet(tmp_path, mode="overwrite")
+    assert len([*tmp_path.rglob("*")]) == 1
+
+
+def test_a_plan_removes_nothing_outside_of_its_directory(tmp_path: pathlib.Path) -> None:
+    data.range(1).write_parquet(tmp_path / "in")
+    (tmp_path / "dear").touch()
+    (tmp_path / "in" / "link").symlink_to(tmp_path / "dear")
+    (tmp_path / "in" / f".zmesh-{'0' * 32}.json").write_text(json.dumps(["/../dear", "/link"]))
+    assert ids(tmp_path / "in") == [0]
+    assert (tmp_path / "dear").exists()
+
+
+def test_a_plan_moves_nothing_out_of_its_directory(tmp_path: pathlib.Path) -> None:
+    waiting = tmp_path / "in" / f".zmesh-{'0' * 32}"
+    (waiting / "link").mkdir(parents=True)
+    (waiting / "link" / "evil").touch()
+    (tmp_path / "in" / "link").symlink_to(tmp_path / "in" / ".." / "home")
+    (tmp_path / "home").mkdir()
+    waiting.with_name(f"{waiting.name}.json").write_text("[]")
+    with pytest.raises(OSError, match="behind a link"):
+        data.read_parquet(tmp_path / "in")
+    assert not os.listdir(tmp_path / "home")
+
+
+def test_files_are_overwritten_in_a_filesystem_of_the_user(tmp_path: pathlib.Path) -> None:
+    space = fs.SubTreeFileSystem(str(tmp_path), fs.LocalFileSystem())
+    for rows in (3, 2):
+        data.range(rows).write_parquet("bucket/out/", filesystem=space, mode="overwrite")
+    assert ids("bucket/out", filesystem=space) == ids(tmp_path / "bucket/out") == [0, 1]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_failed_write_says_which_files_there_are(tmp_path: pathlib.Path, is_named: bool) -> None:
+    names = types.SimpleNamespace(get_filename_for_task=lambda run, number: f"{number}.csv") if is_named else None
+    (tmp_path / "0.csv").write_text("old")
+    source = data.range(20, override_num_blocks=20).map(lambda row: {"n": 1 // (19 - row["id"])})
+    with pytest.raises(ZeroDivisionError) as raised:
+        source.write_csv(tmp_path, filename_provider=names)
+    said = f"no file of this write is left in {tmp_path}; those from before are unchanged: 0.csv"
+    assert said in "".join(traceback.format_exception(raised.value))
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
+
+
+def test_write_sql_inserts_no_row_twice_if_its_worker_dies_after_the_commit(tmp_path: pathlib.Path) -> None:
+    def die_once(name: str) -> None:
+        if not (tmp_path / name).exists():
+            (tmp_path / name).touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def connect() -> Any:
+        real = sqlite3.connect(tmp_path / "base")
+        return types.SimpleNamespace(cursor=real.cursor, commit=real.commit, close=lambda: die_once("close"))
+
+    with contextlib.closing(sqlite3.connect(tmp_path / "base")) as base:
+        base.execute("create table t (id)")
+        source = data.range(3, override_num_blocks=1).map(lambda row: die_once("map") or row)  # type: ignore[func-returns-value]
+        with pytest.raises(WorkerDiedError) as raised:
+            source.write_sql("insert into t values (?)", connect)
+        assert "stay in the database" in raised.value.__notes__[-1]
+        assert base.execute("select id from t").fetchall() == [(0,), (1,), (2,)]
+
+
+def test_a_write_keeps_its_own_options_after_a_function(tmp_path: pathlib.Path) -> None:
+    def name(run: str, number: int) -> str:
+        return f"{zmesh.get_runtime_context().get_assigned_resources()['CPU']}.csv"
+
+    names = types.SimpleNamespace(get_filename_for_task=name)
+    data.range(1).map(dict).write_csv(tmp_path, filename_provider=names, ray_remote_args={"num_cpus": 0.5})
+    assert os.listdir(tmp_path) == ["0.5.csv"]
