@@ -1,14 +1,20 @@
-"""Steps that need no function of yours: `select_columns`, `sort`, `count` and others, on one table."""
+"""Steps that need no function of yours: `select_columns`, `sort`, `count` and others, on one table; and schemas."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import contextlib
+import itertools
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
-from zmesh.data.engine.chain import Task
-from zmesh.data.engine.pieces import Block
+from zmesh.data.engine.chain import Task, noting
+from zmesh.data.engine.pieces import Block, Piece, Sizes
+from zmesh.exceptions import SchemaError
 
 TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
 
@@ -53,6 +59,57 @@ def first_schema(run: Callable[[int], Iterator[Block]], rows_max: int) -> Any:
     return found
 
 
+@dataclass
+class Survey:
+    """The columns of all files of a kind that has no footer, so that each piece has all, whichever lines it reads.
+
+    Attributes:
+        files: how many there are.
+        look: called with Sizes, returns pieces that yield all columns, with or without rows.
+        schemas: the unlike ones that these have; None: they have not run yet.
+    """
+
+    files: int
+    look: Callable[[Sizes], Iterable[Piece]]
+    schemas: list[Any] | None = None
+
+    def looks(self, sizes: Sizes) -> list[Piece]:
+        """Return the pieces whose tables `hear` needs."""
+        return [replace(piece, make=partial(_schemas, piece.make)) for piece in self.look(sizes)]
+
+    def hear(self, tables: Iterable[Any]) -> None:
+        """Take in what the pieces of `looks` have made."""
+        texts = dict.fromkeys(text for table in tables if len(table) for text in table["schema"].to_pylist())
+        self.schemas = [pickle.loads(text) for text in texts]
+
+    def evened(self, found: list[Piece]) -> list[Piece]:
+        """Return pieces with all columns. One whose types do not fit together stays as it is: a map may convert it."""
+        if not self.schemas:
+            return found
+        kinds = {}
+        for name in dict.fromkeys(name for schema in self.schemas for name in schema.names):
+            try:
+                own = [pa.schema([schema.field(name)]) for schema in self.schemas if name in schema.names]
+                kinds[name] = blocks.union(own)[0].type
+            except SchemaError:
+                kinds[name] = pa.null()
+        return [replace(piece, make=partial(_evened, pa.schema(kinds), piece.make)) for piece in found]
+
+
+def _schemas(make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    """Yield a row with each schema of a piece. What cannot be read is told by the run itself, when it gets there."""
+    texts: dict[bytes, None] = {}
+    with noting(), contextlib.suppress(pa.ArrowException, ValueError, OSError):
+        for table in make():
+            texts[pickle.dumps(table.schema)] = None
+    yield pa.table({"schema": [*texts]})
+
+
+def _evened(schema: Any, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    for table in make():
+        yield blocks.conform(table, blocks.union([schema, table.schema]))
+
+
 def same(table: Any, task: Task) -> Any:
     """Return the table."""
     return table
@@ -92,9 +149,12 @@ def rename(names: Mapping[str, str] | Sequence[str], table: Any, task: Task) -> 
 def add(name: str, function: Callable[[Any], Any], batch_format: str | None, table: Any) -> Any:
     """Return the table with the column that a function makes of it."""
     values = function(blocks.to_batch(table, batch_format, writable=True))
-    if hasattr(values, "to_numpy") and not isinstance(values, pa.Array | pa.ChunkedArray):  # a Series
-        values = values.to_numpy()
-    if np.ndim(values) == 0:
+    if hasattr(values, "iloc"):  # of pandas
+        if batch_format == "pandas" and not values.index.is_monotonic_increasing:
+            rows = values.index.isin(range(len(table)))
+            values = values.sort_index() if rows.all() and values.index.is_unique else values  # each to its row
+        values = blocks.of_series(values) if values.ndim == 1 else values.to_numpy()
+    elif not isinstance(values, list | tuple | pa.Array | pa.ChunkedArray) and np.ndim(values) == 0:
         values = np.full(len(table), values)
     made = blocks.column(values, name, "add_column")
     if name in table.column_names:
@@ -106,6 +166,20 @@ def share(fraction: float, is_last: bool, table: Any) -> Any:
     """Return the last rows of a group, a share of them, or the others."""
     last = round(len(table) * fraction)
     return table.slice(len(table) - last) if is_last else table.slice(0, len(table) - last)
+
+
+def ends_for(shares: Sequence[float], rows: int) -> list[int]:
+    """Return where parts with these shares of the rows end. One that would be empty takes a row of those before.
+
+    Raises:
+        ValueError: these have too few.
+    """
+    ends = [rows]
+    for share_before in reversed(list(itertools.accumulate(shares))):
+        ends.append(min(int(round(rows * share_before, 6)), ends[-1] - 1))  # 0.7 + 0.1 is below 0.8
+    if ends[-1] < 1:
+        raise ValueError(f"proportions={list(shares)} leaves nothing of {rows} rows for one part")
+    return ends[:0:-1]
 
 
 def count(table: Any, task: Task) -> Any:

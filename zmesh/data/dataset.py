@@ -506,8 +506,7 @@ class Dataset:
         if not proportions or min(proportions) <= 0 or sum(proportions) >= 1:
             raise ValueError(f"proportions must be above 0, and together below 1, not {list(proportions)}")
         done = self.materialize()
-        rows = done.count()
-        return done.split_at_indices([int(rows * sum(proportions[: end + 1])) for end in range(len(proportions))])
+        return done.split_at_indices(columns.ends_for(proportions, done.count()))
 
     def train_test_split(
         self, test_size: float, *, shuffle: bool = False, seed: int | None = None, stratify: str | None = None

@@ -314,7 +314,9 @@ def _add(one: Any, two: Any) -> Any:
 
 
 def _floor_divide(one: Any, two: Any) -> Any:
-    return pc.floor(pc.divide(one, two))
+    if _is_float(one) or _is_float(two):
+        return pc.floor(pc.divide(one, two))
+    return pc.divide(pc.subtract(one, _modulo(one, two)), two)  # Arrow rounds whole numbers towards 0
 
 
 def _modulo(one: Any, two: Any) -> Any:

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from zmesh.data.columns import Survey
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 from zmesh.data.engine.blocks import EACH, check_names
 from zmesh.data.engine.chain import Call, Step, is_class, skips
-from zmesh.data.engine.files import Survey
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.expressions import Expr, needed_by, where, with_columns
 from zmesh.options import actors, tasks

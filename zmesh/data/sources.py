@@ -345,7 +345,7 @@ def _read_files(
     Args:
         make: files.pieces or files.line_pieces with its first arguments.
         may_narrow: `make` takes `columns=`, the names of those that are needed.
-        look: as `make`, for the columns of files that may have unlike ones; see files.Survey.
+        look: as `make`, for the columns of files that may have unlike ones; see columns.Survey.
     """
     extensions = options.pop("file_extensions", None)
     found = paths_.found(
@@ -360,7 +360,7 @@ def _read_files(
     )
     wanted = options.pop("override_num_blocks", None) or 0
     ordered = paths_.in_random_order(found, options.pop("shuffle", None))
-    survey = look and files.Survey(ordered, partial(look, ordered, wanted))
+    survey = look and columns.Survey(len(ordered), partial(look, ordered, wanted))
     read = Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found], survey=survey)
 
     def narrow(columns: Sequence[str]) -> Read:
@@ -403,12 +403,12 @@ def read_csv(paths: Any, **options: Any) -> Dataset:
 def read_json(paths: Any, *, lines: bool = False, **options: Any) -> Dataset:
     """Read files with an object of JSON in each line, or with one list of objects.
 
-    With `lines` each line is an object, so that a large file may be read in parts. `read_options` and `parse_options`
-    are those of pyarrow.json. Before the first run all is read once to find the keys, unless `parse_options` has an
-    `explicit_schema`.
+    With `lines` each line is an object, so that a large file may be read in parts, and texts that look like times stay
+    texts. `read_options` and `parse_options` are those of pyarrow.json. Before the first run all is read once to find
+    the keys, unless `parse_options` has an `explicit_schema`.
     """
     own = _taken(options, "read_options", "parse_options")
-    read = partial(files.json_, own)
+    read = partial(files.json_, own, lines)
     make = partial(files.line_pieces, read, "json") if lines else partial(files.pieces, read, "json")
     look = make if getattr(own.get("parse_options"), "explicit_schema", None) is None else None
     endings = (".json", ".jsonl", ".ndjson", ".gz", ".bz2", ".zst")
@@ -476,7 +476,7 @@ def read_sql(sql: str, connection_factory: Callable[[], Any], *, sql_params: Any
 
     `connection_factory` returns a connection as PEP 249 has it, in the task that reads.
     """
-    piece = Piece(partial(_queried, sql, sql_params, connection_factory), (), None, 0, sql)
+    piece = Piece(partial(_queried, sql, sql_params, connection_factory), (), None, 0, sql, is_once=True)
     return _reads(Read("read_sql", lambda *_: [piece]), options)
 
 

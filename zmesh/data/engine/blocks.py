@@ -4,6 +4,7 @@ Arrays of two and more dimensions are tensor columns: Arrow's own type if all ro
 What Arrow has no type for is a column of `Objects`.
 """
 
+import datetime
 import difflib
 import itertools
 import sys
@@ -91,7 +92,7 @@ def from_batch(batch: Any, giver: str) -> Any:
         return pa.table(columns)
     module = type(batch).__module__.partition(".")[0]
     if module == "pandas" and hasattr(batch, "columns"):
-        each = (_of_series(series) for _, series in batch.items())
+        each = (of_series(series) for _, series in batch.items())
         return from_batch(dict(zip(unlike(map(str, batch.columns)), each, strict=True)), giver)
     if module == "polars" and hasattr(batch, "to_arrow"):
         return plain(batch.to_arrow())
@@ -101,7 +102,7 @@ def from_batch(batch: Any, giver: str) -> Any:
     )
 
 
-def _of_series(series: Any) -> Any:
+def of_series(series: Any) -> Any:
     """Return the values of a column of pandas. Its missing values are nulls, as it has no other mark for them."""
     if series.dtype == object:
         values = series.tolist()
@@ -152,6 +153,8 @@ def column(values: Any, name: str, giver: str) -> Any:
             values = [_in_lists(value) for value in values]
         elif first.ndim and first.dtype.kind not in NO_ARROW:
             return _of_arrays(values)
+    if type(first) is datetime.date and any(isinstance(value, datetime.datetime) for value in values):
+        raise SchemaError(f"{giver}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the hours
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
             return _of_numbers(np.array(values, dtype=first.dtype))

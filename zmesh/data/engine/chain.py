@@ -10,6 +10,7 @@ import bisect
 import functools
 import inspect
 import itertools
+import math
 import threading
 import time
 from collections import deque
@@ -46,6 +47,7 @@ class Task:
         reads: the piece comes from a source, and may become several blocks.
         is_shifted: earlier steps have left out or added rows, so that the number of a row is not that in the file.
         first: rows of the input of the chain that come before the piece; None if that is not known.
+        is_once: no other task can go on with the piece; see Piece.
         block_bytes: with so many the block is complete, and another task does the rest.
         most_bytes: what is larger than this is cut to `block_bytes`.
         share: of a step that wants all rows at once: how often it was called before, as they were too many.
@@ -58,6 +60,7 @@ class Task:
     reads: bool = False
     is_shifted: bool = False
     first: int | None = None
+    is_once: bool = False
     block_bytes: int = 1
     most_bytes: int = 1
     share: int = 0
@@ -331,6 +334,7 @@ class _Source:
 
     def __init__(self, tables: Iterable[Any], steps: Sequence[Step], task: Task, rows_max: int | None) -> None:
         self._tables, self._start, self._enough, self._most = tables, task.start, task.block_bytes, task.most_bytes
+        self._full = math.inf if task.is_once else task.block_bytes
         self._first = FIRST_ROWS if rows_max is None else min(FIRST_ROWS, rows_max)
         first = steps[0] if steps else None
         size = first.size if isinstance(first, Batches) else 1
@@ -349,7 +353,7 @@ class _Source:
             if before and before >= len(table):
                 before -= len(table)
                 continue
-            if (self._may_stop or isinstance(table, Later)) and self.made >= self._enough:
+            if (self._may_stop or isinstance(table, Later)) and self.made >= self._full:
                 self.rest = self._start + given
                 return
             rest = table.make() if isinstance(table, Later) else table
@@ -359,7 +363,7 @@ class _Source:
                 yield rest
                 continue
             while len(rest):
-                if self.made >= self._enough:
+                if self.made >= self._full:
                     self.rest = self._start + given
                     return
                 share = self._next(share, given)
@@ -401,7 +405,7 @@ class _Source:
         """Return the number of rows to give out next: as many as make a block, if they are like those before."""
         if not given:
             return share
-        fitting = int((self._enough - self.made) * given / self.made) if self.made else share * GROWTH
+        fitting = int((self._enough - self.made % self._enough) * given / self.made) if self.made else share * GROWTH
         share = max(min(share * GROWTH, fitting, SHARE_MAX), 1)
         return -(-share // self._unit) * self._unit
 
@@ -436,8 +440,10 @@ def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, rows_max: int
 def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | None) -> Iterator[Any]:
     """Return the blocks that a chain makes: one at least."""
     stream: Iterable[Any] = source
-    for step in steps:
-        stream = source.gathered(stream) if step.gathers else stream
+    for before, step in zip([None, *steps], steps, strict=False):
+        # A key that only some rows of a function have is a column of their block, but not of each share.
+        is_uneven = isinstance(before, Rows) and before.kind != FILTER and not step.is_users and rows_max is None
+        stream = source.gathered(stream) if step.gathers or is_uneven else stream
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
         task = replace(task, is_shifted=True) if step.shifts else task
     stream = map(kernels.as_table, stream)

@@ -158,7 +158,7 @@ def sort(
         counts = [-(-SAMPLES * len(found) * block.bytes // total) or 1 for block in found]
         refs = [look.remote(keys, n, counts[n], block.start, block.rows, block.ref) for n, block in enumerate(found)]
         at += kernels.borders([key for keys_ in api.get(refs) for key in keys_], parts, descending)
-    at.sort(key=len)  # of equal borders, that of the program is the first
+    at.sort(key=len, reverse=descending[0])  # see `cut_at` for a border of the program that is equal to others
     at.sort(key=functools.cmp_to_key(partial(kernels.compare, descending=descending)))
     cut = partial(_cut_at, keys, descending, at)
     for column in _cut(found, cut, len(at) + 1, settings, "sort: cut"):
@@ -241,9 +241,7 @@ def repartition(count: int | None, rows_each: int | None, source: Blocks, settin
         assert rows_each is not None
         sizes = [min(rows_each, rows - start) for start in range(0, rows, rows_each)] or [0]
     for part in views(found, sizes):
-        yield from _as_one(
-            as_they_are if len(part) < 2 else _united, part or [one.view(0, 0) for one in found[:1]], settings
-        )
+        yield from _as_one(_united, part or [one.view(0, 0) for one in found[:1]], settings)
 
 
 def repartition_by(
@@ -251,12 +249,28 @@ def repartition_by(
 ) -> Iterator[Piece]:
     """Return blocks in which rows with equal keys are together."""
     make = partial(in_order, keys, [False] * len(keys)) if sorts else _united
+    missing = count or 0
     for piece in by_hash(keys, count, make, source, settings):
         yield from _as_one(make, list(piece.blocks), settings)
+        missing -= 1
+    yield from [Piece(as_they_are)] * missing  # partitions without rows
+
+
+def at_least(rows: int, source: Blocks, settings: Any) -> Iterator[Piece]:
+    """Put blocks together until they have so many rows. What is left over goes to the last."""
+    full: list[Block] = []
+    some: list[Block] = []
+    for block in source:
+        some.append(block)
+        if sum(one.rows for one in some) >= rows:
+            yield from _as_one(_united, _fitting(full), settings) if full else ()
+            full, some = some, []
+    yield from _as_one(_united, _fitting([*full, *some]), settings)
 
 
 def _as_one(make: Callable[..., Iterable[Any]], found: list[Block], settings: Any) -> list[Piece]:
     """Return the piece of blocks that shall become one; several if the store has no room for that."""
+    make = as_they_are if make is _united and len(found) == 1 else make  # which needs no task
     return [_piece(make, some) for some in ([found] if _fits(_size(found), settings) else _together(found, settings))]
 
 

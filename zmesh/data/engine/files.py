@@ -7,7 +7,6 @@ import contextlib
 import copy
 import io
 import json
-import pickle
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,10 +21,9 @@ import pyarrow.fs
 import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, kernels
-from zmesh.data.engine.chain import leave_out, noting, of_file
+from zmesh.data.engine.chain import leave_out, of_file
 from zmesh.data.engine.paths import File
 from zmesh.data.engine.pieces import Piece, Sizes
-from zmesh.exceptions import SchemaError
 
 LEAST_BYTES = 1 << 20  # smaller files are read together
 FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
@@ -124,56 +122,6 @@ def line_pieces(
             make = partial(_read_all, partial(read, start=start, end=end), (file,), None if part else 0)
             found_.append(Piece(make, (), None, end - start, file.path))
     return found_
-
-
-@dataclass
-class Survey:
-    """The columns of all files of a kind that has no footer, so that each piece has all, whichever lines it reads.
-
-    Attributes:
-        look: called with Sizes, returns pieces that yield all columns, with or without rows.
-        schemas: the unlike ones that these have; None: they have not run yet.
-    """
-
-    files: Sequence[File]
-    look: Callable[[Sizes], Iterable[Piece]]
-    schemas: list[Any] | None = None
-
-    def looks(self, sizes: Sizes) -> list[Piece]:
-        """Return the pieces whose tables `hear` needs."""
-        return [replace(piece, make=partial(_schemas, piece.make)) for piece in self.look(sizes)]
-
-    def hear(self, tables: Iterable[Any]) -> None:
-        """Take in what the pieces of `looks` have made."""
-        texts = dict.fromkeys(text for table in tables if len(table) for text in table["schema"].to_pylist())
-        self.schemas = [pickle.loads(text) for text in texts]
-
-    def evened(self, found: list[Piece]) -> list[Piece]:
-        """Return pieces with all columns. One whose types do not fit together stays as it is: a map may convert it."""
-        if not self.schemas:
-            return found
-        kinds = {}
-        for name in dict.fromkeys(name for schema in self.schemas for name in schema.names):
-            try:
-                own = [pa.schema([schema.field(name)]) for schema in self.schemas if name in schema.names]
-                kinds[name] = blocks.union(own)[0].type
-            except SchemaError:
-                kinds[name] = pa.null()
-        return [replace(piece, make=partial(_evened, pa.schema(kinds), piece.make)) for piece in found]
-
-
-def _schemas(make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-    """Yield a row with each schema of a piece. What cannot be read is told by the run itself, when it gets there."""
-    texts: dict[bytes, None] = {}
-    with noting(), contextlib.suppress(pa.ArrowException, ValueError, OSError):
-        for table in make():
-            texts[pickle.dumps(table.schema)] = None
-    yield pa.table({"schema": [*texts]})
-
-
-def _evened(schema: Any, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-    for table in make():
-        yield blocks.conform(table, blocks.union([schema, table.schema]))
 
 
 def has_plain_lines(encoding: str) -> bool:
@@ -338,8 +286,10 @@ def _left_out(file: File, start: int, row: Any) -> str:
     return "skip"
 
 
-def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
-    """Read JSON: an object in each line, or one list of objects."""
+def json_(
+    options: dict[str, Any], keeps_texts: bool, file: File, start: int = 0, end: int | None = None
+) -> Iterator[Any]:
+    """Read JSON: an object in each line, or one list of objects. `keeps_texts`: also those that look like times."""
     from pyarrow import json as arrow_json
 
     text = _lines(file, start, end)
@@ -351,10 +301,13 @@ def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None =
     options = {"read_options": arrow_json.ReadOptions(use_threads=False, block_size=len(text) + 1), **options}
     try:
         table = arrow_json.read_json(pa.BufferReader(text), **options)
-        if not blocks.is_valid(table):  # Arrow 26 loses nulls that begin a list before it knows the type of the others
-            options["parse_options"] = copy.copy(options.get("parse_options") or arrow_json.ParseOptions())
-            options["parse_options"].explicit_schema = table.schema
-            table = arrow_json.read_json(pa.BufferReader(text), **options)
+        parsing = copy.copy(options.get("parse_options") or arrow_json.ParseOptions())
+        given = parsing.explicit_schema.names if parsing.explicit_schema else ()
+        wanted = pa.schema([_as_text(one) if keeps_texts and one.name not in given else one for one in table.schema])
+        # Arrow 26 loses nulls that begin a list before it knows the type of the others.
+        if not (wanted.equals(table.schema) and blocks.is_valid(table)):
+            parsing.explicit_schema = wanted
+            table = arrow_json.read_json(pa.BufferReader(text), **options | {"parse_options": parsing})
         yield table
     except pa.ArrowInvalid as error:
         try:
@@ -373,6 +326,16 @@ def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None =
             if not file.skips:
                 raise error from None
         yield blocks.from_rows(rows, file.path)
+
+
+def _as_text(column: Any) -> Any:
+    """Return a field with texts in place of times, also within lists and dicts."""
+    kind = column.type
+    if pa.types.is_struct(kind):
+        return column.with_type(pa.struct(map(_as_text, kind)))
+    if pa.types.is_list(kind):
+        return column.with_type(pa.list_(_as_text(kind.value_field)))
+    return column.with_type(pa.string()) if pa.types.is_timestamp(kind) else column
 
 
 def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:

@@ -204,7 +204,10 @@ def borders(samples: list[Key], parts: int, descending: Sequence[bool]) -> list[
 
 
 def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequence[Key], number: int) -> list[Any]:
-    """Return the parts of a sorted block between the borders. A row that is equal to a border is behind it."""
+    """Return the parts of a sorted block between the borders. A row that is equal to a border is behind it.
+
+    At a border of the program, which has only the first key, such a row is with those that are greater.
+    """
     columns = [table[name] for name in keys]
     places = [0]
     for border in at:
@@ -212,7 +215,9 @@ def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequ
         while low < high:
             middle = (low + high) // 2
             key = (*(one[middle].as_py() for one in columns), number, middle)
-            low, high = (middle + 1, high) if compare(key, border, descending) < 0 else (low, middle)
+            order = compare(key, border, descending)
+            is_before = order < 0 or (order == 0 and len(border) < len(key) and descending[0])
+            low, high = (middle + 1, high) if is_before else (low, middle)
         places.append(low)
     places.append(len(table))
     return [table.slice(start, end - start) for start, end in itertools.pairwise(places)]

@@ -62,6 +62,7 @@ class Piece:
         rows: that it will yield, None if that is not known.
         bytes: about as many as it will yield; 0 if that is not known.
         where: the file or whatever else it is, for errors.
+        is_once: called again, `make` may yield the rows in another order: one task must take all.
     """
 
     make: Callable[..., Iterable[Any]]
@@ -69,6 +70,7 @@ class Piece:
     rows: int | None = None
     bytes: int = 0
     where: str = ""
+    is_once: bool = False
 
     @classmethod
     def of(cls, block: Block) -> "Piece":

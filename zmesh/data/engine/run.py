@@ -13,11 +13,10 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import kill
-from zmesh.data.columns import same
+from zmesh.data.columns import Survey, same
 from zmesh.data.context import DataContext
 from zmesh.data.engine import blocks
 from zmesh.data.engine import chain as chains
-from zmesh.data.engine.files import Survey
 from zmesh.data.engine.flow import Flow, Stage, Start
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report
@@ -161,7 +160,7 @@ def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
 def _surveyed(node: Read, survey: Survey, settings: Settings, sizes: Sizes) -> list[Piece]:
     """Return the pieces of a source, each with the columns of all. Tasks look for those before the first run."""
     pieces = list(node.pieces(sizes))
-    if survey.schemas is None and max(len(pieces), len(survey.files)) > 1:
+    if survey.schemas is None and max(len(pieces), survey.files) > 1:
         line = [Chain((chains.Step(f"{node.name}: columns", same),), Resources())]
         found = _Run(iter(survey.looks(sizes)), line, settings, None, node.name).blocks()
         survey.hear(block.table() for block in found)
@@ -374,7 +373,7 @@ class _Run:
             parts, refs = parts_of(items)
             task = chains.Task(
                 start.number, start.part, start.row, items[0].where, not refs, first=start.first,
-                block_bytes=self._settings.block_bytes,
+                is_once=items[0].is_once, block_bytes=self._settings.block_bytes,
                 most_bytes=self._settings.most_bytes(sum(item.bytes for item in items)),
             )  # fmt: skip
             block, made = self._workers[start.stage].submit(parts, task, refs)

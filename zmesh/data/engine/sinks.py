@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 import pyarrow.fs
 import pyarrow.parquet as pq
 
-from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine import blocks, exchange, kernels
 from zmesh.data.engine.chain import Task
 from zmesh.data.engine.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
 from zmesh.data.plan import Union
@@ -303,6 +303,8 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
     filesystem, names = options.pop("filesystem", None), options.pop("filename_provider", None)
     if mode not in MODES:
         raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}, not {mode!r}")
+    if least is not None and most is not None and least > most:
+        raise ValueError(f"min_rows_per_file={least} is above max_rows_per_file={most}")
     if function in (parquet, csv):
         function = partial(_with_made, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
         function(pa.table({}), io.BytesIO())  # a wrong option is said here, not by the first task
@@ -349,8 +351,12 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
 
 
 def _written(dataset: Any, sink: Sink, least: int | None, resources: dict[str, Any]) -> set[str]:
-    """Run a dataset into a sink, and return the paths of its files; each has `least` rows, but for the last."""
-    source = dataset if least is None else dataset.repartition(target_num_rows_per_block=max(least, 1))
+    """Run a dataset into a sink, and return the paths of its files, which should have `least` rows."""
+    source = dataset
+    if least is not None and sink.rows_max:
+        source = dataset.repartition(target_num_rows_per_block=sink.rows_max)
+    elif least is not None:
+        source = dataset._exchange(f"at least {least:,} rows", partial(exchange.at_least, least))
     written = source._step(f"write {sink.ending}", sink, resources, whole=True, takes_frames=True)
     made = [one | {"where": block.where} for block in written._noted(dataset) for one in block.table().to_pylist()]
     paths = {one["path"] for one in made}
