@@ -56,14 +56,29 @@ def test_files_have_the_least_rows_or_more(tmp_path: pathlib.Path, blocks: int, 
     [
         (lambda frame: frame["n"] + 1, [2**60 + 1, None, 2]),
         (lambda frame: frame["text"].str.upper(), ["B", None, "A"]),
-        (lambda frame: frame["n"].sort_values(), [2**60, None, 1]),
         (lambda frame: [[1], [2, 3], []], [[1], [2, 3], []]),
     ],
 )
-def test_an_added_column_keeps_nulls_and_each_value_its_row(function: Any, wanted: list[Any]) -> None:
+def test_an_added_column_keeps_nulls_and_lists(function: Any, wanted: list[Any]) -> None:
     pytest.importorskip("pandas")
     rows = [{"n": 2**60, "text": "b"}, {"n": None, "text": None}, {"n": 1, "text": "a"}]
     assert values(data.from_items(rows, override_num_blocks=1).add_column("new", function), "new") == wanted
+
+
+def test_rows_without_keys_are_counted() -> None:
+    assert data.range(100).map(lambda row: {}).count() == 100
+
+
+def test_a_broken_row_group_is_named_or_left_out_alone(tmp_path: pathlib.Path) -> None:
+    path = tmp_path / "a.parquet"
+    parquet.write_table(data.range(4).take_batch(batch_format="pyarrow"), path, row_group_size=2)
+    place = parquet.read_metadata(path).row_group(1).column(0).dictionary_page_offset
+    with path.open("r+b") as file:
+        file.seek(place)
+        file.write(b"\xff" * 30)
+    with pytest.raises(OSError, match="row group 1"):
+        data.read_parquet(path).take_all()
+    assert values(data.read_parquet(path, on_error="skip"), "id") == [0, 1]
 
 
 def test_a_time_does_not_become_a_date() -> None:

@@ -150,9 +150,6 @@ def add(name: str, function: Callable[[Any], Any], batch_format: str | None, tab
     """Return the table with the column that a function makes of it."""
     values = function(blocks.to_batch(table, batch_format, writable=True))
     if hasattr(values, "iloc"):  # of pandas
-        if batch_format == "pandas" and not values.index.is_monotonic_increasing:
-            rows = values.index.isin(range(len(table)))
-            values = values.sort_index() if rows.all() and values.index.is_unique else values  # each to its row
         values = blocks.of_series(values) if values.ndim == 1 else values.to_numpy()
     elif not isinstance(values, list | tuple | pa.Array | pa.ChunkedArray) and np.ndim(values) == 0:
         values = np.full(len(table), values)

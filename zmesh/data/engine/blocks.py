@@ -127,6 +127,8 @@ def from_rows(rows: Sequence[Any], giver: str) -> Any:
             raise TypeError(f"{giver} returned {type(row).__name__}: a row is a dict, as {{'value': ...}}")
         if row.keys() != names.keys():
             names |= dict.fromkeys(row)
+    if not names:
+        return _without_columns(len(rows))
     return pa.table({str(name): column([row.get(name) for row in rows], str(name), giver) for name in names})
 
 
@@ -371,9 +373,9 @@ def unite(tables: Sequence[Any], places: Sequence[str] | None = None) -> Any:
     Raises:
         SchemaError: a column has types that do not fit together.
     """
-    known = [table for table in tables if table.num_columns] or list(tables[:1])
-    if not known:
-        return pa.table({})
+    if not any(table.num_columns for table in tables):
+        return _without_columns(sum(map(len, tables)))
+    known = [table for table in tables if table.shape != (0, 0)]
     if len(known) == 1:
         return known[0]
     try:
@@ -468,6 +470,10 @@ def conform(table: Any, schema: Any) -> Any:
 def with_keys(table: Any, keys: Sequence[str]) -> Any:
     """Return a table whose columns are not known, as it has no rows, with these; any other as it is."""
     return pa.table({name: pa.nulls(0) for name in keys}) if table.shape == (0, 0) else table
+
+
+def _without_columns(rows: int) -> Any:
+    return pa.table({"any": pa.nulls(rows)}).select([])
 
 
 def bare(table: Any) -> Any:

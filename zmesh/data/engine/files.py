@@ -515,12 +515,29 @@ class Parquet:
             if isinstance(file.filesystem, pyarrow.fs.LocalFileSystem) and wanted and columns != []:
                 table = _by_polars(file.path, reader, wanted, columns)
             if table is None:
-                table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
+                try:
+                    table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
+                except (pa.ArrowException, OSError):
+                    table = _whole_groups(file, reader, wanted, columns)
             elif file.extra or not pa.schema([reader.schema_arrow.field(one) for one in table.columns]).equals(
                 self.fits
             ):
                 table = kernels.as_table(table)
             yield table
+
+
+def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
+    """Read one row group after the other, to say which is broken, or to leave only that out."""
+    tables = [reader.read_row_groups([], columns)]
+    for number in groups:
+        try:
+            tables.append(reader.read_row_group(number, columns, use_threads=False))
+        except (pa.ArrowException, OSError) as error:
+            told = type(error)(f"row group {number} (counted from 0): {error}")
+            if not file.skips:
+                raise told from None
+            leave_out(file.path, None, told)
+    return blocks.unite(tables)
 
 
 def _by_polars(path: str, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
