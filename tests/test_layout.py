@@ -167,6 +167,7 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.runtime.store.mappings",
         "zmesh.runs.checkpoints",  # arrays are read as copies
         "zmesh.tune.search.basic_variant",
+        "zmesh.data.engine.kernels",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
         *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "sinks")),
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),

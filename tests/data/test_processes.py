@@ -16,6 +16,7 @@ import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.exceptions import ActorError, OwnerDiedError
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
 pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
@@ -262,6 +263,27 @@ def test_leaving_a_loop_ends_a_task_that_has_not_given_its_first_batch(tmp_path:
     with pytest.raises(KeyboardInterrupt):
         next(iter(zmesh.data.range(1).map(endless).iter_batches()))
     until(lambda: zmesh.available_resources().get("CPU") == 2)
+
+
+def test_blocks_of_one_call_outlive_its_host(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, tmp_path: pathlib.Path
+) -> None:  # noqa: F811
+    def many(_: Any) -> Iterator[dict[str, Any]]:
+        with (tmp_path / "hosts").open("a") as log:
+            print(zmesh.get_runtime_context().get_node_id(), file=log)
+        return ({"id": np.arange(start, start + 20_000)} for start in range(0, 200_000, 20_000))
+
+    for _ in range(3):
+        nodes.start()
+    nodes.await_members(nodes.all[0], 3)
+    zmesh.init(nodes.all[0].name)
+    monkeypatch.setattr(zmesh.data.DataContext.get_current(), "target_max_block_size", 200_000)
+    there = NodeAffinitySchedulingStrategy(nodes.all[2].id, soft=True)
+    done = zmesh.data.range(1).map_batches(many, scheduling_strategy=there).materialize()
+    assert done.num_blocks() > 5
+    assert (tmp_path / "hosts").read_text().split() == [nodes.all[2].id]
+    os.kill(nodes.all[2].pid, signal.SIGKILL)
+    assert done.to_pandas()["id"].tolist() == list(range(200_000))
 
 
 def test_a_host_that_dies_in_a_sort_and_a_write_changes_no_result(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811

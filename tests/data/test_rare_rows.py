@@ -297,6 +297,12 @@ def test_a_column_that_a_file_lacks_is_null(tmp_path: pathlib.Path, kind: str, b
     assert source.groupby("b").count().take_all() == [{"b": "x", "count()": 1}, {"b": None, "count()": 1}]
 
 
+def test_an_empty_file_hides_no_column_of_later_ones(tmp_path: pathlib.Path) -> None:
+    for number, text in enumerate(["a\n1\n", "", "b\n2\n"]):
+        (tmp_path / f"{number}.csv").write_text(text)
+    assert data.read_csv(tmp_path).sum("b") == 2
+
+
 def test_a_key_of_json_with_numbers_and_texts_may_be_converted(tmp_path: pathlib.Path) -> None:
     (tmp_path / "0.json").write_text('{"a": 1}')
     (tmp_path / "1.json").write_text('{"a": "x"}')

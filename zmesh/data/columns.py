@@ -1,8 +1,6 @@
 """Steps that need no function of yours: `select_columns`, `sort`, `count` and others, on one table; and schemas."""
 
-import contextlib
 import itertools
-import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -80,7 +78,7 @@ class Survey:
     def hear(self, tables: Iterable[Any]) -> None:
         """Take in what the pieces of `looks` have made."""
         texts = dict.fromkeys(text for table in tables if len(table) for text in table["schema"].to_pylist())
-        self.schemas = [pickle.loads(text) for text in texts]
+        self.schemas = [pa.ipc.read_schema(pa.py_buffer(text)) for text in texts]
 
     def evened(self, found: list[Piece]) -> list[Piece]:
         """Return pieces with all columns. One whose types do not fit together stays as it is: a map may convert it."""
@@ -97,11 +95,12 @@ class Survey:
 
 
 def _schemas(make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-    """Yield a row with each schema of a piece. What cannot be read is told by the run itself, when it gets there."""
+    """Yield a row with each schema of a piece. What it leaves out is told by the run itself."""
     texts: dict[bytes, None] = {}
-    with noting(), contextlib.suppress(pa.ArrowException, ValueError, OSError):
+    with noting():
         for table in make():
-            texts[pickle.dumps(table.schema)] = None
+            kinds = [one.with_type(pa.null()) if blocks.is_ours(one.type) else one for one in table.schema]
+            texts[pa.schema(kinds).serialize().to_pybytes()] = None
     yield pa.table({"schema": [*texts]})
 
 

@@ -360,7 +360,8 @@ def _read_files(
     )
     wanted = options.pop("override_num_blocks", None) or 0
     ordered = paths_.in_random_order(found, options.pop("shuffle", None))
-    survey = look and columns.Survey(len(ordered), partial(look, ordered, wanted))
+    lenient = [replace(one, skips=True) for one in ordered] if look else []  # the run fails when it gets there
+    survey = look and columns.Survey(len(ordered), partial(look, lenient, wanted))
     read = Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found], survey=survey)
 
     def narrow(columns: Sequence[str]) -> Read:

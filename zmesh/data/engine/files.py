@@ -211,7 +211,7 @@ def csv_header(options: dict[str, Any], file: File) -> Iterator[Any]:
     from pyarrow import csv as arrow_csv
 
     reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
-    reading.use_threads, reading.block_size = False, FIRST_BYTES
+    reading.use_threads, reading.block_size, reading.skip_rows_after_names = False, FIRST_BYTES, FIRST_BYTES
     parsing = copy.copy(_parsing(options, file))
     parsing.invalid_row_handler = lambda row: "skip"
     with file.filesystem.open_input_stream(file.path) as stream:
