@@ -266,8 +266,10 @@ def test_leaving_a_loop_ends_a_task_that_has_not_given_its_first_batch(tmp_path:
 
 
 def test_blocks_of_one_call_outlive_its_host(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, tmp_path: pathlib.Path
-) -> None:  # noqa: F811
+    nodes: Nodes,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: pathlib.Path,
+) -> None:
     def many(_: Any) -> Iterator[dict[str, Any]]:
         with (tmp_path / "hosts").open("a") as log:
             print(zmesh.get_runtime_context().get_node_id(), file=log)
