@@ -16,6 +16,7 @@ import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.exceptions import ActorError, OwnerDiedError
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
 pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
@@ -126,13 +127,27 @@ def memory() -> int:
     return total
 
 
-def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
-    """The store has 32 MiB, the data 320."""
-    peak, ended = [0], threading.Event()
+@contextlib.contextmanager
+def growth_below(most: int) -> Iterator[None]:
+    """Fail if all processes together take so many bytes more than now, beside the store."""
+    before = memory()
+    peak, ended = [before], threading.Event()
 
     def watch() -> None:
         while not ended.wait(0.1):
             peak[0] = max(peak[0], memory())
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+    print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
+    assert peak[0] - before < most
+
+
+def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
+    """The store has 32 MiB, the data 320."""
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 10_000))}
@@ -142,15 +157,11 @@ def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memor
         zmesh.data.range(10).map_batches(filled).sort("id").join(names, "inner", on="id").write_parquet(
             tmp_path / "few"
         )
-        before = memory()
-        threading.Thread(target=watch, daemon=True).start()
-        made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
-        made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
-        ended.set()
+        with growth_below(256 << 20):
+            made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
+            made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
         back = zmesh.data.read_parquet(tmp_path / "out").select_columns(["id", "name"])
         assert [(row["id"], row["name"]) for row in back.iter_rows()] == [(one, 2 * one) for one in range(4001)]
-    print(f"{before >> 20} MiB before, {peak[0] >> 20} MiB at most")
-    assert peak[0] - before < 256 << 20
 
 
 @pytest.mark.usefixtures("mesh")
@@ -252,6 +263,29 @@ def test_leaving_a_loop_ends_a_task_that_has_not_given_its_first_batch(tmp_path:
     with pytest.raises(KeyboardInterrupt):
         next(iter(zmesh.data.range(1).map(endless).iter_batches()))
     until(lambda: zmesh.available_resources().get("CPU") == 2)
+
+
+def test_blocks_of_one_call_outlive_its_host(
+    nodes: Nodes,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: pathlib.Path,
+) -> None:
+    def many(_: Any) -> Iterator[dict[str, Any]]:
+        with (tmp_path / "hosts").open("a") as log:
+            print(zmesh.get_runtime_context().get_node_id(), file=log)
+        return ({"id": np.arange(start, start + 20_000)} for start in range(0, 200_000, 20_000))
+
+    for _ in range(3):
+        nodes.start()
+    nodes.await_members(nodes.all[0], 3)
+    zmesh.init(nodes.all[0].name)
+    monkeypatch.setattr(zmesh.data.DataContext.get_current(), "target_max_block_size", 200_000)
+    there = NodeAffinitySchedulingStrategy(nodes.all[2].id, soft=True)
+    done = zmesh.data.range(1).map_batches(many, scheduling_strategy=there).materialize()
+    assert done.num_blocks() > 5
+    assert (tmp_path / "hosts").read_text().split() == [nodes.all[2].id]
+    os.kill(nodes.all[2].pid, signal.SIGKILL)
+    assert done.to_pandas()["id"].tolist() == list(range(200_000))
 
 
 def test_a_host_that_dies_in_a_sort_and_a_write_changes_no_result(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811

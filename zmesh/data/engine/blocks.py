@@ -4,6 +4,7 @@ Arrays of two and more dimensions are tensor columns: Arrow's own type if all ro
 What Arrow has no type for is a column of `Objects`.
 """
 
+import datetime
 import difflib
 import itertools
 import sys
@@ -91,7 +92,7 @@ def from_batch(batch: Any, giver: str) -> Any:
         return pa.table(columns)
     module = type(batch).__module__.partition(".")[0]
     if module == "pandas" and hasattr(batch, "columns"):
-        each = (_of_series(series) for _, series in batch.items())
+        each = (of_series(series) for _, series in batch.items())
         return from_batch(dict(zip(unlike(map(str, batch.columns)), each, strict=True)), giver)
     if module == "polars" and hasattr(batch, "to_arrow"):
         return plain(batch.to_arrow())
@@ -101,7 +102,7 @@ def from_batch(batch: Any, giver: str) -> Any:
     )
 
 
-def _of_series(series: Any) -> Any:
+def of_series(series: Any) -> Any:
     """Return the values of a column of pandas. Its missing values are nulls, as it has no other mark for them."""
     if series.dtype == object:
         values = series.tolist()
@@ -126,6 +127,8 @@ def from_rows(rows: Sequence[Any], giver: str) -> Any:
             raise TypeError(f"{giver} returned {type(row).__name__}: a row is a dict, as {{'value': ...}}")
         if row.keys() != names.keys():
             names |= dict.fromkeys(row)
+    if not names:
+        return _without_columns(len(rows))
     return pa.table({str(name): column([row.get(name) for row in rows], str(name), giver) for name in names})
 
 
@@ -152,6 +155,8 @@ def column(values: Any, name: str, giver: str) -> Any:
             values = [_in_lists(value) for value in values]
         elif first.ndim and first.dtype.kind not in NO_ARROW:
             return _of_arrays(values)
+    if type(first) is datetime.date and any(isinstance(value, datetime.datetime) for value in values):
+        raise SchemaError(f"{giver}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the hours
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
             return _of_numbers(np.array(values, dtype=first.dtype))
@@ -368,9 +373,9 @@ def unite(tables: Sequence[Any], places: Sequence[str] | None = None) -> Any:
     Raises:
         SchemaError: a column has types that do not fit together.
     """
-    known = [table for table in tables if table.num_columns] or list(tables[:1])
-    if not known:
-        return pa.table({})
+    if not any(table.num_columns for table in tables):
+        return _without_columns(sum(map(len, tables)))
+    known = [table for table in tables if table.shape != (0, 0)]
     if len(known) == 1:
         return known[0]
     try:
@@ -465,6 +470,10 @@ def conform(table: Any, schema: Any) -> Any:
 def with_keys(table: Any, keys: Sequence[str]) -> Any:
     """Return a table whose columns are not known, as it has no rows, with these; any other as it is."""
     return pa.table({name: pa.nulls(0) for name in keys}) if table.shape == (0, 0) else table
+
+
+def _without_columns(rows: int) -> Any:
+    return pa.table({"any": pa.nulls(rows)}).select([])
 
 
 def bare(table: Any) -> Any:
