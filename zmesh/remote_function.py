@@ -247,21 +247,20 @@ def remote(*args: Any, **given: Any) -> Any:
         return _make(args[0], {})
     if args:
         raise TypeError("@zmesh.remote takes keyword options only, e.g. @zmesh.remote(num_cpus=2)")
-    _check_names(given)
-    return lambda target: _make(target, given)
+    options = _check_names(given)
+    return lambda target: _make(target, given, options)
 
 
-def _check_names(given: dict[str, Any]) -> None:
-    """Refuse options that neither functions nor classes have, before the target is known."""
+def _check_names(given: dict[str, Any]) -> TaskOptions | None:
+    """Refuse options that neither functions nor classes have, before the target is known. Return those of a task."""
     for name in given:
         if name not in (*opts.VALID, *opts.ALIASES, *actor_options.VALID):
             classes = "and for a class: " + ", ".join(actor_options.VALID)
             raise opts.unknown_option(name, "", (*opts.VALID, classes))
-    if all(name in (*opts.VALID, *opts.ALIASES) for name in given):
-        opts.parse(given)
+    return opts.parse(given) if all(name in (*opts.VALID, *opts.ALIASES) for name in given) else None
 
 
-def _make(target: Any, given: dict[str, Any]) -> Any:
+def _make(target: Any, given: dict[str, Any], options: TaskOptions | None = None) -> Any:
     if inspect.isclass(target):
         from zmesh import actor
 
@@ -276,4 +275,4 @@ def _make(target: Any, given: dict[str, Any]) -> Any:
             f"{name} is an async function, and tasks run plain functions: make it a plain function that calls "
             "asyncio.run(), or a method of an actor class"
         )
-    return RemoteFunction(target, opts.parse(given))
+    return RemoteFunction(target, options or opts.parse(given))

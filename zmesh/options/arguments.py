@@ -46,11 +46,20 @@ ANY = Takes()  # for functions without a known signature, e.g. of C extensions
 
 def of_function(function: Callable[..., Any]) -> Takes:
     """Return the arguments of a function. A decorated function takes those of its wrapper."""
+    cls: Any = type(function)
+    if type(cls.__call__) is types.FunctionType and not hasattr(function, "__signature__"):
+        return _of_instances(cls)
     try:
         parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
     except (TypeError, ValueError):
         return ANY
     return _of(parameters)
+
+
+@functools.lru_cache(maxsize=64)
+def _of_instances(cls: type[Any]) -> Takes:
+    """Return the arguments of the objects of a class. `inspect` would take as long for each as a task does."""
+    return of_method(cls, "__call__")
 
 
 def of_method(cls: type[Any], name: str) -> Takes:

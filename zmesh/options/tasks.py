@@ -1,5 +1,6 @@
 """The options of a remote function: names, defaults and limits. They are checked when they are set."""
 
+import operator
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -98,6 +99,8 @@ class TaskOptions:
 ALIASES = {"_generator_backpressure_num_objects": "generator_backpressure"}
 VALID = tuple(TaskOptions.__dataclass_fields__)
 DEFAULTS: dict[str, Any] = {name: field.default for name, field in TaskOptions.__dataclass_fields__.items()}
+_HASHABLE = frozenset((type(None), bool, int, float, str))
+_keyed = operator.attrgetter(*(name for name in VALID if name != "runtime_env"))
 
 
 def parse(given: Mapping[str, Any], base: TaskOptions | None = None) -> TaskOptions:
@@ -294,7 +297,7 @@ def in_bundle(plain: dict[str, int], group: str, bundles: Any, index: int) -> di
 
 def key(options: TaskOptions) -> Any:
     """Return a hashable key, the same for equal options. The runtime_env is left out."""
-    return tuple(_frozen(getattr(options, name)) for name in VALID if name != "runtime_env")
+    return tuple([one if type(one) in _HASHABLE else _frozen(one) for one in _keyed(options)])
 
 
 def _frozen(value: Any) -> Any:

@@ -81,7 +81,9 @@ class Excerpt:
             self.since = self._cell
 
     def without_variables(self) -> "Excerpt":
-        """Return a copy without the variables of outer functions, so that the session does not keep them alive."""
+        """Return it without the variables of outer functions, so that the session does not keep them alive."""
+        if not self._cells and self._contents is None:
+            return self
         kept = copy.copy(self)
         kept._cells, kept._contents = [], None
         return kept
