@@ -31,13 +31,13 @@ _INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}"
 def heavy_modules(values: Iterable[Any]) -> list[str]:
     """Return the heavy packages that some values need: the modules among them, and those in which they are defined.
 
-    For a value from a module of the user, all contents of that module are searched. A class or function may name
-    modules that it imports later on, as `__preload__`, and values that it will get.
+    For a value from a module of the user, all contents of that module are searched. A class, object or function may
+    name modules that it imports later on, as `__preload__`, and values that it will get.
     """
     seen: set[str] = set()
     todo = list(values)
-    own = [vars(value if isinstance(value, type | FunctionType) else type(value)) for value in todo]
-    more = [one for names in own for one in names.get("__preload__", ())]
+    own = [one for one in todo if "__preload__" in vars(one if isinstance(one, type | FunctionType) else type(one))]
+    more = [one for value in own for one in value.__preload__]
     found: dict[str, None] = dict.fromkeys(one for one in more if isinstance(one, str))
     todo += [one for one in more if not isinstance(one, str)]
     while todo and len(found) < MODULES_MAX:
