@@ -168,7 +168,7 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.runs.checkpoints",  # arrays are read as copies
         "zmesh.tune.search.basic_variant",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
-        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "sinks")),
+        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "sinks", "imports.without_pandas")),
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),
         *(
             f"zmesh.rl.learners.{name}"
@@ -190,7 +190,7 @@ HOMES = {  # {foreign module: the files that know it}
         *(f"zmesh.rl.pytorch.{name}" for name in ("actor_critic", "modules")),
         *(f"zmesh.rl.vector.{name}" for name in ("sb3", "vec")),
     ),
-    "polars": ("zmesh.data.engine.kernels",),
+    "polars": (),  # zmesh.data.engine.kernels knows it, and has it imported when it is first used
     "subprocess": ("zmesh.runtime.host.processes", "zmesh.runtime.host.ssh", "zmesh.runtime.worker.environments"),
     "msgpack": (
         "zmesh.wire.codec",

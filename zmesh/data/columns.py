@@ -8,6 +8,7 @@ import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import Task
+from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.pieces import Block
 
 TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
@@ -110,7 +111,7 @@ def share(fraction: float, is_last: bool, table: Any) -> Any:
 
 def count(table: Any, task: Task) -> Any:
     """Return the number of rows, as a table."""
-    return pa.table({"rows": [len(table)]})
+    return pa.table({"rows": without_pandas.array([len(table)])})
 
 
 def sort(keys: Sequence[str], descending: Sequence[bool], table: Any, task: Task) -> Any:

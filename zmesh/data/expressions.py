@@ -8,10 +8,11 @@ from functools import partial
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from zmesh.data.datatype import DataType
 from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import pc
 
 Text = str  # the property `str` of Expr hides the type there
 
@@ -40,11 +41,13 @@ class Expr:
         if self._function is _column:
             return column(self._parts[0])
         values = [part.compute(column) if isinstance(part, Expr) else part for part in self._parts]
-        if self._function in _COMPARISONS:
+        if self._function in (*_in_bounds(), pc.not_equal):
             values = [_as_time(*values), _as_time(*reversed(values))]
         for one in values:
             if isinstance(one, pa.Array | pa.ChunkedArray) and pa.types.is_null(one.type):
                 return _without_type(self._function, values, one)
+        if self._function in (*_in_bounds(), pc.not_equal, _add, pc.subtract, pc.multiply, pc.divide):
+            values = [without_pandas.scalar(one) if type(one) in without_pandas.FILLERS else one for one in values]
         return self._function(*values)
 
     def may_hold(self, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
@@ -59,7 +62,7 @@ class Expr:
             return bool(one.may_hold(bounds) and two.may_hold(bounds))
         if self._function is pc.or_kleene:
             return bool(one.may_hold(bounds) or two.may_hold(bounds))
-        compare = _IN_BOUNDS.get(self._function)
+        compare = _in_bounds().get(self._function)
         if compare is None or one._function is not _column or two._function is not _same:
             return True
         found, value = bounds.get(one.name), two._parts[0]
@@ -178,17 +181,17 @@ class Expr:
     @property
     def str(self) -> "_Functions":
         """Functions of texts, e.g. `col("name").str.upper()`."""
-        return _Functions(self, "str", _OF_TEXTS)
+        return _Functions(self, "str", _of_texts())
 
     @property
     def dt(self) -> "_Functions":
         """Functions of times, e.g. `col("day").dt.year()`."""
-        return _Functions(self, "dt", _OF_TIMES)
+        return _Functions(self, "dt", _of_times())
 
     @property
     def list(self) -> "_Functions":
         """Functions of lists, e.g. `col("words").list.len()`; `.list[0]` is the first value, and slices work, too."""
-        return _Functions(self, "list", _OF_LISTS)
+        return _Functions(self, "list", _of_lists())
 
     @property
     def struct(self) -> "_Functions":
@@ -196,8 +199,8 @@ class Expr:
         return _Functions(self, "struct", {"field": pc.struct_field, "field_by_index": pc.struct_field})
 
     def __getattr__(self, name: Text) -> Any:
-        if name in _OF_NUMBERS:
-            return getattr(_Functions(self, "", _OF_NUMBERS), name)
+        if name in _of_numbers():
+            return getattr(_Functions(self, "", _of_numbers()), name)
         raise AttributeError(f"an expression has no {name!r}")
 
     def __repr__(self) -> Text:
@@ -237,29 +240,47 @@ def _rounded(how: str, value: Any, unit: str) -> Any:
     return getattr(pc, f"{how}_temporal")(value, unit=unit)
 
 
+_CASES = ("upper", "lower", "capitalize", "title", "swapcase")
+_SHAPES = ("reverse", "lpad", "rpad", "center", "replace_slice", "split_whitespace")
 _TESTS = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable", "space", "title", "upper")
-_OF_TEXTS = {
-    **{name: getattr(pc, f"utf8_{name}") for name in ("upper", "lower", "capitalize", "title", "swapcase", "reverse")},
-    **{name: getattr(pc, f"utf8_{name}") for name in ("lpad", "rpad", "center", "replace_slice", "split_whitespace")},
-    **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _TESTS},
-    **{f"{side}strip": partial(_stripped, side) for side in ("", "l", "r")},
-    "len": pc.utf8_length, "byte_len": pc.binary_length, "is_ascii": pc.string_is_ascii, "pad": _padded,
-    "starts_with": pc.starts_with, "ends_with": pc.ends_with, "contains": pc.match_substring, "match": pc.match_like,
-    "count": pc.count_substring, "find": pc.find_substring, "replace": pc.replace_substring, "split": pc.split_pattern,
-    "match_regex": pc.match_substring_regex, "count_regex": pc.count_substring_regex, "extract": pc.extract_regex,
-    "find_regex": pc.find_substring_regex, "replace_regex": pc.replace_substring_regex,
-    "split_regex": pc.split_pattern_regex, "slice": pc.utf8_slice_codeunits, "repeat": pc.binary_repeat,
-}  # fmt: skip
-_OF_TIMES = {
-    name: getattr(pc, name)
-    for name in ("year", "month", "day", "hour", "minute", "second", "strftime", "quarter", "day_of_week")
-} | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
-_OF_LISTS = {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice, "sort": kernels.sort_lists}
-_OF_NUMBERS = {
-    "abs": pc.abs, "ceil": pc.ceil, "floor": pc.floor, "round": pc.round, "trunc": pc.trunc, "sign": pc.sign,
-    "negate": pc.negate, "power": pc.power, "ln": pc.ln, "log10": pc.log10, "log2": pc.log2, "exp": pc.exp,
-    "sin": pc.sin, "cos": pc.cos, "tan": pc.tan, "asin": pc.asin, "acos": pc.acos, "atan": pc.atan,
-}  # fmt: skip
+
+
+@functools.cache
+def _of_texts() -> dict[str, Any]:
+    return {
+        **{name: getattr(pc, f"utf8_{name}") for name in (*_CASES, *_SHAPES)},
+        **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _TESTS},
+        **{f"{side}strip": partial(_stripped, side) for side in ("", "l", "r")},
+        "len": pc.utf8_length, "byte_len": pc.binary_length, "is_ascii": pc.string_is_ascii, "pad": _padded,
+        "starts_with": pc.starts_with, "ends_with": pc.ends_with, "contains": pc.match_substring,
+        "match": pc.match_like, "count": pc.count_substring, "find": pc.find_substring,
+        "replace": pc.replace_substring, "split": pc.split_pattern,
+        "match_regex": pc.match_substring_regex, "count_regex": pc.count_substring_regex, "extract": pc.extract_regex,
+        "find_regex": pc.find_substring_regex, "replace_regex": pc.replace_substring_regex,
+        "split_regex": pc.split_pattern_regex, "slice": pc.utf8_slice_codeunits, "repeat": pc.binary_repeat,
+    }  # fmt: skip
+
+
+@functools.cache
+def _of_times() -> dict[str, Any]:
+    return {
+        name: getattr(pc, name)
+        for name in ("year", "month", "day", "hour", "minute", "second", "strftime", "quarter", "day_of_week")
+    } | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
+
+
+@functools.cache
+def _of_lists() -> dict[str, Any]:
+    return {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice, "sort": kernels.sort_lists}
+
+
+@functools.cache
+def _of_numbers() -> dict[str, Any]:
+    return {
+        "abs": pc.abs, "ceil": pc.ceil, "floor": pc.floor, "round": pc.round, "trunc": pc.trunc, "sign": pc.sign,
+        "negate": pc.negate, "power": pc.power, "ln": pc.ln, "log10": pc.log10, "log2": pc.log2, "exp": pc.exp,
+        "sin": pc.sin, "cos": pc.cos, "tan": pc.tan, "asin": pc.asin, "acos": pc.acos, "atan": pc.atan,
+    }  # fmt: skip
 
 
 def _column(name: str) -> Any:
@@ -270,14 +291,16 @@ def _same(value: Any) -> Any:
     return value
 
 
-_IN_BOUNDS: dict[Any, Callable[[Any, Any, Any], Any]] = {  # {comparison: whether one of the values may fulfil it}
-    pc.less: lambda least, most, value: least < value,
-    pc.less_equal: lambda least, most, value: least <= value,
-    pc.greater: lambda least, most, value: most > value,
-    pc.greater_equal: lambda least, most, value: most >= value,
-    pc.equal: lambda least, most, value: least <= value <= most,
-}
-_COMPARISONS = (*_IN_BOUNDS, pc.not_equal)
+@functools.cache
+def _in_bounds() -> dict[Any, Callable[[Any, Any, Any], Any]]:
+    """Return {comparison: whether one of the values between two bounds may fulfil it}."""
+    return {
+        pc.less: lambda least, most, value: least < value,
+        pc.less_equal: lambda least, most, value: least <= value,
+        pc.greater: lambda least, most, value: most > value,
+        pc.greater_equal: lambda least, most, value: most >= value,
+        pc.equal: lambda least, most, value: least <= value <= most,
+    }
 
 
 def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -> Any:
@@ -298,18 +321,18 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
 def _as_time(value: Any, other: Any) -> Any:
     """Return a text that is compared with times as one of them; anything else as it is."""
     kind = _type_of(other)
-    return pa.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
+    return without_pandas.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 
 def _is_in(value: Any, values: Any) -> Any:
-    return pc.is_in(value, pa.array(values))
+    return pc.is_in(value, without_pandas.array(list(values)))
 
 
 def _add(one: Any, two: Any) -> Any:
     """Add numbers, or put texts together."""
     one, two = (part.cast(pa.string()) if _type_of(part) == pa.large_string() else part for part in (one, two))
     if any(isinstance(part, str) or pa.types.is_string(_type_of(part)) for part in (one, two)):
-        return pc.binary_join_element_wise(one, two, "")
+        return pc.binary_join_element_wise(one, two, without_pandas.scalar(""))
     return pc.add(one, two)
 
 
@@ -474,5 +497,5 @@ def _for(table: Any, expression: Expr) -> Any:
     value = expression.compute(partial(kernels.column, table))
     if isinstance(value, pa.Array | pa.ChunkedArray):
         return value
-    value = value if isinstance(value, pa.Scalar) else pa.scalar(value)
+    value = value if isinstance(value, pa.Scalar) else without_pandas.scalar(value)
     return pa.repeat(value, len(table))

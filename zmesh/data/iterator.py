@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from zmesh.data.engine import blocks
+from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.pieces import Block
 from zmesh.runtime_context import get_runtime_context
 
@@ -207,11 +208,11 @@ def _mixed(tables: Iterable[Any], least: int, seed: int | None) -> Iterator[Any]
         count += len(table)
         if count >= 2 * least:
             whole = blocks.unite(kept)
-            whole = whole.take(rng.permutation(count))
+            whole = whole.take(without_pandas.array(rng.permutation(count)))
             yield whole.slice(least)
             kept, count = [whole.slice(0, least)], least
     if count:
-        yield blocks.unite(kept).take(rng.permutation(count))
+        yield blocks.unite(kept).take(without_pandas.array(rng.permutation(count)))
 
 
 def _ahead(items: Iterator[Any], count: int, left: threading.Event) -> Iterator[Any]:

@@ -51,6 +51,10 @@ class Resources:
             return most or max(least, cpus)
         return self.limit or max(1, int(cpus / (dict(self.options).get("num_cpus") or 1)))
 
+    def takes_all(self, cpus: int) -> bool:
+        """Return whether there may be a task or actor for each of so many CPUs, and none needs more than a CPU."""
+        return self.places(cpus) >= cpus and all(name in ("num_cpus", "memory") for name, _ in self.options)
+
 
 def resources_for(function: Any, given: dict[str, Any]) -> Resources:
     """Return where a function or class runs, and take what says so out of `given`. What is left are options of tasks.
@@ -369,11 +373,12 @@ class Chain:
         return getattr(self.steps[0], "size", None) or 0 if self.steps else 0
 
 
-def fuse(node: Node) -> tuple[Node, list[Chain]]:
+def fuse(node: Node, cpus: int) -> tuple[Node, list[Chain]]:
     """Return the source of a line of steps, and the steps in as few chains as possible.
 
     Neighbours with the same resources run together. Each class has its actors for itself, so that many CPUs may feed a
-    few GPUs.
+    few GPUs. Actors that take all of the `cpus` read their source themselves, if it knows its rows: a piece of
+    another source may become many blocks, or less than a batch.
     """
     chains: list[Chain] = []
     while isinstance(node, Apply):
@@ -384,8 +389,10 @@ def fuse(node: Node) -> tuple[Node, list[Chain]]:
         else:
             chains.insert(0, Chain((node.step,), node.resources))
         node = node.input
-    if chains and chains[0].resources.pool is not None and not (isinstance(node, Held) or chains[0].takes_groups):
-        chains.insert(0, Chain((), Resources()))  # tasks read what the actors get
+    if chains and chains[0].resources.pool is not None:
+        reads_itself = isinstance(node, Read) and node.count is not None and chains[0].resources.takes_all(cpus)
+        if not (reads_itself or isinstance(node, Held) or chains[0].takes_groups):
+            chains.insert(0, Chain((), Resources()))  # tasks read what the actors get
     return node, chains or [Chain((), Resources())]
 
 

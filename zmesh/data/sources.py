@@ -16,9 +16,10 @@ from zmesh import api
 from zmesh.data import columns
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
-from zmesh.data.engine import blocks, chain, files
+from zmesh.data.engine import blocks, chain, files, memory
 from zmesh.data.engine import paths as paths_
-from zmesh.data.engine.pieces import Block, Piece, Sizes, as_they_are
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resources_for
 from zmesh.remote_function import remote
 
@@ -73,6 +74,19 @@ def _shares(lengths: Sequence[int], wanted: int) -> Sequence[int | None]:
     return [1 + end - start for start, end in itertools.pairwise(marks)]
 
 
+class _Carried:
+    """Yields rows of the program in a task. They are copied when the task is sent, as many never are after `take`."""
+
+    def __init__(self, table: Any) -> None:
+        self._table = table
+
+    def __call__(self) -> Iterator[Any]:
+        yield self._table
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Carried, (blocks.compact(self._table),)
+
+
 def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None) -> Dataset:
     """Return the dataset of tables in the memory of this process."""
 
@@ -80,9 +94,9 @@ def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None) -> D
         shares = [None] * len(tables) if wanted is None else _shares([len(table) for table in tables], wanted)
         for table, share in zip(tables, shares, strict=True):
             start = 0
-            for count in counts_for(len(table), table.nbytes, share, sizes):
-                part = blocks.compact(table.slice(start, count))
-                yield Piece(partial(as_they_are, part), (), count, part.nbytes)
+            for count in counts_for(len(table), memory.size_of(table), share, sizes):
+                part = table.slice(start, count)
+                yield Piece(_Carried(part), (), count, memory.size_of(part))
                 start += count
 
     def schema() -> Any:
@@ -103,11 +117,8 @@ def from_items(items: Sequence[Any], *, override_num_blocks: int | None = None) 
     if isinstance(items, dict) or hasattr(items, "columns"):
         raise TypeError(f"from_items takes a list of rows, not a {type(items).__name__}: from_pandas takes columns")
     rows = [item if isinstance(item, dict) else {"item": item} for item in items]
-    runs: list[list[dict[str, Any]]] = []  # rows with the same keys: one that lacks a key goes on lacking it
-    for row in rows:
-        if not runs or row.keys() != runs[-1][0].keys():
-            runs.append([])
-        runs[-1].append(row)
+    # Rows with the same keys: one that lacks a key goes on lacking it.
+    runs = [list(run) for _, run in itertools.groupby(rows, dict.keys)]
     if len(runs) > (override_num_blocks or BLOCKS_MAX):
         runs = [rows]
     return _of_tables([blocks.from_rows(run, "from_items") for run in runs], "from_items", override_num_blocks)
@@ -142,7 +153,7 @@ def _of_numbers(name: str, column: str, n: int, size: int, make: Callable[..., A
 
 
 def _numbers(start: int, end: int) -> Iterator[Any]:
-    yield pa.table({"id": np.arange(start, end)})
+    yield pa.table({"id": without_pandas.array(np.arange(start, end))})
 
 
 def _full(shape: tuple[int, ...], start: int, end: int) -> Iterator[Any]:

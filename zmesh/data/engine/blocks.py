@@ -14,6 +14,8 @@ import cloudpickle
 import numpy as np
 import pyarrow as pa
 
+from zmesh.data.engine import memory
+from zmesh.data.engine.imports import without_pandas
 from zmesh.exceptions import SchemaError
 
 FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
@@ -120,12 +122,10 @@ def from_rows(rows: Sequence[Any], giver: str) -> Any:
         TypeError: a row is no dict.
         SchemaError: values of a column do not fit together.
     """
-    names: dict[str, None] = {}
-    for row in rows:
-        if not isinstance(row, dict):
-            raise TypeError(f"{giver} returned {type(row).__name__}: a row is a dict, as {{'value': ...}}")
-        if row.keys() != names.keys():
-            names |= dict.fromkeys(row)
+    for kind in dict.fromkeys(map(type, rows)):
+        if not issubclass(kind, dict):
+            raise TypeError(f"{giver} returned {kind.__name__}: a row is a dict, as {{'value': ...}}")
+    names = dict.fromkeys(itertools.chain.from_iterable(rows))
     return pa.table({str(name): column([row.get(name) for row in rows], str(name), giver) for name in names})
 
 
@@ -157,7 +157,7 @@ def column(values: Any, name: str, giver: str) -> Any:
             return _of_numbers(np.array(values, dtype=first.dtype))
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
             return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
-        return pa.array(values)
+        return without_pandas.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
         kinds = {type(value) for value in values if value is not None}
         if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
@@ -184,7 +184,7 @@ def _of_numbers(values: Any) -> Any:
     """Return a column from an array of one dimension. Arrow has not all units of time that numpy has."""
     if values.dtype.kind in "mM" and values.dtype.name.endswith(UNITS_OF_NUMPY[values.dtype.kind]):
         values = values.astype(f"{values.dtype.kind}8[s]")
-    return pa.array(values)
+    return without_pandas.array(values)
 
 
 def _tensors(values: Any) -> Any:
@@ -194,7 +194,9 @@ def _tensors(values: Any) -> Any:
         return pa.ExtensionArray.from_storage(kind, pa.array([], kind.storage_type))
     if not values.size:  # parquet cannot hold lists whose fixed size is 0
         return _of_shapes(values, RaggedTensor(pa.from_numpy_dtype(values.dtype)))
-    return pa.FixedShapeTensorArray.from_numpy_ndarray(np.ascontiguousarray(values))
+    flat = without_pandas.array(values.ravel())
+    kind = pa.fixed_shape_tensor(flat.type, values.shape[1:], permutation=[*range(values.ndim - 1)])
+    return pa.ExtensionArray.from_storage(kind, pa.FixedSizeListArray.from_arrays(flat, values[0].size))
 
 
 def _of_arrays(values: list[Any]) -> Any:
@@ -277,7 +279,7 @@ def to_numpy(chunks: Any) -> Any:
         for place, cell in enumerate(read(chunks)):
             cells[place] = cell
         return cells
-    values = _one(chunks).to_numpy(zero_copy_only=False)
+    values = without_pandas.to_numpy(_one(chunks))
     if _is_nested(kind):
         for place, cell in enumerate(values):
             whole: Any = cell if cell is None else dense(cell)
@@ -529,10 +531,12 @@ def check_names(there: Sequence[str], names: Iterable[str], source: str = "") ->
 def compact(table: Any) -> Any:
     """Return a table without bytes that it does not show: pickled, a slice would take all of its parent along."""
     chunks = max((one.num_chunks for one in table.columns), default=0)
-    if table.get_total_buffer_size() <= 1.1 * table.nbytes + 4096 and chunks <= CHUNKS_MAX:
+    size = memory.size_of(table)
+    if table.get_total_buffer_size() <= 1.1 * size + 4096 and chunks <= CHUNKS_MAX:
         return table
     # An empty second piece, as one array alone is returned as it is.
-    whole = [pa.concat_arrays([*one.chunks, one.chunk(0).slice(0, 0)]) if one.num_chunks else one for one in table]
+    pool = memory.pool_for(size)
+    whole = [pa.concat_arrays([*one.chunks, one.chunk(0)[:0]], pool) if one.num_chunks else one for one in table]
     return pa.table(whole, schema=table.schema)
 
 
@@ -570,7 +574,7 @@ def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
     """Return `parts` tables; `place` is an array with the number of the table for each row."""
     order = np.argsort(place, kind="stable")
     ends = np.searchsorted(place[order], np.arange(parts + 1))
-    moved = table.take(pa.array(order))
+    moved = table.take(without_pandas.array(order))
     return [moved.slice(start, end - start) for start, end in itertools.pairwise(ends)]
 
 

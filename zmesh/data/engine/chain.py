@@ -4,7 +4,6 @@ A step takes tables and yields tables. A chain whose functions make more than a 
 the next task goes on there. So every block is the result of one task, which the mesh can make again.
 """
 
-import asyncio
 import functools
 import inspect
 import threading
@@ -16,7 +15,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine import blocks, kernels, memory
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import asyncio
 
 FIRST_ROWS = 16  # so many rows go through user functions before it is known how much they make of them
 GROWTH = 8  # the next share of the input is at most so many times the last
@@ -28,7 +29,7 @@ TEXT_MAX = 500  # characters of their errors
 _here = threading.local()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # with slots it takes longer to pickle
 class Task:
     """Which task this is.
 
@@ -51,7 +52,7 @@ class Task:
     first: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # as above
 class Made:
     """What a task has made: its second result, a small one.
 
@@ -148,14 +149,22 @@ class Call(Step):
         """See above."""
         return True
 
+    @functools.cached_property
+    def _is_async(self) -> bool:
+        """Whether the function is `async def`, or an object whose `__call__` is."""
+        return any(
+            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
+            for one in (self.function, type(self.function).__call__)
+        )
+
     def begun(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Yield each item, and a function that returns what the function of the user gives for it."""
-        if not _is_async(self.function):
+        if not self._is_async:
             for item in items:
                 yield item, partial(self.function, item, *self.args, **self.kwargs)
             return
         loop = _loop()
-        running: deque[tuple[Any, asyncio.Task[Any]]] = deque()
+        running: deque[tuple[Any, Any]] = deque()
         try:
             for item in items:
                 running.append((item, loop.create_task(_given(self.function(item, *self.args, **self.kwargs)))))
@@ -235,16 +244,8 @@ def is_class(function: Any) -> bool:
     return inspect.isclass(function) and any("__call__" in vars(base) for base in function.__mro__)
 
 
-def _is_async(function: Any) -> bool:
-    """Return whether it is `async def`, or an object whose `__call__` is."""
-    return any(
-        inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
-        for one in (function, type(function).__call__)
-    )
-
-
 @functools.cache
-def _loop() -> asyncio.AbstractEventLoop:
+def _loop() -> Any:
     """Return the event loop of this process: what a function keeps open, as connections, belongs to one."""
     return asyncio.new_event_loop()
 
@@ -290,7 +291,7 @@ class Rows(Call):
             elif all(made):
                 yield table
             else:
-                yield table.filter([bool(one) for one in made])
+                yield table.filter(without_pandas.array([bool(one) for one in made]))
 
 
 def _copied(row: Any) -> Any:
@@ -351,7 +352,7 @@ class _Source:
         """Pass on tables that will be held, and note their bytes."""
         held = 0
         for table in tables:
-            held += table.nbytes if hasattr(table, "nbytes") else table.estimated_size()
+            held += memory.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
             self.made = max(self.made, held)
             yield table
 
@@ -397,7 +398,7 @@ def _work(steps: Sequence[Step], tables: Iterable[Any], task: Task, enough: int,
         block = block.slice(0, rows_max)
     block = blocks.compact(block)
     rest = None if source.is_over else source.rest
-    return block, Made(len(block), block.nbytes, block.schema, rest, time.perf_counter() - began)
+    return block, Made(len(block), memory.size_of(block), block.schema, rest, time.perf_counter() - began)
 
 
 # Where rows come from, and what is left out

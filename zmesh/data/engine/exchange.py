@@ -18,6 +18,7 @@ from zmesh import api
 from zmesh.data.context import RandomSeedConfig
 from zmesh.data.engine import blocks as tables_
 from zmesh.data.engine import kernels
+from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.pieces import Block, Piece, as_they_are, needs_of, views
 from zmesh.remote_function import remote
 
@@ -180,7 +181,7 @@ def _dealt(seed: int, parts: int, table: Any, number: int) -> list[Any]:
 
 def _permuted(seed: tuple[int, ...], *tables: Any) -> Iterator[Any]:
     table = tables_.unite(tables)
-    yield table.take(np.random.default_rng(seed).permutation(len(table)))
+    yield table.take(without_pandas.array(np.random.default_rng(seed).permutation(len(table))))
 
 
 def shuffle_blocks(seed: Seed, source: Blocks, settings: Any) -> Iterator[Piece]:
@@ -201,7 +202,7 @@ def sample(fraction: float, seed: Seed, source: Blocks, settings: Any) -> Iterat
 def _drawn(fraction: float, seed: int, first: int, table: Any) -> Iterator[Any]:
     bits = np.random.PCG64(seed)
     bits.advance(first)  # each row takes one draw
-    yield table.filter(np.random.Generator(bits).random(len(table)) < fraction)
+    yield table.filter(without_pandas.array(np.random.Generator(bits).random(len(table)) < fraction))
 
 
 # Sizes

@@ -16,12 +16,11 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.fs
-import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import leave_out, noting, of_file
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import fs, pc, pq
 from zmesh.data.engine.paths import File
 from zmesh.data.engine.pieces import Piece, Sizes
 
@@ -98,7 +97,7 @@ def _read_all(read: Reader, files: Sequence[File], first: int | None = 0) -> Ite
 def _with_extra(table: Any, file: File) -> Any:
     for name, value in file.extra.items():
         if name not in table.column_names:
-            table = table.append_column(name, pa.repeat(pa.scalar(value), len(table)))
+            table = table.append_column(name, pa.repeat(without_pandas.scalar(value), len(table)))
     return table
 
 
@@ -327,7 +326,8 @@ def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int 
     if lines and not lines[-1]:
         lines.pop()
     lines = [line.removesuffix("\r") for line in lines]
-    yield pa.table({"text": pa.array([line for line in lines if line.strip()] if drop_empty else lines, pa.string())})
+    texts = without_pandas.array([line for line in lines if line.strip()] if drop_empty else lines)
+    yield pa.table({"text": texts.cast(pa.string())})
 
 
 # Readers of whole files: file -> tables
@@ -336,7 +336,7 @@ def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int 
 def binary(file: File) -> Iterator[Any]:
     """Read the bytes of a file, as one row."""
     with file.filesystem.open_input_file(file.path) as stream:
-        yield pa.table({"bytes": pa.array([bytes(stream.read())], pa.binary())})
+        yield pa.table({"bytes": without_pandas.array([bytes(stream.read())])})
 
 
 def image(size: tuple[int, int] | None, mode: str | None, file: File) -> Iterator[Any]:
@@ -484,7 +484,7 @@ class Parquet:
             groups = [group[0] for group in self._groups(reader.metadata)] if numbers is None else numbers
             wanted = [number for number in groups if number != NO_GROUP]
             table = None
-            if isinstance(file.filesystem, pyarrow.fs.LocalFileSystem) and wanted and columns != []:
+            if isinstance(file.filesystem, fs.LocalFileSystem) and wanted and columns != []:
                 table = _by_polars(file.path, reader, wanted, columns)
             if table is None:
                 table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
@@ -512,7 +512,11 @@ def _bounds(column: Any) -> tuple[Any, Any] | None:
 
 def _extended(schema: Any, file: File) -> Any:
     """Return the schema that `_with_extra` makes of one."""
-    extra = [pa.field(name, pa.scalar(value).type) for name, value in file.extra.items() if name not in schema.names]
+    extra = [
+        pa.field(name, without_pandas.scalar(value).type)
+        for name, value in file.extra.items()
+        if name not in schema.names
+    ]
     return pa.schema([*schema, *extra])
 
 

@@ -7,30 +7,15 @@ else than these functions needs it; `as_table` makes a table of it.
 import base64
 import functools
 import itertools
-import os
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from zmesh.data.engine import blocks
-
-
-class _Polars:
-    """Imports polars when it is first used, as the program itself rarely needs it."""
-
-    def __getattr__(self, name: str) -> Any:
-        if "OMP_NUM_THREADS" in os.environ:  # a worker: as many threads as its task has booked
-            os.environ.setdefault("POLARS_MAX_THREADS", os.environ["OMP_NUM_THREADS"])
-        import polars
-
-        value = self.__dict__[name] = getattr(polars, name)
-        return value
-
-
-pl: Any = _Polars()
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import pc, pl
 
 Key = tuple[Any, ...]  # the values of the key columns of a row
 
@@ -168,7 +153,9 @@ def sample(table: Any, keys: Sequence[str], count: int, begin: float) -> list[Ke
     """Return the keys of `count` rows at even distances; the first is at this share of the first distance."""
     blocks.check_columns(table, keys)
     step = max(1, len(table) // count)
-    rows = table.select(list(keys)).take(list(range(int(begin * step), len(table), step)))
+    rows = table.select(list(keys)).take(
+        without_pandas.array([*range(int(begin * step), len(table), step)]).cast("int64")
+    )
     return list(zip(*(one.to_pylist() for one in rows.columns), strict=True))
 
 
@@ -367,7 +354,7 @@ def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
 def _unordered(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return what `merged` does, with the groups in the order in which they appear."""
     numbered = partial(table, keys, aggregates)
-    number = pa.array(range(len(numbered)), pa.int64())
+    number = without_pandas.array([*range(len(numbered))]).cast("int64")
     result = merged(numbered.append_column(PLACE, number), [*keys, PLACE], aggregates)
     return result.take(pc.sort_indices(result[PLACE])).drop_columns([PLACE])
 

@@ -9,7 +9,8 @@ from typing import Any
 from urllib.parse import unquote
 
 import pyarrow as pa
-import pyarrow.fs
+
+from zmesh.data.engine.imports.later import fs
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 
@@ -141,12 +142,12 @@ def found(
     for one in given:
         space, path = place_of(os.fspath(one), filesystem)
         info = space.get_file_info(path)
-        if info.type == pyarrow.fs.FileType.NotFound:
+        if info.type == fs.FileType.NotFound:
             if not ignore_missing:
                 raise FileNotFoundError(f"{one} is not there{_nearest(space, path)}")
             missing += 1
-        elif info.type == pyarrow.fs.FileType.Directory:
-            inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
+        elif info.type == fs.FileType.Directory:
+            inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             names = {each.path: each.size for each in inside if each.is_file and not _is_hidden(each.path, path)}
             fitting = [name for name in sorted(names) if _fits(name, endings)]
             if not fitting:
@@ -176,18 +177,18 @@ def found(
 def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the filesystem of Arrow and the path there."""
     if filesystem is not None:
-        if not isinstance(filesystem, pyarrow.fs.FileSystem):
-            filesystem = pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(filesystem))
+        if not isinstance(filesystem, fs.FileSystem):
+            filesystem = fs.PyFileSystem(fs.FSSpecHandler(filesystem))
         return filesystem, path.partition("://")[2] or path
     if "://" not in path:
-        return pyarrow.fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
+        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
     try:
-        space, place = pyarrow.fs.FileSystem.from_uri(path)
+        space, place = fs.FileSystem.from_uri(path)
     except pa.ArrowInvalid:
         import fsspec
 
         other, place = fsspec.core.url_to_fs(path)
-        return pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(other)), place
+        return fs.PyFileSystem(fs.FSSpecHandler(other)), place
     return space, place
 
 
@@ -200,7 +201,7 @@ def in_random_order(files: list[File], shuffle: Any) -> list[File]:
 
 def _nearest(space: Any, path: str) -> str:
     parent = os.path.dirname(path)
-    while parent and parent != "/" and space.get_file_info(parent).type == pyarrow.fs.FileType.NotFound:
+    while parent and parent != "/" and space.get_file_info(parent).type == fs.FileType.NotFound:
         parent = os.path.dirname(parent)
     pattern = "; for a pattern pass glob.glob(...), or the directory" if "*" in path else ""
     return f"; the nearest that exists is {parent}{pattern}" if parent else pattern

@@ -14,7 +14,7 @@ from typing import Any
 from zmesh import api, cluster
 from zmesh.actor import kill
 from zmesh.data.context import DataContext
-from zmesh.data.engine import blocks
+from zmesh.data.engine import blocks, memory
 from zmesh.data.engine import chain as chains
 from zmesh.data.engine.flow import Flow, Stage, Start
 from zmesh.data.engine.pieces import Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
@@ -24,10 +24,13 @@ from zmesh.exceptions import ActorError, StoreFullError, TaskError, WorkerDiedEr
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 
-NEEDED = ("zmesh.data.engine.ahead",)  # each host imports it once, for all workers
+# Each host imports these once, for all workers; see `_needed`.
+FOR_FUNCTIONS = ("zmesh.data.engine.imports.ahead",)
+FOR_KERNELS = (*FOR_FUNCTIONS, "polars", "pyarrow.compute", "pyarrow.parquet")
+NEEDED = (*FOR_KERNELS, "pandas", "pyarrow.pandas_compat")
 AHEAD = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
 RETRIES = 3  # of a call whose actor died, as of a task: there may be a batch at which each actor dies
-PIECE_BYTES = 16 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
+PIECE_BYTES = 8 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
 LARGE_PIECE_BYTES = 64 << 20  # for what becomes files, or is cut into parts: of both there should be few
 PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
 STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
@@ -45,6 +48,7 @@ class Settings:
         errors_left: so many tasks may still raise an error, and their blocks are left out; below 0: any number.
         report: what the parts of the run did.
         options: of all its tasks and actors, whatever the steps ask for.
+        modules: that the workers of its tasks should have from their start, as far as the plan was looked at.
 
     Args:
         readers: so many tasks or actors share the rows out; 0: they are for this process. Readers may hold all CPUs, as
@@ -69,17 +73,18 @@ class Settings:
         self.report.has_line = context.enable_progress_bars and sys.stderr.isatty()
         are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
         self.options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        self.modules: tuple[str, ...] = ()
 
-    def wait(self, refs: list[Any]) -> bool:
-        """Wait for one of the refs, LIVE_S at most, and return whether one is ready.
+    def wait(self, refs: list[Any]) -> list[Any]:
+        """Wait for one of the refs, LIVE_S at most, and return a list with the one that is ready, if any is.
 
         Raises:
             CancelledError: nobody wants the rows any longer.
         """
-        ready, _ = api.wait(refs, timeout=LIVE_S)
+        ready: list[Any] = api.wait(refs, timeout=LIVE_S)[0]
         if self._left is not None and self._left.is_set():
             raise CancelledError
-        return bool(ready)
+        return ready
 
 
 @functools.lru_cache(maxsize=1)
@@ -105,7 +110,8 @@ def blocks_of(
     elif isinstance(node, Limit):
         yield from _limited(node, settings)
     else:
-        source, line = fuse(node)
+        source, line = fuse(node, settings.cpus)
+        settings.modules = max(settings.modules, _needed(source, line), key=len)
         pieces = pieces_of(source, settings, _sizes(line, settings, may_be_few))
         if not any(one.steps for one in line):
             for piece in pieces:  # what is a block already needs no task
@@ -114,6 +120,17 @@ def blocks_of(
                     break
                 yield piece.blocks[0]
         yield from _Run(pieces, line, settings, rows_max, source.name if isinstance(source, Read) else "").blocks()
+
+
+def _needed(source: Node, line: list[Chain]) -> tuple[str, ...]:
+    """Return the modules that the tasks of a line of chains are likely to need. A worker imports others by itself."""
+    steps = [step for chain in line for step in chain.steps]
+    # Rows often hold lists and dicts, for which Arrow imports pandas.
+    wants_pandas = (isinstance(one, chains.Rows) or getattr(one, "batch_format", "") == "pandas" for one in steps)
+    if "pandas" in sys.modules or any(wants_pandas):
+        return NEEDED
+    is_in_memory = isinstance(source, Held) or (isinstance(source, Read) and source.files is None)
+    return FOR_FUNCTIONS if is_in_memory and all(step.is_users for step in steps) else FOR_KERNELS
 
 
 def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
@@ -162,11 +179,10 @@ class Server:
         copies: so many hosts get each block, as the mesh cannot make again what an actor gave.
     """
 
-    __preload__ = NEEDED
-
     def __init__(self, steps: tuple[chains.Step, ...], enough: int, rows_max: int | None, copies: int) -> None:
         self._steps, self._enough, self._rows_max, self._copies = steps, enough, rows_max, copies
         self._is_made = False
+        memory.give_back()
 
     def work(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
         """Return the block that the steps make of pieces, and its Made."""
@@ -179,18 +195,21 @@ class Server:
         return None, replace(made, kept=api.put(block, replicas=self._copies))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False)
 class Work:
     """The function of the tasks of a chain. As an object of a class it is pickled faster than as a closure."""
-
-    __preload__ = NEEDED
 
     steps: tuple[chains.Step, ...]
     enough: int
     rows_max: int | None
+    __preload__: tuple[str, ...]
+    has_run: bool = False  # in this worker, which keeps the function for later runs
 
     def __call__(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
         """Return the block that the steps make of pieces, and its Made."""
+        if not self.has_run:
+            self.has_run = True
+            memory.give_back()
         return chains.work(self.steps, tables_of(parts, tables), task, self.enough, self.rows_max)
 
 
@@ -200,7 +219,7 @@ class _Tasks:
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
         options = dict(chain.resources.options) | settings.options
         self._function = remote(num_returns=2, name=chain.name, **options)(
-            Work(chain.steps, settings.block_bytes, rows_max)
+            Work(chain.steps, settings.block_bytes, rows_max, settings.modules)
         )
         self.slots = chain.resources.limit or AHEAD * chain.resources.places(settings.cpus)
 
@@ -231,7 +250,7 @@ class _Actors:
         if cpus and self._most * cpus < settings.cpus:  # else they would leave none to the tasks that feed them
             options["num_cpus"] = cpus
         options = {"max_restarts": -1, "max_task_retries": RETRIES} | options | settings.options
-        made: Any = remote(Server).options(**options)
+        made: Any = remote(type("Server", (Server,), {"__preload__": settings.modules})).options(**options)
         hosts = sum(node["Alive"] for node in cluster.nodes())
         facts = chain.steps, settings.block_bytes, rows_max, min(2, hosts)
         self._make: Callable[[], Any] = lambda: made.remote(*facts)
@@ -304,10 +323,12 @@ class _Run:
     def blocks(self) -> Iterator[Block]:
         """Yield the blocks."""
         patience_s = LIVE_S  # an error is raised when the tasks beside it have ended, as they may write files
+        ready: list[Any] = []
         try:
             while not self._flow.is_over:
                 waits = self._grow()
-                self._hear(0)
+                self._hear(ready)
+                ready = []
                 block = self._flow.take() if self._is_short else None
                 if block is None:
                     self._submit()
@@ -316,7 +337,7 @@ class _Run:
                     self._settings.report.hide()
                     yield block
                 elif self._calls or waits:
-                    self._settings.wait([*self._calls, *waits])
+                    ready = self._settings.wait([*self._calls, *waits])
                     self._tell()
         except GeneratorExit:
             patience_s = 0
@@ -357,11 +378,12 @@ class _Run:
             block, made = self._workers[start.stage].submit(parts, task, refs)
             self._calls[made] = block, start
 
-    def _hear(self, timeout: float | None) -> None:
-        """Tell the flow which tasks have ended."""
-        if not self._calls:
-            return
-        for ref in api.wait(list(self._calls), num_returns=len(self._calls), timeout=timeout)[0]:
+    def _hear(self, ready: list[Any]) -> None:
+        """Tell the flow which tasks have ended. Of `ready` that is known."""
+        calls = list(self._calls)
+        if calls and calls != ready:
+            calls = api.wait(calls, num_returns=len(calls), timeout=0)[0]
+        for ref in calls:
             block, start = self._calls[ref]
             try:
                 made: chains.Made = api.get(ref)

@@ -12,12 +12,11 @@ from urllib.parse import quote
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.fs
-import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import Task
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import fs, pc, pq
 from zmesh.data.engine.paths import NO_VALUE, place_of
 from zmesh.exceptions import SchemaError
 
@@ -50,7 +49,7 @@ class Sink:
     def exists(self) -> bool:
         """Return whether the directory is there."""
         space, path = place_of(self.path, self.filesystem)
-        return bool(space.get_file_info(path).type != pyarrow.fs.FileType.NotFound)
+        return bool(space.get_file_info(path).type != fs.FileType.NotFound)
 
     def try_out(self) -> None:
         """Write a byte, if the directory is on this machine.
@@ -59,7 +58,7 @@ class Sink:
             OSError: there is no right to, or no room.
         """
         space, path = place_of(self.path, self.filesystem)
-        if isinstance(space, pyarrow.fs.LocalFileSystem):
+        if isinstance(space, fs.LocalFileSystem):
             try:
                 with tempfile.TemporaryFile(dir=path, prefix=".", buffering=0) as file:
                     file.write(b"0")
@@ -69,10 +68,10 @@ class Sink:
     def files(self, part: str = "") -> list[str]:
         """Return the paths of files whose names have this part. Those in directories that are links lie elsewhere."""
         space, path = place_of(self.path, self.filesystem)
-        if isinstance(space, pyarrow.fs.LocalFileSystem):
+        if isinstance(space, fs.LocalFileSystem):
             found = [f"{folder}/{name}" for folder, _, names in os.walk(path) for name in names]
         else:
-            inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
+            inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             found = [one.path for one in inside if one.is_file]
         return [one for one in found if part in one.rpartition("/")[2]]
 
@@ -100,7 +99,7 @@ class Sink:
                 path = self.write_file(folder, self._name(task, number), some)
                 schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
                 written.append({"path": path, "folder": folder, "schema": schema})
-        return pa.Table.from_pylist(written)
+        return blocks.from_rows(written, "write")
 
     def _name(self, task: Task, number: int) -> str:
         """Return the name of a file: of the task's `number`-th."""
@@ -124,7 +123,7 @@ class Sink:
                 self.write(table, stream)
             space.move(begun, whole)
         except BaseException:
-            if space.get_file_info(begun).type != pyarrow.fs.FileType.NotFound:
+            if space.get_file_info(begun).type != fs.FileType.NotFound:
                 space.delete_file(begun)
             raise
         return whole
@@ -172,8 +171,8 @@ class Sink:
 
 def _is_empty(space: Any, folder: str) -> bool:
     """Return whether a directory is there, and has nothing."""
-    is_there = space.get_file_info(folder).type == pyarrow.fs.FileType.Directory
-    return is_there and not space.get_file_info(pyarrow.fs.FileSelector(folder))
+    is_there = space.get_file_info(folder).type == fs.FileType.Directory
+    return is_there and not space.get_file_info(fs.FileSelector(folder))
 
 
 def parquet(options: dict[str, Any], table: Any, stream: Any) -> None:
@@ -210,7 +209,10 @@ def _repeating(table: Any) -> list[str] | bool:
     def repeats(name: str) -> bool:
         kind = table[name].type
         is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind)
-        return not is_number or pc.count_distinct(table[name].take(places)).as_py() <= len(places) / 2
+        return (
+            not is_number
+            or pc.count_distinct(table[name].take(without_pandas.array(places))).as_py() <= len(places) / 2
+        )
 
     return [name for name in table.column_names if repeats(name)]
 
@@ -343,7 +345,7 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
         if isinstance(error, OSError) and names is None:
             error.add_note(f"zmesh.data: no file of this write is left in {sink.path}; those from before are unchanged")
         raise
-    if isinstance(place, pyarrow.fs.LocalFileSystem):  # elsewhere files appear when they are whole
+    if isinstance(place, fs.LocalFileSystem):  # elsewhere files appear when they are whole
         begun = [one for one in sink.files(sink.run) if one.rpartition("/")[2].startswith(".")]
         sink.remove(begun)  # by tasks that were killed
     sink.remove(set(replaced) - {one["path"] for one in made})  # last, as the dataset may read them

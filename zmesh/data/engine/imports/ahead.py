@@ -1,4 +1,4 @@
-"""What the workers of datasets need, to be imported once on each host; see `zmesh/runtime/program/preload.py`.
+"""What all workers of datasets need, to be imported once on each host; see `zmesh/runtime/program/preload.py`.
 
 Workers are forked from the process that does so only if no thread runs there, and the allocators of Arrow and polars
 would start one.
@@ -13,12 +13,8 @@ os.environ.setdefault(
     "_RJEM_MALLOC_CONF",
     f"background_thread:false,thp:always,muzzy_decay_ms:0,narenas:{os.environ.get('OMP_NUM_THREADS') or 1}",
 )
+os.environ.setdefault("POLARS_MAX_THREADS", os.environ.get("OMP_NUM_THREADS") or "1")
 
-import pyarrow as pa
+from zmesh.data import dataset, sources
 
-from zmesh.data.engine import chain, exchange, files, kernels, sinks
-
-kernels.pl.DataFrame  # noqa: B018  # imports polars
-pa.array([0])  # imports pandas, if it is there
-
-__all__ = ["chain", "exchange", "files", "kernels", "sinks"]
+__all__ = ["dataset", "sources"]
