@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
-from zmesh.data.engine.chain import leave_out, noting, of_file
+from zmesh.data.engine.chain import leave_out, of_file
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import fs, pc, pq
 from zmesh.data.engine.paths import File
@@ -179,13 +179,11 @@ def csv(
     text = _lines(file, start, end)
     if not text.strip():
         return
-    if options.get("parse_options") is None and re.search(r"\.tsv(\.\w+)?$", file.path):
-        options = {**options, "parse_options": arrow_csv.ParseOptions(delimiter="\t")}
+    parsing = _parsing(options, file)
     reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
-    if end is not None and end < file.size and _ends_in_quotes(text, options.get("parse_options")):
+    if end is not None and end < file.size and _ends_in_quotes(text, parsing):
         raise ValueError("a value holds an end of line: parse_options needs newlines_in_values=True")
     reading.use_threads = False
-    parsing = options.get("parse_options") or arrow_csv.ParseOptions()
     converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
     first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
     texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
@@ -205,6 +203,30 @@ def csv(
         table = _csv_table(text, start, reading, parsing, converting)
     table = table.rename_columns(blocks.unlike(table.column_names))
     yield _as_at_first(table, dict(zip(blocks.unlike(first.names), first.types, strict=True)), converting, file)
+
+
+def csv_header(options: dict[str, Any], file: File) -> Iterator[Any]:
+    """Read the names of the columns: a table without rows and types."""
+    from pyarrow import csv as arrow_csv
+
+    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
+    reading.use_threads, reading.block_size = False, FIRST_BYTES
+    parsing = copy.copy(_parsing(options, file))
+    parsing.invalid_row_handler = lambda row: "skip"
+    with file.filesystem.open_input_stream(file.path) as stream:
+        text = stream.read(FIRST_BYTES)
+    names = arrow_csv.read_csv(pa.BufferReader(text), reading, parsing).column_names
+    wanted = getattr(options.get("convert_options"), "include_columns", None)
+    yield pa.table({name: pa.nulls(0) for name in wanted or blocks.unlike(names)})
+
+
+def _parsing(options: dict[str, Any], file: File) -> Any:
+    """Return the ParseOptions for a file of CSV."""
+    from pyarrow.csv import ParseOptions
+
+    return options.get("parse_options") or ParseOptions(
+        delimiter="\t" if re.search(r"\.tsv(\.\w+)?$", file.path) else ","
+    )
 
 
 def _is_part(file: File, start: int, end: int | None) -> bool:
@@ -248,7 +270,7 @@ def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File)
 
 def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
     """Return whether the last value has an opening quote, but no closing one. Others may hold quotes: 5" long."""
-    quote, comma = ('"', ",") if parsing is None else (parsing.quote_char or "", parsing.delimiter)
+    quote, comma = parsing.quote_char or "", parsing.delimiter
     if not quote or text.count(quote.encode()) % 2 == 0:
         return False
     q = re.escape(quote)
@@ -263,17 +285,10 @@ def _left_out(file: File, start: int, row: Any) -> str:
     return "skip"
 
 
-def json_(options: dict[str, Any], file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
-    """Read JSON: an object in each line, or one list of objects."""
-    for table in _json_tables(options, file, start, end):
-        if _is_part(file, start, end):
-            with noting(), contextlib.suppress(ValueError):  # the first part tells what is wrong there
-                for first in _json_tables(options, file, 0, FIRST_BYTES):
-                    table = blocks.conform(table, blocks.union([first.schema, table.schema]))
-        yield table
-
-
-def _json_tables(options: dict[str, Any], file: File, start: int, end: int | None) -> Iterator[Any]:
+def json_(
+    options: dict[str, Any], keeps_texts: bool, file: File, start: int = 0, end: int | None = None
+) -> Iterator[Any]:
+    """Read JSON: an object in each line, or one list of objects. `keeps_texts`: also those that look like times."""
     from pyarrow import json as arrow_json
 
     text = _lines(file, start, end)
@@ -285,10 +300,13 @@ def _json_tables(options: dict[str, Any], file: File, start: int, end: int | Non
     options = {"read_options": arrow_json.ReadOptions(use_threads=False, block_size=len(text) + 1), **options}
     try:
         table = arrow_json.read_json(pa.BufferReader(text), **options)
-        if not blocks.is_valid(table):  # Arrow 26 loses nulls that begin a list before it knows the type of the others
-            options["parse_options"] = copy.copy(options.get("parse_options") or arrow_json.ParseOptions())
-            options["parse_options"].explicit_schema = table.schema
-            table = arrow_json.read_json(pa.BufferReader(text), **options)
+        parsing = copy.copy(options.get("parse_options") or arrow_json.ParseOptions())
+        given = parsing.explicit_schema.names if parsing.explicit_schema else ()
+        wanted = pa.schema([_as_text(one) if keeps_texts and one.name not in given else one for one in table.schema])
+        # Arrow 26 loses nulls that begin a list before it knows the type of the others.
+        if not (wanted.equals(table.schema) and blocks.is_valid(table)):
+            parsing.explicit_schema = wanted
+            table = arrow_json.read_json(pa.BufferReader(text), **options | {"parse_options": parsing})
         yield table
     except pa.ArrowInvalid as error:
         try:
@@ -307,6 +325,16 @@ def _json_tables(options: dict[str, Any], file: File, start: int, end: int | Non
             if not file.skips:
                 raise error from None
         yield blocks.from_rows(rows, file.path)
+
+
+def _as_text(column: Any) -> Any:
+    """Return a field with texts in place of times, also within lists and dicts."""
+    kind = column.type
+    if pa.types.is_struct(kind):
+        return column.with_type(pa.struct(map(_as_text, kind)))
+    if pa.types.is_list(kind):
+        return column.with_type(pa.list_(_as_text(kind.value_field)))
+    return column.with_type(pa.string()) if pa.types.is_timestamp(kind) else column
 
 
 def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
@@ -487,12 +515,29 @@ class Parquet:
             if isinstance(file.filesystem, fs.LocalFileSystem) and wanted and columns != []:
                 table = _by_polars(file.path, reader, wanted, columns)
             if table is None:
-                table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
+                try:
+                    table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
+                except (pa.ArrowException, OSError):
+                    table = _whole_groups(file, reader, wanted, columns)
             elif file.extra or not pa.schema([reader.schema_arrow.field(one) for one in table.columns]).equals(
                 self.fits
             ):
                 table = kernels.as_table(table)
             yield table
+
+
+def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
+    """Read one row group after the other, to say which is broken, or to leave only that out."""
+    tables = [reader.read_row_groups([], columns)]
+    for number in groups:
+        try:
+            tables.append(reader.read_row_group(number, columns, use_threads=False))
+        except (pa.ArrowException, OSError) as error:
+            told = type(error)(f"row group {number} (counted from 0): {error}")
+            if not file.skips:
+                raise told from None
+            leave_out(file.path, None, told)
+    return blocks.unite(tables)
 
 
 def _by_polars(path: str, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:

@@ -5,8 +5,8 @@ import os
 from typing import Any
 
 
-class _Later:
-    """Stands for a module."""
+class _Module:
+    """Stands for a module, and imports it when a name of it is asked for."""
 
     def __init__(self, module: str) -> None:
         self._module = module
@@ -20,8 +20,8 @@ class _Later:
         return value
 
 
-asyncio: Any = _Later("asyncio")
-fs: Any = _Later("pyarrow.fs")
-pc: Any = _Later("pyarrow.compute")
-pl: Any = _Later("polars")
-pq: Any = _Later("pyarrow.parquet")
+asyncio: Any = _Module("asyncio")
+fs: Any = _Module("pyarrow.fs")
+pc: Any = _Module("pyarrow.compute")
+pl: Any = _Module("polars")
+pq: Any = _Module("pyarrow.parquet")
