@@ -417,6 +417,7 @@ HOW = {
     "right_semi": "semi",
     "right_anti": "anti",
 }
+STREAMED_ROWS = 1 << 17  # of the result of a join, at once; four times as many are no faster
 
 
 def _plain_type(kind: Any) -> Any:
@@ -493,7 +494,8 @@ class Join:
             one = _joined(one, other, self.on, self.right_on, "semi")
             other = _joined(other, one, self.right_on, self.on, "semi")
         if self._is_small(one, other):
-            yield _typed(_joined(one, other, self.on, self.right_on, how), kinds)
+            for some in _streamed(_joining(one, other, self.on, self.right_on, how)):
+                yield _typed(some, kinds)
         else:
             yield from self._in_parts(one, other, kinds)
 
@@ -540,11 +542,23 @@ class Join:
 
 
 def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
-    """Return the join of two frames. Its rows have the same order each time, as several tasks may share them out."""
+    return _joining(one, other, on, right_on, how).collect()  # lazy, it takes half the time of DataFrame.join
+
+
+def _joining(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+    """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
     is_filter = how in ("semi", "anti")
     facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
-    # Lazy, it takes half the time of DataFrame.join.
-    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts).collect()
+    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts)
+
+
+def _streamed(query: Any) -> Iterator[Any]:
+    """Yield the rows of a lazy frame in parts, one at least: steps that keep little of them never hold them all."""
+    some = None
+    for some in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
+        yield some
+    if some is None:  # no rows, or a version of polars as `read_parquet` describes
+        yield query.collect()
 
 
 def _typed(frame: Any, kinds: dict[str, Any]) -> Any:
