@@ -285,7 +285,7 @@ def to_numpy(chunks: Any) -> Any:
             cells[place] = cell
         return cells
     values = without_pandas.to_numpy(_one(chunks))
-    if _is_nested(kind):
+    if values.dtype == object and _is_nested(kind):
         for place, cell in enumerate(values):
             whole: Any = cell if cell is None else dense(cell)
             if whole is not cell:

@@ -446,7 +446,7 @@ def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | 
         is_uneven = isinstance(before, Rows) and before.kind != FILTER and not step.is_users and rows_max is None
         stream = source.gathered(stream) if step.gathers or is_uneven else stream
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
-        task = replace(task, is_shifted=True) if step.shifts else task
+        task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, stream)
     if steps and steps[-1].whole:  # two tables that are sorted would not be so as one
         return stream

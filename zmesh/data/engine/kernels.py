@@ -417,7 +417,8 @@ HOW = {
     "right_semi": "semi",
     "right_anti": "anti",
 }
-STREAMED_ROWS = 1 << 17  # of the result of a join, at once; four times as many are no faster
+STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
+DENSE = 8  # with so many numbers for each key, a byte for each number takes as much room as the keys
 
 
 def _plain_type(kind: Any) -> Any:
@@ -507,7 +508,7 @@ class Join:
             return True
         keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
         rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
+        return bool(rows * sum(widths) <= most and _are_unique(keys))
 
     def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""
@@ -539,6 +540,18 @@ class Join:
         shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
         for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
             yield start, end - start
+
+
+def _are_unique(keys: Any) -> bool:
+    """Return whether no two rows are equal. Whole numbers that lie close together, as ids do, need no hash table."""
+    first = keys.to_series()
+    if keys.width == 1 and len(first) and first.dtype in (pl.Int32, pl.Int64) and not first.null_count():
+        least, most = first.min(), first.max()
+        if most - least < DENSE * len(first):
+            seen = np.zeros(most - least + 1, bool)
+            seen[np.subtract(first.to_numpy(), least, dtype="int64")] = True
+            return int(np.count_nonzero(seen)) == len(first)
+    return bool(keys.n_unique() == len(keys))
 
 
 def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:

@@ -234,14 +234,16 @@ class Work:
         return chains.work(self.steps, tables_of(parts, tables), task, self.rows_max)
 
 
+_remote_again: Any = functools.lru_cache(remote)  # it checks the options once for all runs
+
+
 class _Tasks:
     """Runs a chain in tasks."""
 
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
         options = dict(chain.resources.options) | settings.options
-        self._function = remote(num_returns=2, name=chain.name, **options)(
-            Work(chain.steps, rows_max, settings.modules)
-        )
+        decorator = (remote if options else _remote_again)(num_returns=2, name=chain.name, **options)
+        self._function = decorator(Work(chain.steps, rows_max, settings.modules))
         self.slots = chain.resources.limit or AHEAD * chain.resources.places(settings.cpus)
 
     def submit(self, parts: Any, task: chains.Task, refs: list[Any]) -> Any:

@@ -43,6 +43,7 @@ _FIXED = (
     types.DynamicClassAttribute, types.MemberDescriptorType, types.GetSetDescriptorType,
 )  # fmt: skip
 
+_EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
 _PANDAS = {"query", "eval"}  # methods that take names of variables in a text
 _VARIABLE = r"(?<!\w)@([^\W\d]\w*)"
 
@@ -100,6 +101,13 @@ def _pickler() -> Any:
         name = getattr(value, "__qualname__", "")
         if self.known.get(name) is value:
             return NotImplemented  # pickle refers to it by name
+        module = value.__module__
+        if (
+            type(module) is str
+            and module.startswith(_EVERYWHERE)
+            and getattr(sys.modules.get(module), name, None) is value
+        ):
+            return NotImplemented
         if self.excerpt is None and not (self.shares and cls is types.FunctionType):
             capsule = _wrapped(value, name)
             if capsule is not None:
