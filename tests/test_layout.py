@@ -168,7 +168,8 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.runs.checkpoints",  # arrays are read as copies
         "zmesh.tune.search.basic_variant",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
-        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "sinks", "imports.without_pandas")),
+        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "ids", "sinks")),
+        "zmesh.data.engine.imports.without_pandas",
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),
         *(
             f"zmesh.rl.learners.{name}"

@@ -16,9 +16,9 @@ from zmesh import api
 from zmesh.data import columns
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
-from zmesh.data.engine import blocks, chain, files, memory
+from zmesh.data.engine import blocks, chain, files
 from zmesh.data.engine import paths as paths_
-from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports import memory, without_pandas
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resources_for
 from zmesh.remote_function import remote

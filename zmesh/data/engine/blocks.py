@@ -15,8 +15,7 @@ import cloudpickle
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data.engine import memory
-from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports import memory, without_pandas
 from zmesh.exceptions import SchemaError
 
 FORMATS = ("default", "numpy", "pandas", "pyarrow", None)

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any
 
 from zmesh import api, cluster
-from zmesh.data.engine import blocks, kernels, memory
-from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine.imports import memory, without_pandas
 from zmesh.data.engine.imports.later import asyncio
 from zmesh.data.engine.pieces import Block, Later
 

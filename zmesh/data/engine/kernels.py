@@ -1,4 +1,4 @@
-"""Sort, group, join and cut one table. The only place that knows polars.
+"""Sort, group, join and cut one table. With `ids.py` the only place that knows polars.
 
 Texts are copied on the way between Arrow and polars. So what polars has read or made stays its frame until something
 else than these functions needs it; `as_table` makes a table of it.
@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks
+from zmesh.data.engine.ids import Ids
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc, pl
 from zmesh.data.engine.pieces import SLACK, Later
@@ -418,7 +419,6 @@ HOW = {
     "right_anti": "anti",
 }
 STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
-DENSE = 8  # with so many numbers for each key, a byte for each number takes as much room as the keys
 
 
 def _plain_type(kind: Any) -> Any:
@@ -494,13 +494,19 @@ class Join:
         if only_pairs:
             one = _joined(one, other, self.on, self.right_on, "semi")
             other = _joined(other, one, self.right_on, self.on, "semi")
-        if self._is_small(one, other):
+        has_twice = {*one.columns} & {*other.columns} - {*self.right_on}  # polars gives these names a suffix
+        is_plain = how in ("inner", "left") and len(self.on) == 1 and not has_twice
+        ids = Ids.of(other, self.right_on[0]) if is_plain else None
+        if not self._is_small(one, other, has_ids=ids is not None):
+            yield from self._in_parts(one, other, kinds)
+        elif ids is None:
             for some in _streamed(_joining(one, other, self.on, self.right_on, how)):
                 yield _typed(some, kinds)
         else:
-            yield from self._in_parts(one, other, kinds)
+            for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
+                yield _typed(ids.joined(some, self.on[0], is_outer=how == "left"), kinds)
 
-    def _is_small(self, one: Any, other: Any) -> bool:
+    def _is_small(self, one: Any, other: Any, *, has_ids: bool) -> bool:
         """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
         widths = [_widths(side).max() or 0 for side in (one, other)]
         most = SLACK * self.block_bytes
@@ -508,7 +514,7 @@ class Join:
             return True
         keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
         rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and _are_unique(keys))
+        return bool(rows * sum(widths) <= most and (has_ids or keys.n_unique() == len(keys)))
 
     def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""
@@ -540,18 +546,6 @@ class Join:
         shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
         for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
             yield start, end - start
-
-
-def _are_unique(keys: Any) -> bool:
-    """Return whether no two rows are equal. Whole numbers that lie close together, as ids do, need no hash table."""
-    first = keys.to_series()
-    if keys.width == 1 and len(first) and first.dtype in (pl.Int32, pl.Int64) and not first.null_count():
-        least, most = first.min(), first.max()
-        if most - least < DENSE * len(first):
-            seen = np.zeros(most - least + 1, bool)
-            seen[np.subtract(first.to_numpy(), least, dtype="int64")] = True
-            return int(np.count_nonzero(seen)) == len(first)
-    return bool(keys.n_unique() == len(keys))
 
 
 def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:

@@ -15,9 +15,10 @@ from zmesh import api, cluster
 from zmesh.actor import kill
 from zmesh.data.columns import Survey, same
 from zmesh.data.context import DataContext
-from zmesh.data.engine import blocks, memory
+from zmesh.data.engine import blocks
 from zmesh.data.engine import chain as chains
 from zmesh.data.engine.flow import Flow, Stage, Start
+from zmesh.data.engine.imports import memory
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report
 from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse

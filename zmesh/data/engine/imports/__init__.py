@@ -1,1 +1,1 @@
-"""Which heavy packages a process imports, and when: each takes tens of MB and tenths of a second."""
+"""What heavy packages cost a process: which it imports, and when, and what their allocators keep."""

@@ -29,7 +29,7 @@ def array(values: Any) -> Any:
     if type(values) is list:
         made = _of_list(values)
     elif type(values) is np.ndarray and values.ndim == 1:
-        made = _of_list(values.tolist()) if values.dtype.kind == "U" else _of_numbers(values)
+        made = _of_list(values.tolist()) if values.dtype.kind == "U" and len(values) else _of_numbers(values)
     return pa.array(values) if made is None else made
 
 
