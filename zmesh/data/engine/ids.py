@@ -21,7 +21,7 @@ class Ids:
     """A frame, and where its rows are.
 
     Attributes:
-        others: its columns, but for the key.
+        others: its columns, but for the key; each is one chunk, or polars would make it one for each look.
         least: of the ids.
         rows: (greatest - least + 1,) int32: the row of each id; -1 if there is none.
     """
@@ -41,7 +41,9 @@ class Ids:
             return None
         rows = np.full(most - least + 1, -1, "int32")
         rows[np.subtract(keys.to_numpy(), least, dtype="int64")] = np.arange(len(keys), dtype="int32")
-        return cls(frame.drop(keys.name), least, rows) if np.count_nonzero(rows >= 0) == len(keys) else None
+        if np.count_nonzero(rows >= 0) < len(keys):
+            return None
+        return cls(frame.drop(key).rechunk(), least, rows)
 
     def joined(self, left: Any, key: str, *, is_outer: bool) -> Any:
         """Return the rows of a frame with the columns of their partners. `is_outer`: also those that have none."""
