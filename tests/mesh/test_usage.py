@@ -134,6 +134,16 @@ def test_functions_of_which_nobody_can_say_what_they_take_are_called_all_the_sam
     assert zmesh.get([REMOTE(max).remote(1, 2), REMOTE(dict.fromkeys).remote("a"), REMOTE(len).remote("b")])
 
 
+def test_a_callable_object_takes_the_arguments_of_its_call() -> None:
+    class Adder:
+        def __call__(self, one: int, other: int = 2) -> int:
+            return one + other
+
+    assert zmesh.get(REMOTE(Adder()).remote(1)) == 3
+    with pytest.raises(TypeError, match=r"remote\(\): too many"):
+        REMOTE(Adder()).remote(1, 2, 3)
+
+
 @pytest.mark.parametrize("target", [two, Calculator, 5])
 def test_what_is_remote_already_or_cannot_be_is_refused(target: Any) -> None:
     with pytest.raises(TypeError, match=r"is remote already|needs a function or a class"):

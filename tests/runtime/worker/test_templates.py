@@ -113,6 +113,10 @@ def test_heavy_packages_are_found_through_the_modules_of_the_user(
     assert heavy_modules([os, os.path.join, zmesh.get, "text", 1]) == []
     assert heavy_modules([type("Named", (), {"__module__": "zmesh", "__preload__": ("a.b",)})]) == ["a.b"]
 
+    slotted = type("Slotted", (), {"__module__": "zmesh", "__slots__": ("__preload__",)})()
+    slotted.__preload__ = ("a.d",)
+    assert heavy_modules([slotted]) == ["a.d"]
+
     def named() -> None: ...
 
     vars(named)["__preload__"] = ("a.c",)

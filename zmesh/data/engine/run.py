@@ -141,9 +141,9 @@ def blocks_of(
 def _needed(source: Node, line: list[Chain]) -> tuple[str, ...]:
     """Return the modules that the tasks of a line of chains are likely to need. A worker imports others by itself."""
     steps = [step for chain in line for step in chain.steps]
-    # Rows often hold lists and dicts, for which Arrow imports pandas.
+    # Rows often hold lists and dicts, for which Arrow imports pandas. So do most libraries of models.
     wants_pandas = (isinstance(one, chains.Rows) or getattr(one, "batch_format", "") == "pandas" for one in steps)
-    if "pandas" in sys.modules or any(wants_pandas):
+    if "pandas" in sys.modules or any(wants_pandas) or any(chain.resources.pool for chain in line):
         return NEEDED
     is_in_memory = isinstance(source, Held) or (isinstance(source, Read) and source.files is None)
     return FOR_FUNCTIONS if is_in_memory and all(step.is_users for step in steps) else FOR_KERNELS
