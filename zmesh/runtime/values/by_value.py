@@ -99,15 +99,8 @@ def _pickler() -> Any:
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             return reduce_error(value)
         name = getattr(value, "__qualname__", "")
-        if self.known.get(name) is value:
+        if self.known.get(name) is value or _is_everywhere(value, name):
             return NotImplemented  # pickle refers to it by name
-        module = value.__module__
-        if (
-            type(module) is str
-            and module.startswith(_EVERYWHERE)
-            and getattr(sys.modules.get(module), name, None) is value
-        ):
-            return NotImplemented
         if self.excerpt is None and not (self.shares and cls is types.FunctionType):
             capsule = _wrapped(value, name)
             if capsule is not None:
@@ -159,6 +152,12 @@ def _pickler() -> Any:
         weakref.WeakValueDictionary: lambda weak: (weakref.WeakValueDictionary, (dict(weak),)),
     }
     return type("Pickler", (cloudpickle.Pickler,), {"__init__": start, "reducer_override": reducer_override})
+
+
+def _is_everywhere(thing: Any, name: str) -> bool:
+    """Return whether a function or class has this name in a module that each process has."""
+    module = str(thing.__module__)
+    return module.startswith(_EVERYWHERE) and getattr(sys.modules.get(module), name, None) is thing
 
 
 # Classes.
