@@ -172,7 +172,8 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.tune.search.basic_variant",
         "zmesh.data.engine.kernels",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
-        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "sinks")),
+        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "ids", "sinks")),
+        "zmesh.data.engine.imports.without_pandas",
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),
         *(
             f"zmesh.rl.learners.{name}"
@@ -194,7 +195,7 @@ HOMES = {  # {foreign module: the files that know it}
         *(f"zmesh.rl.pytorch.{name}" for name in ("actor_critic", "modules")),
         *(f"zmesh.rl.vector.{name}" for name in ("sb3", "vec")),
     ),
-    "polars": ("zmesh.data.engine.kernels",),
+    "polars": (),  # zmesh.data.engine.kernels knows it, and has it imported when it is first used
     "subprocess": ("zmesh.runtime.host.processes", "zmesh.runtime.host.ssh", "zmesh.runtime.worker.environments"),
     "msgpack": (
         "zmesh.wire.codec",

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import Task, noting
+from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.exceptions import SchemaError
 
@@ -180,7 +181,7 @@ def ends_for(shares: Sequence[float], rows: int) -> list[int]:
 
 def count(table: Any, task: Task) -> Any:
     """Return the number of rows, as a table."""
-    return pa.table({"rows": [len(table)]})
+    return pa.table({"rows": without_pandas.array([len(table)])})
 
 
 def sort(keys: Sequence[str], descending: Sequence[bool], table: Any, task: Task) -> Any:

@@ -5,7 +5,6 @@ the next task goes on there. So a block is the result of one task, which the mes
 call makes cannot wait for the next task: if it is too much, it is cut, and the task stores the blocks as they come.
 """
 
-import asyncio
 import bisect
 import functools
 import inspect
@@ -22,6 +21,8 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine.imports import memory, without_pandas
+from zmesh.data.engine.imports.later import asyncio
 from zmesh.data.engine.pieces import Block, Later
 
 FIRST_ROWS = 16  # so many rows go through user functions before it is known how much they make of them
@@ -35,7 +36,7 @@ TEXT_MAX = 500  # characters of their errors
 _here = threading.local()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # with slots it takes longer to pickle
 class Task:
     """Which task this is.
 
@@ -66,7 +67,7 @@ class Task:
     share: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # as above
 class Made:
     """What a task has made: its second result, a small one.
 
@@ -155,14 +156,22 @@ class Call(Step):
         """See above."""
         return True
 
+    @functools.cached_property
+    def _is_async(self) -> bool:
+        """Whether the function is `async def`, or an object whose `__call__` is."""
+        return any(
+            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
+            for one in (self.function, type(self.function).__call__)
+        )
+
     def begun(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
         """Yield each item, and a function that returns what the function of the user gives for it."""
-        if not _is_async(self.function):
+        if not self._is_async:
             for item in items:
                 yield item, partial(self.function, item, *self.args, **self.kwargs)
             return
         loop = _loop()
-        running: deque[tuple[Any, asyncio.Task[Any]]] = deque()
+        running: deque[tuple[Any, Any]] = deque()
         try:
             for item in items:
                 running.append((item, loop.create_task(_given(self.function(item, *self.args, **self.kwargs)))))
@@ -242,16 +251,8 @@ def is_class(function: Any) -> bool:
     return inspect.isclass(function) and any("__call__" in vars(base) for base in function.__mro__)
 
 
-def _is_async(function: Any) -> bool:
-    """Return whether it is `async def`, or an object whose `__call__` is."""
-    return any(
-        inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
-        for one in (function, type(function).__call__)
-    )
-
-
 @functools.cache
-def _loop() -> asyncio.AbstractEventLoop:
+def _loop() -> Any:
     """Return the event loop of this process: what a function keeps open, as connections, belongs to one."""
     return asyncio.new_event_loop()
 
@@ -283,7 +284,7 @@ class Rows(Call):
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(one) for one in made]
-                yield table if all(kept) else table.filter(kept)
+                yield table if all(kept) else table.filter(without_pandas.array(kept))
             else:
                 yield from self._tables(made, task.block_bytes / GROWTH)  # as dicts, rows take many times the room
 
@@ -390,7 +391,7 @@ class _Source:
 
     def _cut(self, table: Any) -> Iterator[tuple[Any, int]]:
         """Yield a table and its bytes, or parts of it if it is too large. A row is not cut."""
-        size = table.nbytes if hasattr(table, "nbytes") else table.estimated_size()
+        size = memory.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
         if size > self._most:
             table = kernels.as_table(table)
             size = table.nbytes - table.slice(0, 0).nbytes  # each part has all words of a column of categories
@@ -433,7 +434,7 @@ def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, rows_max: int
                 made.append(_kept(last))
             last = blocks.compact(table)
     assert last is not None
-    made.append(_kept(last) if keeps else Block(None, len(last), last.nbytes, last.schema))
+    made.append(_kept(last) if keeps else Block(None, len(last), memory.size_of(last), last.schema))
     return None if keeps else last, Made(made, source.rest, time.perf_counter() - began, errors)
 
 
@@ -445,7 +446,7 @@ def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | 
         is_uneven = isinstance(before, Rows) and before.kind != FILTER and not step.is_users and rows_max is None
         stream = source.gathered(stream) if step.gathers or is_uneven else stream
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
-        task = replace(task, is_shifted=True) if step.shifts else task
+        task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, stream)
     if steps and steps[-1].whole:  # two tables that are sorted would not be so as one
         return stream
@@ -470,7 +471,7 @@ def hosts() -> int:
 def _kept(table: Any) -> Block:
     """Store a block that the mesh cannot make again: on two hosts, if there are several."""
     copies = min(2, hosts())
-    return Block(api.put(table, replicas=copies), len(table), table.nbytes, table.schema, is_kept=copies > 1)
+    return Block(api.put(table, replicas=copies), len(table), memory.size_of(table), table.schema, is_kept=copies > 1)
 
 
 # Where rows come from, and what is left out

@@ -1,4 +1,4 @@
-"""Sort, group, join and cut one table. The only place that knows polars.
+"""Sort, group, join and cut one table. With `ids.py` the only place that knows polars.
 
 Texts are copied on the way between Arrow and polars. So what polars has read or made stays its frame until something
 else than these functions needs it; `as_table` makes a table of it.
@@ -7,7 +7,6 @@ else than these functions needs it; `as_table` makes a table of it.
 import base64
 import functools
 import itertools
-import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,25 +14,12 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from zmesh.data.engine import blocks
+from zmesh.data.engine.ids import Ids
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import pc, pl
 from zmesh.data.engine.pieces import SLACK, Later
-
-
-class _Polars:
-    """Imports polars when it is first used, as the program itself rarely needs it."""
-
-    def __getattr__(self, name: str) -> Any:
-        if "OMP_NUM_THREADS" in os.environ:  # a worker: as many threads as its task has booked
-            os.environ.setdefault("POLARS_MAX_THREADS", os.environ["OMP_NUM_THREADS"])
-        import polars
-
-        value = self.__dict__[name] = getattr(polars, name)
-        return value
-
-
-pl: Any = _Polars()
 
 Key = tuple[Any, ...]  # the values of the key columns of a row
 
@@ -175,7 +161,7 @@ def sample(table: Any, keys: Sequence[str], number: int, count: int, begin: floa
     blocks.check_columns(table, keys)
     step = max(1, len(table) // count)
     places = list(range(int(begin * step), len(table), step))
-    rows = table.select(list(keys)).take(places)
+    rows = table.select(list(keys)).take(without_pandas.array(np.array(places, "int64")))
     return list(zip(*(one.to_pylist() for one in rows.columns), itertools.repeat(number), places, strict=False))
 
 
@@ -380,7 +366,7 @@ def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
 def _unordered(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return what `merged` does, with the groups in the order in which they appear."""
     numbered = partial(table, keys, aggregates)
-    number = pa.array(range(len(numbered)), pa.int64())
+    number = without_pandas.array(np.arange(len(numbered)))
     result = merged(numbered.append_column(PLACE, number), [*keys, PLACE], aggregates)
     return result.take(pc.sort_indices(result[PLACE])).drop_columns([PLACE])
 
@@ -432,6 +418,7 @@ HOW = {
     "right_semi": "semi",
     "right_anti": "anti",
 }
+STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
 
 
 def _plain_type(kind: Any) -> Any:
@@ -507,12 +494,19 @@ class Join:
         if only_pairs:
             one = _joined(one, other, self.on, self.right_on, "semi")
             other = _joined(other, one, self.right_on, self.on, "semi")
-        if self._is_small(one, other):
-            yield _typed(_joined(one, other, self.on, self.right_on, how), kinds)
-        else:
+        has_twice = {*one.columns} & {*other.columns} - {*self.right_on}  # polars gives these names a suffix
+        is_plain = how in ("inner", "left") and len(self.on) == 1 and not has_twice
+        ids = Ids.of(other, self.right_on[0]) if is_plain else None
+        if not self._is_small(one, other, has_ids=ids is not None):
             yield from self._in_parts(one, other, kinds)
+        elif ids is None:
+            for some in _streamed(_joining(one, other, self.on, self.right_on, how)):
+                yield _typed(some, kinds)
+        else:
+            for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
+                yield _typed(ids.joined(some, self.on[0], is_outer=how == "left"), kinds)
 
-    def _is_small(self, one: Any, other: Any) -> bool:
+    def _is_small(self, one: Any, other: Any, *, has_ids: bool) -> bool:
         """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
         widths = [_widths(side).max() or 0 for side in (one, other)]
         most = SLACK * self.block_bytes
@@ -520,7 +514,7 @@ class Join:
             return True
         keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
         rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
+        return bool(rows * sum(widths) <= most and (has_ids or keys.n_unique() == len(keys)))
 
     def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""
@@ -555,11 +549,23 @@ class Join:
 
 
 def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
-    """Return the join of two frames. Its rows have the same order each time, as several tasks may share them out."""
+    return _joining(one, other, on, right_on, how).collect()  # lazy, it takes half the time of DataFrame.join
+
+
+def _joining(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+    """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
     is_filter = how in ("semi", "anti")
     facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
-    # Lazy, it takes half the time of DataFrame.join.
-    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts).collect()
+    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts)
+
+
+def _streamed(query: Any) -> Iterator[Any]:
+    """Yield the rows of a lazy frame in parts, one at least: steps that keep little of them never hold them all."""
+    some = None
+    for some in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
+        yield some
+    if some is None:  # no rows, or a version of polars as `read_parquet` describes
+        yield query.collect()
 
 
 def _typed(frame: Any, kinds: dict[str, Any]) -> Any:

@@ -13,7 +13,8 @@ from typing import Any
 from urllib.parse import unquote
 
 import pyarrow as pa
-import pyarrow.fs
+
+from zmesh.data.engine.imports.later import fs
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 WAITING = ".zmesh-"  # and the id of a write: the directory of its files until all are there; with .json, its plan
@@ -55,10 +56,10 @@ class Folder:
 
     def files(self, part: str = "") -> list[str]:
         """Return the paths that have this part below the directory. Those behind links lie elsewhere."""
-        if isinstance(self.space, pyarrow.fs.LocalFileSystem):
+        if isinstance(self.space, fs.LocalFileSystem):
             paths = [f"{folder}/{name}" for folder, _, names in os.walk(self.path) for name in names]
         else:
-            inside = self.space.get_file_info(pyarrow.fs.FileSelector(self.path, allow_not_found=True, recursive=True))
+            inside = self.space.get_file_info(fs.FileSelector(self.path, allow_not_found=True, recursive=True))
             paths = [one.path for one in inside if one.is_file]
         return [one for one in paths if part in one.removeprefix(self.path)]
 
@@ -77,8 +78,8 @@ class Folder:
 
     def is_empty(self, folder: str) -> bool:
         """Return whether a directory is there, and has nothing."""
-        is_there = self.space.get_file_info(folder).type == pyarrow.fs.FileType.Directory
-        return is_there and not self.space.get_file_info(pyarrow.fs.FileSelector(folder))
+        is_there = self.space.get_file_info(folder).type == fs.FileType.Directory
+        return is_there and not self.space.get_file_info(fs.FileSelector(folder))
 
     def plan(self, run: str, old: Iterable[str]) -> None:
         """Decide that the files of a write, which all wait, take the place of these."""
@@ -113,7 +114,7 @@ class Folder:
             OSError: a place is behind a link, which may lead anywhere.
         """
         new = {one: self.path + one.removeprefix(waiting) for one in self.files() if one.startswith(f"{waiting}/")}
-        if isinstance(self.space, pyarrow.fs.LocalFileSystem):
+        if isinstance(self.space, fs.LocalFileSystem):
             for folder in {os.path.dirname(one) for one in new.values()}:
                 if not f"{os.path.realpath(folder)}/".startswith(f"{os.path.realpath(self.path)}/"):
                     raise OSError(f"{folder} is behind a link that leaves {self.path}: files are not moved there")
@@ -245,14 +246,14 @@ def found(
     for one in given:
         space, path = place_of(os.fspath(one), filesystem)
         info = space.get_file_info(path)
-        if info.type == pyarrow.fs.FileType.NotFound:
+        if info.type == fs.FileType.NotFound:
             if not ignore_missing:
                 raise FileNotFoundError(f"{one} is not there{_nearest(space, path)}")
             missing += 1
-        elif info.type == pyarrow.fs.FileType.Directory:
-            inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
+        elif info.type == fs.FileType.Directory:
+            inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             if finish_writes(space, (each.path for each in inside)):
-                inside = space.get_file_info(pyarrow.fs.FileSelector(path, recursive=True))
+                inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             names = {each.path: each.size for each in inside if each.is_file and not _is_hidden(each.path, path)}
             fitting = [name for name in sorted(names) if _fits(name, endings)]
             if not fitting:
@@ -282,18 +283,18 @@ def found(
 def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the filesystem of Arrow and the path there."""
     if filesystem is not None:
-        if not isinstance(filesystem, pyarrow.fs.FileSystem):
-            return pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(filesystem)), filesystem._strip_protocol(path)
+        if not isinstance(filesystem, fs.FileSystem):
+            return fs.PyFileSystem(fs.FSSpecHandler(filesystem)), filesystem._strip_protocol(path)
         return filesystem, path.partition("://")[2] or path
     if "://" not in path:
-        return pyarrow.fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
+        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
     try:
-        space, place = pyarrow.fs.FileSystem.from_uri(path)
+        space, place = fs.FileSystem.from_uri(path)
     except pa.ArrowInvalid:
         import fsspec
 
         other, place = fsspec.core.url_to_fs(path)
-        return pyarrow.fs.PyFileSystem(pyarrow.fs.FSSpecHandler(other)), place
+        return fs.PyFileSystem(fs.FSSpecHandler(other)), place
     return space, place
 
 
@@ -306,7 +307,7 @@ def in_random_order(files: list[File], shuffle: Any) -> list[File]:
 
 def _nearest(space: Any, path: str) -> str:
     parent = os.path.dirname(path)
-    while parent and parent != "/" and space.get_file_info(parent).type == pyarrow.fs.FileType.NotFound:
+    while parent and parent != "/" and space.get_file_info(parent).type == fs.FileType.NotFound:
         parent = os.path.dirname(parent)
     pattern = "; for a pattern pass glob.glob(...), or the directory" if "*" in path else ""
     return f"; the nearest that exists is {parent}{pattern}" if parent else pattern

@@ -13,12 +13,11 @@ from urllib.parse import quote
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.fs
-import pyarrow.parquet as pq
 
 from zmesh.data.engine import blocks, exchange, kernels
 from zmesh.data.engine.chain import Task
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import fs, pc, pq
 from zmesh.data.engine.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
 from zmesh.data.plan import Union
 from zmesh.exceptions import SchemaError
@@ -53,7 +52,7 @@ class Sink:
     def exists(self) -> bool:
         """Return whether the directory is there."""
         space, path = place_of(self.path, self.filesystem)
-        return bool(space.get_file_info(path).type != pyarrow.fs.FileType.NotFound)
+        return bool(space.get_file_info(path).type != fs.FileType.NotFound)
 
     def try_out(self) -> None:
         """Write a byte, if the directory is on this machine.
@@ -62,7 +61,7 @@ class Sink:
             OSError: there is no right to, or no room.
         """
         space, path = place_of(self.path, self.filesystem)
-        if isinstance(space, pyarrow.fs.LocalFileSystem):
+        if isinstance(space, fs.LocalFileSystem):
             try:
                 with tempfile.TemporaryFile(dir=path, prefix=".", buffering=0) as file:
                     file.write(b"0")
@@ -82,7 +81,7 @@ class Sink:
                 path = self.write_file(folder, self._name(task, number, len(parts)), some)
                 schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
                 written.append({"path": path, "folder": folder, "schema": schema})
-        return pa.Table.from_pylist(written)
+        return blocks.from_rows(written, "write")
 
     def _name(self, task: Task, number: int, count: int) -> str:
         """Return the name of the `number`-th of `count` files of a block. Names have the order of the rows."""
@@ -108,7 +107,7 @@ class Sink:
                 self.write(table, stream)
             space.move(begun, whole)
         except BaseException:
-            if space.get_file_info(begun).type != pyarrow.fs.FileType.NotFound:
+            if space.get_file_info(begun).type != fs.FileType.NotFound:
                 space.delete_file(begun)
             raise
         return whole
@@ -188,7 +187,10 @@ def _repeating(table: Any) -> list[str] | bool:
     def repeats(name: str) -> bool:
         kind = table[name].type
         is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind)
-        return not is_number or pc.count_distinct(table[name].take(places)).as_py() <= len(places) / 2
+        return (
+            not is_number
+            or pc.count_distinct(table[name].take(without_pandas.array(places))).as_py() <= len(places) / 2
+        )
 
     return [name for name in table.column_names if repeats(name)]
 
@@ -285,7 +287,7 @@ def write_sql(dataset: Any, statement: str, connection_factory: Callable[[], Any
 def folder_of(path: str | os.PathLike[str], filesystem: Any) -> str:
     """Return a path as text; one on this machine whole, as workers may be in another directory."""
     text = os.fspath(path)
-    if filesystem is not None and not isinstance(filesystem, pyarrow.fs.LocalFileSystem):
+    if filesystem is not None and not isinstance(filesystem, fs.LocalFileSystem):
         return place_of(text, filesystem)[1]
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 

@@ -43,6 +43,7 @@ _FIXED = (
     types.DynamicClassAttribute, types.MemberDescriptorType, types.GetSetDescriptorType,
 )  # fmt: skip
 
+_EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
 _PANDAS = {"query", "eval"}  # methods that take names of variables in a text
 _VARIABLE = r"(?<!\w)@([^\W\d]\w*)"
 
@@ -98,7 +99,7 @@ def _pickler() -> Any:
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             return reduce_error(value)
         name = getattr(value, "__qualname__", "")
-        if self.known.get(name) is value:
+        if self.known.get(name) is value or _is_everywhere(value, name):
             return NotImplemented  # pickle refers to it by name
         if self.excerpt is None and not (self.shares and cls is types.FunctionType):
             capsule = _wrapped(value, name)
@@ -151,6 +152,12 @@ def _pickler() -> Any:
         weakref.WeakValueDictionary: lambda weak: (weakref.WeakValueDictionary, (dict(weak),)),
     }
     return type("Pickler", (cloudpickle.Pickler,), {"__init__": start, "reducer_override": reducer_override})
+
+
+def _is_everywhere(thing: Any, name: str) -> bool:
+    """Return whether a function or class has this name in a module that each process has."""
+    module = str(thing.__module__)
+    return module.startswith(_EVERYWHERE) and getattr(sys.modules.get(module), name, None) is thing
 
 
 # Classes.
