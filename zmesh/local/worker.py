@@ -276,10 +276,11 @@ class LocalLoop(ActorLoop):
             self.go_on()
         self._loop.close()
 
-    def _sleep(self, until: float | None) -> None:
+    def _sleep(self, timeout: float | None, now: float) -> bool:
         if not self._take() and not selectors.EpollSelector.select(self._selector, 0):
-            self._until = inf if until is None else until
+            self._until = inf if timeout is None else now + timeout
             self._loop.stop()
+        return True
 
 
 LocalWorker.actor_class = LocalActor

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh import api
+from zmesh.runtime.reactor.waiter import Waiter
 
 
 @pytest.fixture(scope="module")
@@ -138,49 +140,49 @@ def _timed_out(ref: Any) -> bool:
     return False
 
 
-def test_a_watched_descriptor_may_have_the_number_of_a_socket_that_was_closed(mesh: Any) -> None:
-    reactor = mesh.reactor
-    numbers = reactor.sockets.descriptors
-    watched, end = os.pipe()
-    os.write(end, b"x")
-    try:
-        with reactor.lock:
-            reactor.sockets.descriptors = lambda: [*numbers(), watched]  # as if it were a socket's
-            reactor.sockets.changed = True
-        reactor.watch(-1)
-        with reactor.lock:
-            reactor.sockets.descriptors = numbers  # as if the socket had been closed
-            reactor.sockets.changed = True
-        reactor.watch(watched)
-        with reactor.lock:
-            reactor.sockets.changed = True
-        deadline = time.monotonic() + 60
-        while not reactor.stirred:
-            assert zmesh.get(same.remote(1), timeout=60) == 1
-            assert time.monotonic() < deadline
-    finally:
-        reactor.watch(-1)
-        os.close(watched)
-        os.close(end)
+@pytest.fixture
+def loop_fd() -> Iterator[int]:
+    """Return a descriptor as that of an event loop."""
+    fd = os.eventfd(0)
+    yield fd
+    os.close(fd)
 
 
-def test_clients_of_an_event_loop_do_not_make_it_poll(mesh: Any) -> None:
+def test_clients_of_an_event_loop_do_not_make_it_poll(mesh: Any, loop_fd: int) -> None:
     """Polling is worth its CPU time where the mesh answers soon. Clients of a server are no sign of that."""
-    reactor = mesh.reactor
-    watched, end = os.pipe()
-    reactor.watch(watched)
+    mesh.reactor.spinning.waited(0.0)
+    os.eventfd_write(loop_fd, 1)
+    assert mesh.reactor.rest(Waiter(1, condition=bool), loop_fd, time.monotonic() + 600)
+    assert mesh.reactor.spinning._spin_s == 0.0
+
+
+@pytest.mark.parametrize("by_mesh", [True, False])
+def test_an_event_loop_wakes_while_another_thread_sleeps_on_the_sockets(
+    mesh: Any, loop_fd: int, *, by_mesh: bool
+) -> None:
+    """It wakes for its own descriptor, or as its condition holds."""
+    reactor, over, news = mesh.reactor, [], []
+    other, loop = Waiter(1), Waiter(1, condition=lambda: bool(news))
+    loop.gate = SimpleNamespace(release=lambda: os.eventfd_write(loop_fd, 1))
+    threads = [
+        threading.Thread(target=reactor.wait_until, args=(other, lambda: bool(over)), daemon=True),
+        threading.Thread(target=reactor.rest, args=(loop, loop_fd, time.monotonic() + 600), daemon=True),
+    ]
     try:
-        reactor.spinning.waited(0.0)
-        os.write(end, b"x")
-        with reactor.lock:
-            poll, wake = reactor._front_poll, reactor._front_wake
-        reactor._sleep(poll, wake, None)
-        assert reactor.stirred
-        assert reactor.spinning._spin_s == 0.0
+        for thread, waiter in zip(threads, (other, loop), strict=True):
+            thread.start()
+            until(lambda waiter=waiter: waiter.sleeping)
+        if by_mesh:
+            with reactor.turn():
+                news.append(True)
+        else:
+            os.eventfd_write(loop_fd, 1)
+        threads[1].join(60)
+        assert not threads[1].is_alive()
     finally:
-        reactor.watch(-1)
-        os.close(watched)
-        os.close(end)
+        with reactor.turn():
+            over.append(True)
+        threads[0].join()
 
 
 @pytest.mark.slow

@@ -15,7 +15,6 @@ while others have polled the sockets in the last WATCH_S, so a loop of get() cal
 """
 
 import os
-import select
 import signal
 import threading
 from collections import deque
@@ -31,7 +30,7 @@ from zmesh.core.roles.client import ClientCore
 from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError
 from zmesh.runtime.network.local_sockets import ClientSockets
 from zmesh.runtime.reactor.spinning import Spinning
-from zmesh.runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter
+from zmesh.runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter, poll_of
 from zmesh.runtime.values import arguments as calls
 from zmesh.wire.codec import decode, encode
 from zmesh.wire.ids import PeerID
@@ -89,10 +88,9 @@ class Reactor:
         self._until = inf  # when that leader wakes by itself
         self._followers: deque[Waiter] = deque()
         self._front_wake = self._back_wake = -1  # before `start`
-        self._front_poll, self._back_poll = select.poll(), select.poll()
+        self._front_poll, self._back_poll = poll_of(), poll_of()
         self._registered: list[int] = []
-        self._watched = -1  # a descriptor for which the program wants to wake, see `watch`
-        self.stirred = False  # it was readable; leaders do not sleep on it until `watch_again`
+        self._loop_poll: Any = None  # `_front_poll` with the descriptor of an event loop; see `rest`
         self._back_gate = threading.Lock()
         self._back_gate.acquire()
         self._back_parked = False
@@ -121,34 +119,6 @@ class Reactor:
                 self._previous_handler = previous
                 self._main_ident = threading.get_ident()
                 signal.signal(signal.SIGINT, self._on_signal)
-
-    def watch(self, fd: int) -> None:
-        """Also wake a foreground leader when this descriptor is readable, and set `stirred`. -1 ends that."""
-        with self.lock:
-            if self.sockets.changed:  # a closed socket may have had the same number
-                self._register()
-            if self._watched >= 0:
-                self._front_poll.unregister(self._watched)
-            self._watched = fd
-            self.stirred = False
-            if fd >= 0:
-                self._front_poll.register(fd, select.POLLIN)
-
-    def watch_again(self) -> None:
-        """Wake for the watched descriptor again: the caller has read it."""
-        with self.lock:
-            if self.stirred:
-                self.stirred = False
-                self._front_poll.modify(self._watched, select.POLLIN)
-                if self._leading is not None and self._leading.sleeping:
-                    os.eventfd_write(self._front_wake, 1)
-
-    def _stir(self) -> None:
-        """Set `stirred`, and stop polling the descriptor until the thread that watches it has read it."""
-        with self.lock:
-            if self._watched >= 0:
-                self.stirred = True
-                self._front_poll.modify(self._watched, 0)
 
     def watch_closely(self) -> None:
         """There are futures, for which no thread waits: the background thread polls the sockets soon."""
@@ -413,7 +383,7 @@ class Reactor:
                     self.holder = 0
                 self.raise_signal()  # one that came since the check above would not wake this thread
                 if lead:
-                    slept = self._sleep(self._front_poll, self._front_wake, until)
+                    self._sleep(self._front_poll, self._front_wake, until)
                 else:
                     waiter.gate.acquire(timeout=max(0.0, until - monotonic()))
         finally:
@@ -429,6 +399,44 @@ class Reactor:
         if self._closed and not waiter.satisfied:
             self.check_usable()
         return waiter.satisfied
+
+    def rest(self, waiter: Waiter, fd: int, deadline: float) -> bool:
+        """Sleep once for an event loop, unless the condition of its waiter holds. Return whether `fd` may be readable.
+
+        Args:
+            fd: of the loop, always the same. The gate of the waiter makes it readable when it is released.
+        """
+        me = threading.get_ident()
+        with self.lock:
+            self.holder = me
+            waiter.satisfied = False
+            if self.dropped or self.unpinned:
+                self._drop_noted()
+            self._look_for(waiter, monotonic(), deadline)
+            poll = None
+            if not waiter.satisfied and self._lead(waiter):
+                if self._loop_poll is None:
+                    self._loop_poll = poll_of(*self._registered, self._front_wake, fd)
+                poll = self._loop_poll
+                self._until = deadline = min(deadline, self.core.timers.soonest_s)
+            self.holder = 0
+        found = {fd: 0}
+        try:
+            if self.signalled is not None:
+                self.raise_signal()
+            elif poll is not None:
+                found = self._sleep(poll, self._front_wake, deadline, fd)
+            elif not waiter.satisfied:
+                poll_of(fd).poll(max(0.0, deadline - monotonic()) * 1000)
+        finally:
+            with self.lock:
+                self.holder = me
+                self._leave(waiter)
+                if found.keys() != {fd}:
+                    self.pump(monotonic(), everything=False, one=True)
+                    waiter.condition()  # type: ignore[misc]  # an event loop has one
+                self.holder = 0
+        return fd in found
 
     def _look_for(self, waiter: Waiter, now: float, deadline: float | None) -> float:
         """Read the sockets until the waiter is satisfied or nothing is left to do; return the time then."""
@@ -485,44 +493,36 @@ class Reactor:
                 self._back_parked = False
                 self._back_gate.release()
 
-    def _sleep(self, poll: Any, wake: int, until: float | None) -> bool:
-        """Sleep on the sockets. Outside the lock. Returns whether there may be something for the core."""
+    def _sleep(self, poll: Any, wake: int, until: float | None, loop_fd: int = -1) -> dict[int, int]:
+        """Sleep on the sockets, and return {descriptor that is readable: its events}. Outside the lock."""
         begun = monotonic()
         found: Any = ()
-        spin_s = self.spinning.seconds(begun) if wake == self._front_wake else 0.0
-        if spin_s:
+        in_front = wake == self._front_wake
+        if in_front and (spin_s := self.spinning.seconds(begun)):
             while not (found := poll.poll(0)) and monotonic() < begun + spin_s:
                 os.sched_yield()
-        if not found:
-            # `poll` rounds up to whole milliseconds, so the loop does not spin before a deadline.
-            found = poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000))
-        if wake == self._front_wake:  # how soon clients of an event loop come says nothing of how soon the mesh answers
+        # `poll` rounds up to whole milliseconds, so the loop does not spin before a deadline.
+        ready = dict(found or poll.poll(None if until is None else max(0.0, (until - monotonic()) * 1000)))
+        if in_front:  # how soon clients of an event loop come says nothing of how soon the mesh answers
             self._last_full = self.last_pump = now = monotonic()
-            self.spinning.waited(inf if self._watched in dict(found) else now - begun)
-        for fd, _ in found:
+            self.spinning.waited(inf if loop_fd in ready else now - begun)
+        for fd in ready:
             if fd == wake:
                 os.eventfd_read(wake)
             elif fd == self._node_pidfd:
                 self._node_died()
-            elif fd == self._watched:
-                self._stir()
-            else:
+            elif fd != loop_fd:
                 self.sockets.ready(fd)
-        return len(found) != 1 or found[0][0] != self._watched
+        return ready
 
     def _register(self) -> None:
-        """Register the current sockets in both poll objects. Under the lock."""
-        for fd in self._registered:
-            self._front_poll.unregister(fd)
-            self._back_poll.unregister(fd)
+        """Make poll objects for the current sockets. Under the lock."""
         self._registered = self.sockets.descriptors()
         if self._node_pidfd is not None:
             self._registered.append(self._node_pidfd)
-        for fd in self._registered:
-            self._front_poll.register(fd, select.POLLIN)
-            self._back_poll.register(fd, select.POLLIN)
-        self._front_poll.register(self._front_wake, select.POLLIN)
-        self._back_poll.register(self._back_wake, select.POLLIN)
+        self._front_poll = poll_of(*self._registered, self._front_wake)
+        self._back_poll = poll_of(*self._registered, self._back_wake)
+        self._loop_poll = None
 
     def _node_died(self) -> None:
         with self.lock:

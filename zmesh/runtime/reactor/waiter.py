@@ -1,5 +1,6 @@
 """Waiters: threads and callbacks that wait for entries, and their registration there. Under the reactor's lock."""
 
+import select
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -71,3 +72,11 @@ def unlisten(entry: Entry, waiter: Waiter) -> None:
         entry.waiter.remove(waiter)
         if not entry.waiter:
             entry.waiter = WAITED
+
+
+def poll_of(*fds: int) -> "select.poll":
+    """Return an object with which a thread sleeps until one of these descriptors is readable."""
+    poll = select.poll()
+    for fd in fds:
+        poll.register(fd, select.POLLIN)
+    return poll

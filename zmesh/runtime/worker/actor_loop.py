@@ -10,18 +10,20 @@ import contextlib
 import functools
 import inspect
 import os
+import select
 import selectors
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine
 from time import monotonic, thread_time
+from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from zmesh.core.tasks.execution import Running
 from zmesh.object_ref import ObjectRef
-from zmesh.runtime.reactor.reactor import FULL_LOOK_S, LOOK_S
-from zmesh.runtime.reactor.waiter import Waiter
+from zmesh.runtime.reactor.reactor import LOOK_S
+from zmesh.runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh.runtime.session.futures import settle
 from zmesh.runtime.worker.actor import LEAVE, Outcome, entered, stream_ended
 from zmesh.wire.messages import CANCELLED, STORED
@@ -41,33 +43,49 @@ class _Selector(selectors.EpollSelector):
     """What an event loop asks once a round which descriptors are ready.
 
     Args:
-        sleep: sleeps instead, for so many seconds at most, and returns how much is left of them; -1: it has ended for
-            something else than these descriptors.
+        sleep: sleeps instead, for so many seconds at most, and returns how long to wait for the descriptors then; -1:
+            none is ready.
         has_news: returns whether `sleep` has something to do besides.
     """
+
+    _selector: select.epoll
+    _fd_to_key: dict[int, selectors.SelectorKey]
 
     def __init__(self, sleep: Callable[[float | None], float | None], has_news: Callable[[], object]) -> None:
         super().__init__()
         self._sleep, self._has_news = sleep, has_news
-        self._asked_s = 0.0  # when the kernel last told what is ready
-        self._idle_s = 0.0  # the same, if the loop had nothing to run
+        self._asked_s = 0.0  # when the kernel last told a loop that had something to run what is ready
 
     def select(self, timeout: float | None = None) -> Any:
         """Return what is ready, after `timeout` seconds at the latest; None: when there is something.
 
         Clients that keep a server busy have mostly sent something by now. To sleep for that as well, and to wake at
-        once, took a tenth of a request.
+        once, took a tenth of a request. If the loop has nothing to run, the readers would be the first in its round.
+        They run here instead, so that what they start runs in the same round.
         """
-        busy = timeout == 0  # the loop has something to run
-        if busy and monotonic() - self._asked_s < BUSY_S and not self._has_news():
-            return ()
-        ready = super().select(0.0) if busy or len(self.get_map()) > 1 else []  # the loop itself has one descriptor
+        if timeout == 0:
+            if monotonic() - self._asked_s < BUSY_S and not self._has_news():
+                return ()
+            self._sleep(0.0)
+            self._asked_s = monotonic()
+            return super().select(0.0)
+        keys = self._fd_to_key
+        ready = self._selector.poll(0, len(keys)) if len(keys) > 1 else ()  # the loop itself has one descriptor
         left = self._sleep(0.0 if ready else timeout)
-        self._asked_s = now = monotonic()
-        if not (ready or busy) and (left != -1 or now - self._idle_s > FULL_LOOK_S):
-            ready = super().select(left)  # which takes -1 for 0
-            self._idle_s = now
-        return ready
+        if not ready:
+            if left != 0:
+                return () if left == -1 else super().select(left)
+            ready = self._selector.poll(0, len(keys))
+        readers = []
+        for fd, events in ready:
+            key = keys.get(fd)
+            if key is None or events != select.EPOLLIN or key.data[0] is None:
+                return super().select(0.0)
+            readers.append(key.data[0])
+        for reader in readers:
+            if not reader._cancelled:
+                reader._run()
+        return ()
 
 
 class _Call(asyncio.Task[None]):
@@ -112,6 +130,8 @@ class ActorLoop:
         self._round_s = 0.0  # when the round began
         self._sampled_s = self._cpu_s = 0.0  # when this thread had used so much CPU
         self._idle = Waiter(1, condition=self._take, idle=True)
+        self._idle.gate = SimpleNamespace(release=functools.partial(self._loop.call_soon_threadsafe, lambda: None))
+        self._fd = self._selector.fileno()
         self._looked_s = 0.0  # when we last looked for calls
         self._save: asyncio.TimerHandle | None = None  # the next one of the state
         self._taken: list[Running] = []  # calls to start
@@ -121,7 +141,6 @@ class ActorLoop:
 
     def serve(self) -> None:
         """Run calls until the actor ends."""
-        self._reactor.watch(self._selector.fileno())
         self._worker.session.actors.send_by_rounds(yes=True)
         self._serving = True
         self._save_later()
@@ -136,7 +155,6 @@ class ActorLoop:
         finally:
             self._serving = False
             self._worker.session.actors.send_by_rounds(yes=False)
-            self._reactor.watch(-1)
         self._tell()
 
     def _save_later(self) -> None:
@@ -159,25 +177,26 @@ class ActorLoop:
         """Answer what ended, start what came, and sleep while there is nothing to do."""
         if not self._serving:  # `__init__` runs something in the loop
             return timeout
-        if self._done or self._core.actors.outgoing.in_round:
+        core = self._core
+        if self._done or core.actors.outgoing.in_round:
             self._tell()
-        reactor = self._reactor
         now = monotonic()
         if now - self._round_s > HELD_S:
             self._look_if_held_up(now)
         left = 0.0
-        if timeout is None or timeout > 0:
-            self._sleep(None if timeout is None else now + timeout)
-            left = 0.0 if reactor.stirred else -1.0
+        if timeout != 0:
+            if not self._sleep(timeout, now):
+                left = -1.0
+            self._looked_s = now = monotonic()
         elif now - self._looked_s >= LOOK_S:
-            self._looked_s = now
+            self._looked_s, reactor = now, self._reactor
             with reactor.lock:
                 reactor.holder = threading.get_ident()
                 reactor.pump(now, everything=False)
                 self._take()
                 reactor.holder = 0
-        if self._core.last_state.due:
-            self._core.last_state.begin()
+        if core.last_state.due:
+            core.last_state.begin()
             self._leaving = self._loop.create_task(self._leave())
         if self._there:
             self._settle()
@@ -185,11 +204,11 @@ class ActorLoop:
             calls, self._taken = self._taken, []
             for call in calls:
                 self._tasks[call.victim, call.seq] = _Call(self._run(call), call, self._loop)
-        if self._ended:
+        if self._actor.failure is not None or core.server.over:
             self._loop.stop()
-        self._round_s = monotonic()
-        if self._round_s - self._sampled_s > SAMPLE_S:
-            self._sampled_s, self._cpu_s = self._round_s, thread_time()
+        self._round_s = now
+        if now - self._sampled_s > SAMPLE_S:
+            self._sampled_s, self._cpu_s = now, thread_time()
         return left
 
     def _look_if_held_up(self, now: float) -> None:
@@ -208,13 +227,9 @@ class ActorLoop:
         self._actor.save_before_leaving()
         self._save_later()
 
-    def _sleep(self, until: float | None) -> None:
-        """Wait for a call, for what the loop itself waits for, or until a time."""
-        self._idle.satisfied = False
-        if self._reactor.stirred:
-            self._reactor.watch_again()
-        self._reactor.wait(self._idle, until)
-        self._looked_s = monotonic()
+    def _sleep(self, timeout: float | None, now: float) -> bool:
+        """Wait for the mesh, for a descriptor of the loop, or for a time. Return whether one may be ready."""
+        return self._reactor.rest(self._idle, self._fd, now + (IDLE_S if timeout is None else timeout))
 
     @property
     def _ended(self) -> bool:
@@ -227,7 +242,7 @@ class ActorLoop:
         core = self._core
         while (call := self._actor.next_call(monotonic())) is not None:
             self._taken.append(call)
-        if self._taken or self._there or self._reactor.stirred:
+        if self._taken or self._there:
             return True
         return core.server.over or core.last_state.due
 
@@ -281,7 +296,7 @@ class ActorLoop:
             args, kwargs = worker.arguments(call)
             value = self._actor.value_of(spec.options["method"], args, kwargs)
             del args, kwargs
-            if isinstance(value, Coroutine):
+            if type(value) is CoroutineType or isinstance(value, Coroutine):
                 value = await value
             if spec.num_returns == -1:
                 outcome = await self._stream(call, value)
