@@ -4,6 +4,7 @@ import copy
 import copyreg
 import functools
 import inspect
+import operator
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
@@ -218,7 +219,6 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
     _let_apps_travel()
     names: dict[int, str] = {}  # {id of an application: name of its deployment}
     plans: list[Plan] = []
-    handles: list[DeploymentHandle] = []
 
     def add(one: Application) -> DeploymentHandle:
         if id(one) not in names:
@@ -235,25 +235,43 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
             )
             plan = Plan(replace(options, name=name, max_ongoing_requests=ongoing), target, (), {})
             plans.append(plan)
-            plan.args, plan.kwargs = handles_in(one.args), handles_in(one.kwargs)
+            plan.args, plan.kwargs = _replaced((one.args, one.kwargs), add)
         return DeploymentHandle(names[id(one)], app_name)
-
-    def handles_in(value: Any) -> Any:
-        if isinstance(value, Application):
-            handles.append(add(value))
-            return handles[-1]
-        if type(value) in (list, tuple):
-            return type(value)(map(handles_in, value))
-        if type(value) is dict:
-            return {name: handles_in(one) for name, one in value.items()}
-        if is_dataclass(value) and not isinstance(value, type):
-            before = len(handles)
-            made = {one.name: handles_in(getattr(value, one.name, None)) for one in fields(value)}
-            if len(handles) > before:
-                value = copy.copy(value)
-                for name, one in made.items():
-                    object.__setattr__(value, name, one)  # it may be frozen
-        return value
 
     add(app)
     return plans
+
+
+def parts_of(app: Application) -> list[Application]:
+    """Return an application and all that are bound in it, each once."""
+    found: dict[int, Application] = {}  # {its id: application}
+
+    def add(one: Application) -> Application:
+        if id(one) not in found:
+            found[id(one)] = one
+            _replaced((one.args, one.kwargs), add)
+        return one
+
+    add(app)
+    return [*found.values()]
+
+
+def _replaced(value: Any, by: Callable[[Application], Any]) -> Any:
+    """Return arguments with what `by` makes of each application in them. What has none is returned as it is."""
+    if isinstance(value, Application):
+        return by(value)
+    if type(value) in (list, tuple):
+        parts = [_replaced(one, by) for one in value]
+        return value if all(map(operator.is_, parts, value)) else type(value)(parts)
+    if type(value) is dict:
+        before = [*value.values()]
+        parts = _replaced(before, by)
+        return value if parts is before else dict(zip(value, parts, strict=True))
+    if is_dataclass(value) and not isinstance(value, type):
+        held = {one.name: getattr(value, one.name, None) for one in fields(value)}
+        made = _replaced(held, by)
+        if made is not held:
+            value = copy.copy(value)
+            for name, one in made.items():
+                object.__setattr__(value, name, one)  # it may be frozen
+    return value

@@ -6,13 +6,13 @@ import os
 import sys
 import typing
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
 
 from zmesh.exceptions import ConfigError
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig
-from zmesh.serve.deployment import Application, Deployment, deployment_of
+from zmesh.serve.deployment import Application, Deployment, deployment_of, parts_of
 
 _IN_FILE = ("applications", "http_options", "logging_config")
 _IN_APPLICATION = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
@@ -126,7 +126,10 @@ def _described(told: Any, logging: Any) -> RunTarget:
         if "name" not in one:
             raise ConfigError("each of `deployments:` needs a `name:`")
         changes[one["name"]] = one
-    names = _changed(app, changes, environment)
+    parts = parts_of(app)
+    for part in parts:
+        part.deployment = _changed(part.deployment, changes, environment)
+    names = [part.deployment.name for part in parts]
     unused = [name for name in changes if name not in names]
     if unused:
         raise ConfigError(f"{told['import_path']} has no deployment {unused[0]!r}")
@@ -134,35 +137,19 @@ def _described(told: Any, logging: Any) -> RunTarget:
     return RunTarget(app, told.get("name", "default"), told.get("route_prefix", "/"), logging)
 
 
-def _changed(app: Application, changes: Mapping[str, Any], environment: Mapping[str, Any]) -> list[str]:
-    """Lay the options of a file over those of an application, in place. Returns the names of all deployments.
+def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Mapping[str, Any]) -> Deployment:
+    """Return a deployment with the options of a file laid over its own.
 
     Args:
+        changes: {name of a deployment: options}.
         environment: runtime environment of the deployments that have none.
     """
-    names: list[str] = []
-
-    def walk(value: Any) -> None:
-        if isinstance(value, Application):
-            one = value.deployment
-            names.append(one.name)
-            if one.name in changes:
-                value.deployment = one = one.options(**changes[one.name])
-            if environment:
-                held = {"runtime_env": environment, **one._options.ray_actor_options}
-                value.deployment = one.options(ray_actor_options=held)
-            walk(value.args)
-            walk(value.kwargs)
-        elif isinstance(value, list | tuple):
-            for one in value:
-                walk(one)
-        elif isinstance(value, dict):
-            walk(list(value.values()))
-        elif is_dataclass(value) and not isinstance(value, type):
-            walk([getattr(value, one.name, None) for one in fields(value)])
-
-    walk(app)
-    return names
+    if deployment.name in changes:
+        deployment = deployment.options(**changes[deployment.name])
+    if environment:
+        held = {"runtime_env": environment, **deployment._options.ray_actor_options}
+        deployment = deployment.options(ray_actor_options=held)
+    return deployment
 
 
 def describe(import_paths: Sequence[str]) -> dict[str, Any]:
@@ -174,7 +161,7 @@ def describe(import_paths: Sequence[str]) -> dict[str, Any]:
             "name": f"app{number + 1}" if number else "default",
             "route_prefix": f"/app{number + 1}" if number else "/",
         }
-        names = [{"name": name} for name in dict.fromkeys(_changed(app, {}, {}))]
+        names = [{"name": name} for name in dict.fromkeys(part.deployment.name for part in parts_of(app))]
         applications.append({**one, "import_path": path, "deployments": names})
     return {"http_options": {"host": "127.0.0.1", "port": 8000}, "applications": applications}
 
