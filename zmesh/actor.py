@@ -426,6 +426,7 @@ class ActorMethod:
         self._options = options
         self._streams = streams
         self._takes = takes
+        self._found: Any = None  # see `_spec`
 
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Refuse: the method runs in the actor."""
@@ -465,7 +466,7 @@ class ActorMethod:
             if kwargs or not takes.least <= len(args) <= takes.most:
                 takes.check(f"{told.name}.{self._name}", args, kwargs)
             return session.actors.call(
-                handle._entry, told.name, self._spec(session, told), args, kwargs,
+                handle._entry, told.name, self._found or self._spec(session, told), args, kwargs,
                 ordered=told.ordered, pending_max=told.max_pending_calls,
             )  # fmt: skip
         except SHOWN as error:
@@ -483,7 +484,7 @@ class ActorMethod:
 
     def _spec(self, session: "Session", told: Description) -> Any:
         options, returns = self._options, self._options.returns(streams=self._streams)
-        spec = _specs(session).get((told.name, self._name, options, told.max_task_retries, returns))
+        self._found = spec = _specs(session).get((told.name, self._name, options, told.max_task_retries, returns))
         if spec is not None:
             return spec
         retries = told.max_task_retries if options.max_task_retries is None else options.max_task_retries

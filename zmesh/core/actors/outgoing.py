@@ -39,7 +39,7 @@ class OutgoingCalls:
                 actor.queue.appendleft(call)
         elif not actor.ordered:
             actor.queue.append(call)
-            if self._gathers(actor, now):
+            if not actor.together and self._gathers(actor, now):
                 return
         if not actor.together:
             self.send(actor)

@@ -17,25 +17,22 @@ class Waiter:
 
     Args:
         first_error: the first error also ends the wait.
-        callback: called under the lock with each entry that resolves, instead. It must only pass the entry on.
         condition: called under the lock after each poll of the sockets; True ends the wait.
         idle: the thread is an idle worker or an event loop, which need not wake to check for signals.
     """
 
-    __slots__ = ("callback", "condition", "first_error", "gate", "idle", "ready", "remaining", "satisfied", "sleeping")
+    __slots__ = ("condition", "first_error", "gate", "idle", "ready", "remaining", "satisfied", "sleeping")
 
     def __init__(
         self,
         remaining: int,
         *,
         first_error: bool = False,
-        callback: Callable[[Entry], None] | None = None,
         condition: Callable[[], bool] | None = None,
         idle: bool = False,
     ) -> None:
         self.remaining = remaining
         self.first_error = first_error
-        self.callback = callback
         self.condition = condition
         self.ready: deque[Entry] = deque()
         self.satisfied = remaining <= 0
@@ -45,16 +42,36 @@ class Waiter:
 
     def resolved(self, entry: Entry) -> None:
         """Note that an entry of this waiter has its value or error."""
-        if self.callback is not None:
-            self.callback(entry)
-            return
         self.ready.append(entry)
         self.remaining -= 1
         if self.remaining <= 0 or (self.first_error and entry.status in (FAILED, ERROR)):
             self.satisfied = True
 
 
-def listen(entry: Entry, waiter: Waiter) -> None:
+class Callback:
+    """A wait for one entry, for which no thread sleeps.
+
+    Args:
+        call: called under the lock with the entry when that resolves. It must only pass the entry on.
+        waits: a table in which this is a key until then; see core/waiting/stalls.py.
+    """
+
+    __slots__ = ("_call", "_waits")
+    satisfied = False  # so nobody is woken
+
+    def __init__(self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None) -> None:
+        self._call, self._waits = call, waits
+        if waits is not None:
+            waits[self] = []
+
+    def resolved(self, entry: Entry) -> None:
+        """Pass the entry on."""
+        if self._waits is not None:
+            self._waits.pop(self, None)
+        self._call(entry)
+
+
+def listen(entry: Entry, waiter: Waiter | Callback) -> None:
     """Register a waiter on an entry."""
     if entry.waiter is None or entry.waiter is WAITED:
         entry.waiter = waiter

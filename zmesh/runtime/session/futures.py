@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._tracebacks import shorten
 from zmesh.core.records import Entry
 from zmesh.object_ref import ObjectRef
-from zmesh.runtime.reactor.waiter import Waiter, listen
+from zmesh.runtime.reactor.waiter import Callback, listen
 from zmesh.wire.messages import PENDING
 
 if TYPE_CHECKING:
@@ -47,23 +47,17 @@ class Futures:
         Args:
             closely: the background thread has to poll the sockets for that, as the caller does not.
         """
-        core, stalls = self._session.core, self._session.core.stalls
-
-        def resolved(_: Entry) -> None:
-            stalls.waits.pop(waiter, None)
-            waiter.callback = None  # else the two keep each other, and the value, until garbage is collected
-            call(entry)
-
-        waiter = Waiter(1, callback=resolved)
-        with self._session.reactor.lock:
+        session = self._session
+        with session.reactor.lock:
             if entry.status != PENDING:
                 call(entry)
                 return
             if closely:
-                self._session.reactor.watch_closely()
-            listen(entry, waiter)
-            core.fetch(entry)
-            stalls.waits[waiter] = []
+                session.reactor.watch_closely()
+            stalls = session.core.stalls
+            callback = Callback(call, stalls.waits)
+            listen(entry, callback)
+            session.core.fetch(entry)
             stalls.watch(monotonic())
 
     def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from zmesh.core.records import Entry, Task
 from zmesh.exceptions import GetTimeoutError
-from zmesh.runtime.reactor.waiter import Waiter, listen, unlisten
+from zmesh.runtime.reactor.waiter import Callback, Waiter, listen, unlisten
 from zmesh.wire.messages import PENDING
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class Streams:
             if _is_ready(task, index):
                 self._session.futures.settle_later(future, lambda: self.next_item(task, index, None))
             else:
-                listen(task, Waiter(1, callback=look))
+                listen(task, Callback(look))
 
         with self._reactor.lock:
             look(task)

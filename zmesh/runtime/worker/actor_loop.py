@@ -255,8 +255,10 @@ class ActorLoop:
             now = monotonic()
             for call, outcome in done:
                 core.call_finished(call, *outcome, now)
-            core.server.flush()
-            core.actors.outgoing.end_round()
+            if done:
+                core.server.flush()
+            if core.actors.outgoing.in_round:
+                core.actors.outgoing.end_round()
             if core.effects:
                 reactor.send_out(now)
             reactor.holder = 0
