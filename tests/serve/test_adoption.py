@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from zmesh.serve.running.adoption import HELLO, KEEP, MOVE, Adoption
-from zmesh.serve.running.board import Board
+from zmesh.serve.running.board import STATE, WAITS, Board
 
 
 class Replica:
@@ -61,7 +61,7 @@ def test_a_connection_given_to_a_replica_that_dies_before_it_reads_goes_to_the_n
             client = stack.enter_context(socket.create_connection(listening.getsockname()))
             connection, _ = listening.accept()
         slot = first.board.take()
-        first.board.begin(slot, 0, 0)
+        first.board.numbers(slot)[STATE] = WAITS
         first.tell(KEEP, slot, connection.fileno(), first.path)
         connection.close()
         door.replicas("app", [second.path, third.path])

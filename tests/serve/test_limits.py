@@ -525,3 +525,23 @@ def test_the_door_hears_of_a_connection_as_it_is_accepted_and_finds_it_on_the_bo
     monkeypatch.setattr(web.WebServer, "_accept", lambda self: (accept(self), steps.append("the loop goes on")))
     asyncio.run(clients())
     assert steps == [board.WAITS, "the loop goes on"]
+
+
+def test_the_files_of_large_requests_have_a_limit_and_end_with_them(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(board, "LARGE_BYTES_MAX", 500_000)
+
+    async def kept(request: Any) -> Any:
+        slot = board.read(str(tmp_path / "replica.board"), [1])[1]
+        return [slot.state, slot.data.endswith(await request.body())]
+
+    async def clients() -> None:
+        async with serving(tmp_path, kept) as connect:
+            client = await connect()
+            for size in (400_000, 600_000, 400_000):
+                found = json.loads((await ask(client, "PUT / HTTP/1.1", random.randbytes(size)))[2])
+                assert found == ([board.AGAIN, True] if size < 500_000 else [board.CUT, False])
+                assert not list(tmp_path.glob("replica.board.*"))
+
+    asyncio.run(clients())

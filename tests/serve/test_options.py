@@ -1,8 +1,12 @@
 """What the options of a deployment do to real replicas, and what updates do."""
 
 import asyncio
+import contextlib
+import hashlib
+import http.client
 import os
 import pathlib
+import random
 import signal
 import socket
 import threading
@@ -311,3 +315,21 @@ def test_a_certificate_that_cannot_be_used_is_named_before_the_port_opens(tmp_pa
         serve.start(http_options={"ssl_certfile": str(path), "ssl_keyfile": str(tmp_path / "shop.key")})
     with pytest.raises(zmesh.exceptions.ConfigError, match=r"shop\.pem.*PEM"):
         serve.start(http_options={"ssl_certfile": str(path)})
+
+
+@pytest.mark.parametrize("size", [16_400, 3_000_000])
+def test_a_large_request_runs_again_when_its_replica_dies(size: int, tmp_path: pathlib.Path) -> None:
+    async def digest(request: Any) -> Any:
+        body = await request.body()
+        with contextlib.suppress(FileExistsError):
+            (tmp_path / request.query_params["try"]).touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
+        return hashlib.sha256(body).hexdigest()
+
+    serve.run(digest)
+    with contextlib.closing(http.client.HTTPConnection(urlsplit(serve.address()).netloc, timeout=60)) as client:
+        for attempt, headers in enumerate(({}, {"expect": "100-continue"})):
+            body = random.Random(attempt).randbytes(size)
+            client.request("PUT", f"/?try={attempt}", body, headers)
+            assert client.getresponse().read().decode() == hashlib.sha256(body).hexdigest()
+            client.auto_open = 0

@@ -20,7 +20,7 @@ import struct
 from collections.abc import Callable
 
 import zmesh.serve.running.board as board
-from zmesh.serve.running.board import AGAIN, FREE, REQUEST_BYTES_MAX, TWICE, WAITS, Slot
+from zmesh.serve.running.board import AGAIN, FREE, ROOM_BYTES, TWICE, WAITS, Slot
 from zmesh.serve.running.exchange import last_answer
 
 HELLO = b"H"  # from a replica: its process, the name of its application, and the socket that listens if it has it
@@ -30,9 +30,10 @@ MOVE = b"M"  # a connection should go to another replica, with the bytes that we
 CONNECTION = b"C"  # to a replica: a connection, with the bytes that were read of its next request
 SECOND_TRY = b"S"  # the same, but a replica has died of that request
 SEND_S = 0.5  # a socket takes ten messages before its owner has to read them (net.unix.max_dgram_qlen)
-MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + 1024
+MESSAGE_BYTES_MAX = ROOM_BYTES + 1024  # a longer one is sent as a file
 
 _log = logging.getLogger("zmesh.serve")
+_IN_FILE = b"@"  # the message is in the file whose descriptor comes last
 _SLOT = struct.Struct("<I")
 _LOST = last_answer("502 Bad Gateway", "the process that had this request died. The request may have run")
 
@@ -46,7 +47,34 @@ def give(path: str, connection: int, head: bytes, kind: bytes = CONNECTION) -> N
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.settimeout(SEND_S)
         sender.connect(path)
-        socket.send_fds(sender, [kind, head], [connection])
+        _send(sender, kind + head, [connection])
+
+
+def _send(sender: socket.socket, message: bytes, descriptors: list[int]) -> None:
+    if len(message) <= MESSAGE_BYTES_MAX:
+        socket.send_fds(sender, [message], descriptors)
+        return
+    with open(os.memfd_create("request"), "wb") as file:
+        file.write(message)
+        file.seek(0)
+        socket.send_fds(sender, [_IN_FILE], [*descriptors, file.fileno()])
+
+
+def receive(inbox: socket.socket) -> tuple[bytes, list[int]]:
+    """Return the next message of a socket, and the descriptors that came with it. Without room for these it is b"".
+
+    Raises:
+        BlockingIOError: there is none.
+    """
+    message, descriptors, flags, _ = socket.recv_fds(inbox, MESSAGE_BYTES_MAX, 2)
+    if message != _IN_FILE:
+        return message, descriptors
+    if flags & socket.MSG_CTRUNC:
+        for descriptor in descriptors:
+            os.close(descriptor)
+        return b"", []
+    with open(descriptors.pop(), "rb") as file:
+        return file.read(), descriptors
 
 
 class Adoption:
@@ -97,7 +125,9 @@ class Adoption:
     def _receive(self) -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
-                data, descriptors, *_ = socket.recv_fds(self._inbox, MESSAGE_BYTES_MAX, 2)
+                data, descriptors = receive(self._inbox)
+                if not data:
+                    continue
                 text, _, head = data[1 + _SLOT.size :].partition(b"\0")
                 kind, (slot,), path = data[:1], _SLOT.unpack_from(data, 1), text.decode()
                 if kind == HELLO and descriptors:
@@ -159,8 +189,8 @@ class Adoption:
                 connection = self._take(key)
                 assert connection is not None
                 self._settle(app, connection, slots[key[1]])
-            for name in (path, f"{path}.board"):
-                os.unlink(name)
+            board.remove(f"{path}.board")
+            os.unlink(path)
         for key in keys:
             self._drop(key)
         for inode, (receiver, app, connection, head, kind) in list(self._given.items()):
@@ -180,14 +210,14 @@ class Adoption:
         size = received - slot.received
         if slot.whole and sent == slot.whole:
             self._pass_on(app, connection, b"", CONNECTION)
-        elif sent == slot.sent and slot.state in (WAITS, AGAIN) and size <= REQUEST_BYTES_MAX:
+        elif sent == slot.sent and slot.state in (WAITS, AGAIN) and size <= len(slot.data):
             self._pass_on(app, connection, slot.data[:size], SECOND_TRY if slot.state == AGAIN else CONNECTION)
         else:
             self._give_up(app, connection, slot.data, begun=sent != slot.sent)
 
     def _give_up(self, app: str, connection: socket.socket, request: bytes, *, begun: bool) -> None:
         """Cut a connection, and say why unless an answer has begun."""
-        line = request.partition(b"\r\n")[0].decode("latin-1")
+        line = request[:ROOM_BYTES].partition(b"\r\n")[0].decode("latin-1")
         _log.error("a replica of %s has died with the request %r", app, line)
         with contextlib.suppress(OSError):
             if not begun:
@@ -289,8 +319,7 @@ class Protection:
         """This replica ends in good order."""
         self._loop.remove_writer(self._door.fileno())
         self._door.close()
-        with contextlib.suppress(OSError):
-            os.unlink(f"{self._path}.board")
+        board.remove(f"{self._path}.board")
 
     def _say(self) -> None:
         """Tell the door what it has room for, and the rest when it has more."""
@@ -309,4 +338,4 @@ class Protection:
             self._unsaid.clear()
 
     def _tell(self, kind: bytes, slot: int, descriptors: list[int], text: str, head: bytes = b"") -> None:
-        socket.send_fds(self._door, [kind, _SLOT.pack(slot), text.encode(), b"\0", head], descriptors)
+        _send(self._door, b"".join([kind, _SLOT.pack(slot), text.encode(), b"\0", head]), descriptors)

@@ -5,10 +5,13 @@ is no moment at which bytes have left the kernel and are not here. How many came
 
     state, bytes received before the request, bytes sent before its answer, bytes sent once that is whole, the request
 
-The first slot has the number of free places, for other replicas to read.
+What a request has beyond its slot lies in a file of its own, which is written after each read. The first slot has the
+number of free places, for other replicas to read.
 """
 
+import contextlib
 import fcntl
+import glob
 import mmap
 import os
 import socket
@@ -19,10 +22,11 @@ SLOT_BYTES = 16 * 1024
 SLOTS_MAX = 4096  # connections of a replica; the pages of a slot exist once they are used
 TWICE = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")  # may run again. Source: RFC 9110, 9.2.2
 FREE, WAITS, AGAIN, ONCE, CUT = range(5)  # see Slot.state
-_HEAD = struct.Struct("<QQQQ")
-_NUMBER = struct.Struct("<Q")
-_STATE_AT, _WHOLE_AT = 0, 24
-REQUEST_BYTES_MAX = SLOT_BYTES - _HEAD.size
+LARGE_BYTES_MAX = 64 * 1024 * 1024  # of all files of one replica, which mostly lie in memory
+STATE, RECEIVED, SENT, WHOLE = range(4)  # the numbers at the beginning of a slot
+_HEAD = struct.Struct("QQQQ")
+_NUMBER = struct.Struct("Q")
+ROOM_BYTES = SLOT_BYTES - _HEAD.size
 _SIOCINQ, _SIOCOUTQ = 0x541B, 0x5411  # Source: tcp(7); bytes not read yet, and written but not acknowledged yet
 _COUNTS = struct.Struct("<QQ")  # bytes acknowledged, bytes received
 _COUNTS_AT = 120  # Source: linux/tcp.h, struct tcp_info
@@ -65,6 +69,9 @@ class Board:
             os.close(descriptor)
         self._view = memoryview(self._memory)
         self._free = list(range(SLOTS_MAX - 1, 0, -1))
+        self._path = path
+        self._large: dict[int, int] = {}  # {slot: bytes in its file}
+        self._large_bytes = 0  # in all
 
     def take(self) -> int:
         """Return a free slot; 0 if there is none."""
@@ -74,21 +81,35 @@ class Board:
         """Return the memory for the bytes of a request."""
         return self._view[slot * SLOT_BYTES + _HEAD.size : (slot + 1) * SLOT_BYTES]
 
-    def begin(self, slot: int, received: int, sent: int) -> None:
-        """The next byte that the connection receives begins a request."""
-        _HEAD.pack_into(self._memory, slot * SLOT_BYTES, WAITS, received, sent, 0)
+    def numbers(self, slot: int) -> memoryview:
+        """Return the numbers of a slot, to be written at STATE, RECEIVED, SENT and WHOLE; see Slot."""
+        return self._view[slot * SLOT_BYTES : slot * SLOT_BYTES + _HEAD.size].cast("Q")
 
-    def change(self, slot: int, state: int) -> None:
-        """The request of a connection is in another state."""
-        _NUMBER.pack_into(self._memory, slot * SLOT_BYTES + _STATE_AT, state)
+    def append(self, slot: int, data: bytes | memoryview) -> bool:
+        """Add to a request that has filled its slot, and return whether there was room."""
+        if self._large_bytes + len(data) > LARGE_BYTES_MAX:
+            return False
+        self._large[slot] = self._large.get(slot, 0) + len(data)
+        self._large_bytes += len(data)
+        with contextlib.suppress(OSError), open(f"{self._path}.{slot}", "ab", buffering=0) as file:
+            return file.write(data) == len(data)
+        return False  # the disk is full, or there is no descriptor
 
-    def answer(self, slot: int, whole: int) -> None:
-        """The rest of the answer leaves now: then the connection has sent so many bytes."""
-        _NUMBER.pack_into(self._memory, slot * SLOT_BYTES + _WHOLE_AT, whole)
+    def rest(self, slot: int) -> bytes:
+        """Return what was appended."""
+        return _rest(self._path, slot)
+
+    def drop_rest(self, slot: int) -> None:
+        """Remove what was appended."""
+        if slot in self._large:
+            self._large_bytes -= self._large.pop(slot)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(f"{self._path}.{slot}")
 
     def release(self, slot: int) -> None:
         """The connection is gone."""
-        self.change(slot, FREE)
+        self.numbers(slot)[STATE] = FREE
+        self.drop_rest(slot)
         self._free.append(slot)
 
     def tell_places(self, number: int) -> None:
@@ -116,8 +137,21 @@ def read(path: str, slots: list[int]) -> dict[int, Slot]:
         for slot in slots:
             file.seek(slot * SLOT_BYTES)
             state, received, sent, whole = _HEAD.unpack(file.read(_HEAD.size))
-            found[slot] = Slot(state, received, sent, whole, file.read(REQUEST_BYTES_MAX))
+            found[slot] = Slot(state, received, sent, whole, file.read(ROOM_BYTES) + _rest(path, slot))
     return found
+
+
+def remove(path: str) -> None:
+    """Remove a board with its files."""
+    for name in glob.glob(f"{glob.escape(path)}*"):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(name)
+
+
+def _rest(path: str, slot: int) -> bytes:
+    with contextlib.suppress(FileNotFoundError), open(f"{path}.{slot}", "rb") as file:
+        return file.read()
+    return b""
 
 
 def counts(connection: socket.socket) -> tuple[int, int]:

@@ -105,7 +105,7 @@ class Exchange:
         *("is_disconnected", "_complete", "_news", "_head", "_left", "_is_stream", "_is_chunked", "_spool"),
     )
 
-    def __init__(self, connection: "Connection", scope: dict[str, Any], *, stays: bool) -> None:
+    def __init__(self, connection: "Connection", scope: dict[str, Any], stays: bool) -> None:
         self.scope = scope
         self.request_id = b""
         self.status = 0
@@ -128,8 +128,9 @@ class Exchange:
     def add(self, body: bytes) -> None:
         """Take in a part of the body."""
         if not self._complete:
-            self._body = self._body + body if self._body else body
-            self._tell()
+            self._body += body
+            if self._news is not None:
+                self._news.set()
 
     @property
     def held_bytes(self) -> int:
@@ -140,7 +141,7 @@ class Exchange:
         """Tell the client to send it, if it waits for that."""
         if self.continues:
             self.continues = False
-            self._connection.write(b"HTTP/1.1 100 Continue\r\n\r\n", whole=False)
+            self._connection.ask_for_body()
 
     def put_aside(self, bytes_max: int) -> bool:
         """Move what is in memory to a file, before the app runs. Returns False if that would get too large."""
@@ -158,15 +159,13 @@ class Exchange:
     def end_body(self) -> None:
         """The body is whole."""
         self.is_ready, self.continues = True, False
-        self._tell()
+        if self._news is not None:
+            self._news.set()
 
     def disconnect(self) -> None:
         """The client has left."""
         self.is_disconnected = True
         self._drop_spool()
-        self._tell()
-
-    def _tell(self) -> None:
         if self._news is not None:
             self._news.set()
 
@@ -257,7 +256,8 @@ class Exchange:
         self._connection.write(data, whole=True)
         if self._spool is not None:
             self._drop_spool()
-        self._tell()
+        if self._news is not None:
+            self._news.set()
         self._connection.answered(stays=self._stays)
 
     def _begin(self, status: int, headers: Any) -> None:

@@ -32,7 +32,9 @@ class Places:
         """Take a place if one is free, and return whether that was so."""
         if self.free <= 0:
             return False
-        self._change(1)
+        self.free -= 1
+        for listener in self.listeners:
+            listener()
         return True
 
     async def take(self, *, may_leave: bool = False) -> None:
@@ -66,7 +68,9 @@ class Places:
             if not turn.done():
                 turn.set_result(None)
                 break
-        self._change(-1)
+        self.free += 1
+        for listener in self.listeners:
+            listener()
 
     def send_away(self, number: int) -> None:
         """Let so many of the requests that wait run on another host, those that came first."""

@@ -7,12 +7,13 @@ were read, so the other one answers the client directly.
 import asyncio
 import functools
 from collections import deque
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 import httptools
 
-from zmesh.serve.running.board import TWICE
+from zmesh.serve.running.board import AGAIN, ONCE, SENT, STATE, TWICE, WHOLE
 from zmesh.serve.running.exchange import Exchange, last_answer
 from zmesh.serve.running.trace import Trace
 
@@ -45,13 +46,12 @@ class Connection(asyncio.BufferedProtocol):
         self.server = server
         self.loop = server.loop
         self.transport: Any = None
-        self.trace = Trace(server.protection)
+        self.trace = Trace(server.protection, server.buffer)
         self.drained: asyncio.Event | None = None
         self._parser = _parser_of(self)
         self._first = head
         self._second_try = second_try
         self._moved = bool(head)  # the request came from another replica, and stays
-        self._buffer = server.buffer
         self._about: dict[str, Any] = {}  # what all requests have in common; see the scope of ASGI
         self._url = b""
         self._headers: list[tuple[bytes, bytes]] = []
@@ -86,8 +86,9 @@ class Connection(asyncio.BufferedProtocol):
             "client": told["peername"] and tuple(told["peername"][:2]),
             "scheme": "http" if transport.get_extra_info("sslcontext") is None else "https",
             "root_path": "",
+            **dict.fromkeys(("http_version", "method", "path", "raw_path", "query_string", "headers", "state")),
         }
-        self._rested_s = self.loop.time()
+        self._rested_s = monotonic()
         self._idle = self.loop.call_later(min(READ_S, self.server.keep_alive_s), self._look_if_idle)
         if self._first:
             self._take_in(self._first)
@@ -116,13 +117,11 @@ class Connection(asyncio.BufferedProtocol):
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return where the socket should read to."""
         del sizehint
-        self._buffer = self.trace.room() or self.server.buffer
-        return self._buffer
+        return self.trace.room
 
     def buffer_updated(self, nbytes: int) -> None:
         """The socket has read."""
-        self.trace.came(nbytes)
-        self._take_in(self._buffer[:nbytes])
+        self._take_in(self.trace.came(nbytes))
 
     def _take_in(self, data: bytes | memoryview) -> None:
         """Take in what was read."""
@@ -142,11 +141,12 @@ class Connection(asyncio.BufferedProtocol):
             return
         if self._between:
             self._rest()
-        elif self._framing_bytes > HEAD_BYTES_MAX:
+            return
+        if self._framing_bytes > HEAD_BYTES_MAX:
             self._refuse("431 Request Header Fields Too Large", f"the headers may have {HEAD_BYTES_MAX} bytes")
         elif self._slow is None:
             self._slow = self.loop.call_later(READ_S, self._look_at_clock)
-        if not self._between and self._unanswered:
+        if self._unanswered:
             self._await_body()
 
     def _await_body(self) -> None:
@@ -179,7 +179,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _look_if_idle(self) -> None:
         """Close a connection on which nothing has happened for a while; at the first look if nothing ever has."""
-        left = self._rested_s + self.server.keep_alive_s - self.loop.time()
+        left = self._rested_s + self.server.keep_alive_s - monotonic()
         is_unused = not self._url and not self.trace.sent  # which counts the answers of other replicas, too
         if (left <= 0 or is_unused) and self._between and not self._unanswered:
             self.transport.close()
@@ -233,46 +233,41 @@ class Connection(asyncio.BufferedProtocol):
             self._refuse("431 Request Header Fields Too Large", f"the headers may have {HEAD_BYTES_MAX} bytes")
             return
         self._framing_bytes = 0
-        other = self.server.elsewhere(self._url) if self.trace.is_whole else None  # else the server relays it
+        scope = self._scope()
+        other = self.server.elsewhere(scope["path"]) if self.trace.is_whole else None  # else the server relays it
         if other is None:
             self._in_head = False
             if self._parser.should_upgrade():  # so says also CONNECT, without this header
                 self._wants = next((value.lower() for name, value in self._headers if name == b"upgrade"), b"")
             if self._wants:
                 self._read = None
-            else:
-                self._expect(self._scope())
+                return
+            self._read = Exchange(self, scope, self._parser.should_keep_alive() and scope["http_version"] != "1.0")
+            self._unanswered.append(self._read)
+            if len(self._unanswered) > 1:
+                self._pause(yes=True)  # until those before are answered
         elif other:
             self.pass_on(other)
         else:
             self._gone = True
             self.transport.pause_reading()
-            self._task = self.loop.create_task(self._wait_for_replica(self._url))
+            self._task = self.loop.create_task(self._wait_for_replica(scope["path"]))
 
     def _scope(self) -> dict[str, Any]:
         path, _, query = self._url.partition(b"?")
-        if not path.startswith(b"/"):  # a whole URL, as for a proxy
+        if path[:1] != b"/":  # a whole URL, as for a proxy
             parsed = httptools.parse_url(self._url)
             path, query = parsed.path or b"/", parsed.query or b""
         text = path.decode("ascii")
-        return {
-            **self._about,
-            "http_version": self._parser.get_http_version(),
-            "method": self._parser.get_method().decode("ascii"),
-            "path": unquote(text) if "%" in text else text,
-            "raw_path": path,
-            "query_string": query,
-            "headers": self._headers,
-            "state": self.server.app_state.copy(),
-        }
-
-    def _expect(self, scope: dict[str, Any]) -> None:
-        """Expect the body of a request."""
-        stays = self._parser.should_keep_alive() and scope["http_version"] != "1.0"
-        self._read = Exchange(self, scope, stays=stays)
-        self._unanswered.append(self._read)
-        if len(self._unanswered) > 1:
-            self._pause(yes=True)  # until those before are answered
+        scope = self._about.copy()
+        scope["http_version"] = self._parser.get_http_version()
+        scope["method"] = self._parser.get_method().decode()
+        scope["path"] = unquote(text) if "%" in text else text
+        scope["raw_path"] = path
+        scope["query_string"] = query
+        scope["headers"] = self._headers
+        scope["state"] = self.server.app_state.copy()
+        return scope
 
     def on_body(self, body: bytes) -> None:
         """Read a part of a body."""
@@ -339,15 +334,25 @@ class Connection(asyncio.BufferedProtocol):
         """
         if self._gone:
             raise asyncio.CancelledError
+        trace = self.trace
+        if trace.is_whole:
+            trace.is_whole = False
+            again = not self._second_try and (self.server.idempotent or method in TWICE)
+            trace.numbers[STATE] = AGAIN if again else ONCE
+
+    def ask_for_body(self) -> None:
+        """Tell the client to send the body. That is no part of the answer, so another replica may still give that."""
+        self.write(b"HTTP/1.1 100 Continue\r\n\r\n", whole=False)
         if self.trace.is_whole:
-            self.trace.runs(again=not self._second_try and (self.server.idempotent or method in TWICE))
+            self.trace.numbers[SENT] = self.trace.sent
 
     def write(self, data: bytes, *, whole: bool) -> None:
         """Write a part of an answer: the last one if that is `whole` then."""
         if not self.transport.is_closing():  # else the client has left, which the loop will tell
-            self.trace.sent += len(data)
+            trace = self.trace
+            trace.sent += len(data)
             if whole:
-                self.trace.answers()
+                trace.numbers[WHOLE] = trace.sent
             self.transport.write(data)
 
     def answered(self, *, stays: bool) -> None:
@@ -358,9 +363,10 @@ class Connection(asyncio.BufferedProtocol):
             self._watch_client()
         if not stays:
             self._close()
-        if not stays or self.transport.is_closing():
             return
-        self._rested_s = self.loop.time()
+        if self.transport.is_closing():
+            return
+        self._rested_s = monotonic()
         if self._paused:
             self.read_on()
         if self._unanswered:
@@ -463,9 +469,9 @@ class Connection(asyncio.BufferedProtocol):
             self._gone = False
             self._refuse("503 Service Unavailable", "the replica that should answer is not there")
 
-    async def _wait_for_replica(self, url: bytes) -> None:
+    async def _wait_for_replica(self, path: str) -> None:
         """Keep a request until the application that answers it has a replica."""
-        other = await self.server.first_replica(url)
+        other = await self.server.first_replica(path)
         self._gone = False
         if other:
             self.pass_on(other)

@@ -6,7 +6,9 @@ from typing import Any
 
 import zmesh.serve.running.board as board
 from zmesh.serve.running.adoption import Protection
-from zmesh.serve.running.board import AGAIN, CUT, ONCE, REQUEST_BYTES_MAX
+from zmesh.serve.running.board import CUT, RECEIVED, ROOM_BYTES, SENT, STATE, WAITS, WHOLE
+
+_NOWHERE = memoryview(bytearray(32)).cast("Q")
 
 
 class Trace:
@@ -14,19 +16,23 @@ class Trace:
 
     Without a protection, or a free slot, it keeps nothing, and the connection ends with the process.
 
+    Args:
+        spare: memory for the bytes that have no room on the board.
+
     Attributes:
         slot: on the board; 0: none.
+        numbers: of the slot; without one, such that nobody reads.
+        room: the memory into which the socket should read.
         sent: bytes that were written since the connection began, or are written now.
         is_whole: all bytes of the request are here, and it has not begun to run: another replica may have it.
     """
 
-    def __init__(self, protection: Protection | None) -> None:
+    def __init__(self, protection: Protection | None, spare: memoryview) -> None:
         self._protection = protection
-        self._room: memoryview = memoryview(b"")
+        self._spare = spare
         self._filled = 0  # bytes of the request that were read
         self._received = self.sent = 0  # bytes since the connection began
-        self.slot = 0
-        self.is_whole = False
+        self._lose()
 
     def begin(self, connection: socket.socket, head: bytes | None) -> None:
         """The connection is there. Another process had it before, and has read `head`, if that is not None."""
@@ -34,59 +40,64 @@ class Trace:
             return
         self.slot = self._protection.board.take()
         if self.slot:
-            self._room = self._protection.board.room(self.slot)
+            self.numbers, self._whole_room = self._board.numbers(self.slot), self._board.room(self.slot)
             if head is not None:
                 self._received, self.sent = board.counts(connection)
                 self._received -= len(head)
             self.next_request()
             if head:
-                self._room[: len(head)] = head
-                self.came(len(head))
+                first = head[:ROOM_BYTES]
+                self.room[: len(first)] = first
+                self.came(len(first))
+                self._received += len(head) - len(first)
+                self._append(head[ROOM_BYTES:])
         self._protection.keep(connection.fileno(), self.slot)  # last, as the door cuts one whose slot says nothing
+
+    @property
+    def _board(self) -> board.Board:
+        assert self._protection is not None, "there is a slot"
+        return self._protection.board
 
     def next_request(self) -> None:
         """The next byte begins a request."""
         if self.slot:
-            assert self._protection is not None
+            numbers = self.numbers
+            numbers[RECEIVED] = self._received
+            numbers[SENT] = self.sent
+            numbers[STATE] = WAITS
+            numbers[WHOLE] = 0  # last: until here the door sees an answer that is whole
+            if self._filled == ROOM_BYTES:
+                self._board.drop_rest(self.slot)
             self._filled = 0
+            self.room = self._whole_room
             self.is_whole = True
-            self._protection.board.begin(self.slot, self._received, self.sent)
 
-    def room(self) -> memoryview | None:
-        """Return the memory into which the socket should read; None: any."""
-        return self._room[self._filled :] if self._filled < len(self._room) else None
-
-    def came(self, number: int) -> None:
-        """So many bytes were read."""
+    def came(self, number: int) -> memoryview:
+        """So many bytes were read into `room`. Return them."""
+        room = self.room
         self._received += number
-        self._filled += number
-        if self._filled > REQUEST_BYTES_MAX and self.is_whole:
+        if room is self._spare:
+            self._append(room[:number])
+        else:
+            self._filled += number
+            self.room = room[number:] or self._spare
+        return room[:number]
+
+    def _append(self, data: bytes | memoryview) -> None:
+        if data and self.is_whole and not self._board.append(self.slot, data):
             self.mix()
 
     def mix(self) -> None:
-        """The memory does not have one whole request."""
-        self._change(CUT)
-
-    def runs(self, *, again: bool) -> None:
-        """The request begins to run."""
-        if self.is_whole:
-            self._change(AGAIN if again else ONCE)
-
-    def _change(self, state: int) -> None:
+        """The board does not have one whole request."""
         self.is_whole = False
+        self.numbers[STATE] = CUT
         if self.slot:
-            assert self._protection is not None
-            self._protection.board.change(self.slot, state)
+            self._board.drop_rest(self.slot)
 
     def request(self) -> bytes:
         """Return what was read of the request."""
-        return bytes(self._room[: self._filled])
-
-    def answers(self) -> None:
-        """The last bytes of the answer leave now."""
-        if self.slot:
-            assert self._protection is not None
-            self._protection.board.answer(self.slot, self.sent)
+        first = bytes(self._whole_room[: self._filled])
+        return first + self._board.rest(self.slot) if self._filled == ROOM_BYTES else first
 
     def forget(self) -> None:
         """The connection cannot go on elsewhere."""
@@ -103,7 +114,8 @@ class Trace:
             self._lose()
 
     def _lose(self) -> None:
-        self.slot, self.is_whole, self._room = 0, False, memoryview(b"")
+        self.slot, self.is_whole = 0, False
+        self.numbers, self.room, self._whole_room = _NOWHERE, self._spare, memoryview(b"")
 
     def end(self, transport: Any) -> None:
         """The connection is closed here. The door's duplicate would keep it open."""

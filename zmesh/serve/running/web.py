@@ -18,13 +18,14 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 import zmesh.serve.context as context
+import zmesh.serve.running.adoption as adoption
 from zmesh.exceptions import MeshError
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.context import RequestContext
 from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, ElsewhereError, RayServeException
 from zmesh.serve.hosts import relay
 from zmesh.serve.router import Router, liking, this_host
-from zmesh.serve.running.adoption import MESSAGE_BYTES_MAX, SECOND_TRY, Protection, give
+from zmesh.serve.running.adoption import SECOND_TRY, Protection, give
 from zmesh.serve.running.board import TWICE, free_places
 from zmesh.serve.running.door import KNOCK, LISTEN, NEWS
 from zmesh.serve.running.exchange import Exchange, log_failure
@@ -201,7 +202,7 @@ class WebServer:
     def _receive(self) -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
-                data, descriptors, *_ = socket.recv_fds(self._inbox, MESSAGE_BYTES_MAX, 1)
+                data, descriptors = adoption.receive(self._inbox)
                 if descriptors:
                     self._received(data, descriptors)
 
@@ -271,18 +272,15 @@ class WebServer:
         """Return the route with the longest prefix of a path."""
         if self._router.table is not self._table:
             self._refresh()
+        routes = self._routes
         path = path[: self._prefix_max + 1]  # a client may send thousands of slashes
-        while path and path not in self._routes:
+        while path not in routes and path:
             path = path.rpartition("/")[0]
-        return self._routes.get(path)
+        return routes.get(path)
 
-    def elsewhere(self, url: bytes) -> str | None:
-        """Return the socket of a replica of another application, if that has to answer a URL; "" if it has none yet."""
-        if self._router.table is not self._table:
-            self._refresh()
-        if len(self._routes) <= 1:
-            return None
-        route = self._find(url.decode("latin-1").partition("?")[0])
+    def elsewhere(self, path: str) -> str | None:
+        """Return the socket of a replica of another application, if that answers a path; "" if it has none yet."""
+        route = self._find(path)
         if route is None or route[1] == self._app:
             return None
         if not route[2]:
@@ -290,16 +288,16 @@ class WebServer:
         self._turn += 1
         return route[2][self._turn % len(route[2])]
 
-    async def first_replica(self, url: bytes) -> str | None:
-        """Let the application that answers a URL start a replica, and return its socket; "" after a time."""
-        route = self._find(url.decode("latin-1").partition("?")[0])
+    async def first_replica(self, path: str) -> str | None:
+        """Let the application that answers a path start a replica, and return its socket; "" after a time."""
+        route = self._find(path)
         if route is None:
             return None
         entry = self._router.table[route[1]]
         entry["keeper"].loaded.remote(entry["ingress"], KNOCK, 1)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(START_S):
-                while (found := self.elsewhere(url)) == "":
+                while (found := self.elsewhere(path)) == "":
                     await self._router.next_table()
                 return found
         return None
