@@ -219,3 +219,25 @@ def test_a_constructor_may_ask_the_deployments_of_its_version() -> None:
     for version in (1, 2):
         model = serve.deployment(lambda version=version: version).bind()
         assert serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result() == version
+
+
+def test_a_plain_constructor_may_wait_for_answers_and_still_has_the_event_loop() -> None:
+    class Warm:
+        def __init__(self, model: Any) -> None:
+            self.model = model
+            self.seen = model.remote(model.remote(1)).result()
+            self.later = model.remote(10)
+            self.task = asyncio.get_running_loop().create_task(self.ask(20))
+
+        async def ask(self, number: int) -> Any:
+            return await self.model.remote(number)
+
+        async def __call__(self) -> Any:
+            with pytest.raises(RuntimeError, match="would stop the event loop"):
+                self.later.result()
+            return [self.seen, await self.later, await self.task, await self.ask(30), await self.ask(40)]
+
+    for step in (1, 2):
+        model = serve.deployment(lambda number, step=step: number + step).bind()
+        found = serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result()
+        assert found == [1 + 2 * step, 10 + step, 20 + step, 30 + step, 40 + step]

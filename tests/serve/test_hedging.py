@@ -51,9 +51,9 @@ class Replicas:
         self.targets.update({"replicas": found, "idempotent": idempotent, "ongoing_max": 5}, "")
         self.targets.hedging["method"] = having_seen(*[0.0] * 20)
 
-    def ask(self, actor: str) -> Any:
-        self.asked[actor] = asyncio.get_running_loop().create_future()
-        return self.asked[actor]
+    def ask(self, target: router.Target) -> Any:
+        self.asked[target.actor] = asyncio.get_running_loop().create_future()
+        return self.asked[target.actor]
 
     async def request(self) -> "asyncio.Task[Any]":
         task = asyncio.create_task(self.targets.hedged(self.ask, "", "method"))

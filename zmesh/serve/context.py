@@ -88,7 +88,7 @@ class RequestContext(NamedTuple):
 @dataclass(slots=True)
 class _Here:
     replica: ReplicaContext | None = None
-    keeper: Any = None  # of the replica, while that starts: no door knows its version yet
+    keeper: Any = None  # of the replica: it knows the version of that before any door does
 
 
 here = _Here()

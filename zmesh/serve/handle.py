@@ -108,8 +108,9 @@ class DeploymentHandle:
         """
         options = self._options
         about = context.request.get()
-        request_id = about.request_id or f"{random.getrandbits(128):032x}"
-        about = RequestContext(request_id, options.multiplexed_model_id, about.repeatable)
+        if not about.request_id or about.model_id != options.multiplexed_model_id:
+            request_id = about.request_id or f"{random.getrandbits(128):032x}"
+            about = RequestContext(request_id, options.multiplexed_model_id, about.repeatable)
         here = local.find(self.app_name, self.deployment_name)
         if options.stream:
             if here is not None:
@@ -127,9 +128,10 @@ class DeploymentHandle:
 
     async def _targets(self) -> Targets:
         """Return the replicas, which the handle remembers while the deployment is there."""
-        if self._known is None or self._known.gone:
-            self._known = await (await router.router(self._host)).targets(self.app_name, self.deployment_name)
-        return self._known
+        known = self._known
+        if known is None or known.gone or known.loop is not asyncio.get_running_loop():
+            known = self._known = await (await router.router(self._host)).targets(self.app_name, self.deployment_name)
+        return known
 
     async def _call(self, args: Any, kwargs: Any, about: RequestContext) -> Any:
         args, kwargs = await values_of(args, kwargs)
@@ -139,17 +141,17 @@ class DeploymentHandle:
             return await targets.hedged(ask, self._sticky, self._options.method_name)
         return await targets.call(ask, self._sticky, again=about.repeatable or None)
 
-    def _asking(self, args: Any, kwargs: Any, about: RequestContext) -> Callable[[Any], Any]:
+    def _asking(self, args: Any, kwargs: Any, about: RequestContext) -> router.Ask:
         """Return what makes the call of a replica."""
         method = self._options.method_name
-        return lambda actor: actor.call.remote(method, *about, *args, **kwargs)
+        return lambda target: target.call.remote(method, *about, *args, **kwargs)
 
     async def _stream(self, args: Any, kwargs: Any, about: RequestContext) -> AsyncIterator[Any]:
         args, kwargs = await values_of(args, kwargs)
         targets = await self._targets()
 
-        def ask(actor: Any) -> Any:
-            call = actor.stream.options(generator_backpressure=router.STREAM_AHEAD)
+        def ask(target: router.Target) -> Any:
+            call = target.actor.stream.options(generator_backpressure=router.STREAM_AHEAD)
             return call.remote(self._options.method_name, *about, *args, **kwargs)
 
         async for item in targets.stream(ask, self._sticky, again=about.repeatable or None):
@@ -188,7 +190,7 @@ class DeploymentResponse:
             self._task = asyncio.run_coroutine_threadsafe(steps, self._loop)
 
     def result(self, timeout_s: float | None = None, **others: Any) -> Any:
-        """Wait for the value and return it. Not in an event loop, which would stand still.
+        """Wait for the value and return it. Not in an event loop, which would stand still, but in `__init__`.
 
         Raises:
             TimeoutError: it took longer; the request goes on.
@@ -196,7 +198,7 @@ class DeploymentResponse:
             Exception: what the user's code raised.
         """
         timeout_s = others.pop("_timeout_s", timeout_s)
-        if home.in_a_loop():
+        if home.would_stop_a_loop():
             raise RuntimeError("result() would stop the event loop: write `await response` instead")
         task = self._task
         if isinstance(task, asyncio.Future):

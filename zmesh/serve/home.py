@@ -20,6 +20,7 @@ _loop: asyncio.AbstractEventLoop | None = None
 _pid = 0
 _of_replica: Any = None  # the same loop as the actor has it
 _threads: ThreadPoolExecutor | None = None
+_constructs: asyncio.AbstractEventLoop | None = None  # the event loop in which a plain constructor runs now
 
 
 def loop() -> asyncio.AbstractEventLoop:
@@ -42,15 +43,32 @@ def settle_here(threads: int) -> None:
         _threads = ThreadPoolExecutor(threads, thread_name_prefix="serve")
 
 
-def in_replica() -> Any:
-    """Return the ActorLoop of the replica if the caller runs in that, else None."""
-    running = asyncio._get_running_loop()  # which is None in a fork
-    return _of_replica if running is not None and running is _loop else None
+def in_replica(used: asyncio.AbstractEventLoop) -> Any:
+    """Return the ActorLoop of the replica if that is the loop `used`, and the caller runs in it, else None."""
+    return _of_replica if used is _loop and used is asyncio._get_running_loop() else None  # None in a fork
 
 
 def in_a_loop() -> bool:
     """Return whether the caller runs in an event loop, and so must not wait."""
     return asyncio._get_running_loop() is not None
+
+
+def would_stop_a_loop() -> bool:
+    """Return whether the caller runs in an event loop, and is no plain constructor of a replica, which may wait."""
+    running = asyncio._get_running_loop()
+    return running is not None and running is not _constructs
+
+
+@contextlib.contextmanager
+def constructing() -> Iterator[None]:
+    """Let a plain constructor wait for answers. That is before `settle_here`, so a thread sends its requests."""
+    global _constructs
+    _constructs = asyncio.get_running_loop()
+    try:
+        with may_wait():
+            yield
+    finally:
+        _constructs = None
 
 
 def run(steps: "Coroutine[Any, Any, T]", timeout_s: float | None = None) -> T:
@@ -76,7 +94,7 @@ def may_wait() -> Iterator[None]:
     """Let `get` wait in the event loop of a replica without a warning, as it is for something short, or for nobody."""
     process = api.auto_init().in_actor()
     loop = None if process is None else process.loop
-    if loop is None:
+    if loop is None or loop.may_wait:
         yield
         return
     loop.may_wait = True

@@ -5,6 +5,7 @@ The table of replicas comes from the door, which answers when it has changed. Al
 
 import asyncio
 import contextlib
+import functools
 import os
 import random
 from collections import defaultdict, deque
@@ -50,15 +51,27 @@ class Target:
         self.actor = actor
         self.ongoing = 0  # requests of this process
 
+    @functools.cached_property
+    def call(self) -> Any:
+        """The method `call` of the actor, which is faster the second time."""
+        return self.actor.call
+
+
+Ask = Callable[[Target], Any]
+
 
 class Targets:
     """The replicas of one deployment, and the requests that wait for a place in one of them.
 
     Args:
         emptied: called when the last one has died or ends.
+
+    Attributes:
+        loop: the only event loop that may use this.
     """
 
     def __init__(self, name: str, emptied: Callable[[], None] = lambda: None) -> None:
+        self.loop = asyncio.get_running_loop()
         self.name, self._emptied = name, emptied
         self.found: dict[str, Target] = {}  # {tag: replica}
         self.settings: dict[str, Any] = {}  # see Keeper.entry
@@ -140,13 +153,19 @@ class Targets:
 
         For a model it is the same one each time, in any process, if that has a place.
         """
-        free = self._with_place()
         if model:
-            return max(free, key=lambda one: liking(model, one.tag.rpartition("#")[2]), default=None)
-        if len(free) > 1:  # in turns, or all processes that have one request at a time would choose the same
+            return max(self._with_place(), key=lambda one: liking(model, one.tag.rpartition("#")[2]), default=None)
+        found = [*self.found.values()]
+        if len(found) > 1:  # in turns, or all processes that have one request at a time would choose the same
             self._turn += 1
-            free = free[self._turn % len(free) :] + free[: self._turn % len(free)]
-        return min(free, key=lambda one: (one.far != far, one.ongoing), default=None)
+            found = found[self._turn % len(found) :] + found[: self._turn % len(found)]
+        best, limit = None, self.settings.get("ongoing_max", 1)
+        for one in found:
+            if one.ongoing < limit and (
+                best is None or (one.far != far, one.ongoing) < (best.far != far, best.ongoing)
+            ):
+                best = one
+        return best
 
     def _with_place(self) -> list[Target]:
         limit = self.settings.get("ongoing_max", 1)
@@ -156,18 +175,18 @@ class Targets:
         me = runtime_context.get_runtime_context().get_worker_id()
         self.settings["keeper"].loaded.remote(self.settings["name"], me, count)
 
-    def call_nowait(self, ask: Callable[[Any], Any], sticky: str, *, again: bool | None) -> "Request | None":
+    def call_nowait(self, ask: Ask, sticky: str, *, again: bool | None) -> "Request | None":
         """Do what `call` does without a task, which takes two more rounds of the event loop.
 
         Returns:
             None if there is no place, or the caller is not the event loop of a replica: then nothing was sent.
         """
-        loop = home.in_replica()
+        loop = home.in_replica(self.loop)
         target = None if loop is None or self.waiting else self._free(sticky)
         if loop is None or target is None:
             return None
         try:
-            ref = ask(target.actor)
+            ref = ask(target)
         except Exception:  # of pickling the user's arguments: `call` meets it again, and gives it to the response
             return None
         target.ongoing += 1
@@ -177,7 +196,7 @@ class Targets:
 
     async def call(
         self,
-        ask: Callable[[Any], Any],
+        ask: Ask,
         sticky: str = "",
         *,
         again: bool | None = None,
@@ -187,7 +206,7 @@ class Targets:
         """Send a request and return its answer. It goes to another replica if one dies, unless it may have run.
 
         Args:
-            ask: makes the call of a replica, whose actor it gets.
+            ask: makes the call of a replica, which it gets.
             again: it may run twice; None: if those of the deployment may.
             far: other hosts come first.
             failed: the error of a try before.
@@ -196,7 +215,7 @@ class Targets:
         while True:
             target = await self._take(sticky, far=far)
             try:
-                return await ask(target.actor)
+                return await ask(target)
             except RetiredError:
                 self._drop(target)
             except ActorError as error:
@@ -205,7 +224,7 @@ class Targets:
             finally:
                 self._give_back(target)
 
-    async def hedged(self, ask: Callable[[Any], Any], sticky: str, method: str) -> Any:
+    async def hedged(self, ask: Ask, sticky: str, method: str) -> Any:
         """Do what `call` does. If the answer is late, ask a second replica, too, and cancel the slower one.
 
         Raises:
@@ -214,11 +233,11 @@ class Targets:
         if not self.gone and not self.settings.get("idempotent"):
             raise ConfigError(f"{self.name}: hedge=True may run a request twice: give the deployment idempotent=True")
         loop, hedging = asyncio.get_running_loop(), self.hedging[method]
-        asked: list[Any] = []  # actors
+        asked: list[Target] = []
 
-        def ask_first(actor: Any) -> Any:
-            asked.append(actor)
-            return ask(actor)
+        def ask_first(target: Target) -> Any:
+            asked.append(target)
+            return ask(target)
 
         began = loop.time()
         tries = [loop.create_task(self.call(ask_first, sticky))]
@@ -234,32 +253,28 @@ class Targets:
             for one in tries:
                 one.cancel()
 
-    async def _second_try(
-        self, ask: Callable[[Any], Any], asked: list[Any], hedging: Hedging, first: "asyncio.Task[Any]"
-    ) -> Any:
+    async def _second_try(self, ask: Ask, asked: list[Target], hedging: Hedging, first: "asyncio.Task[Any]") -> Any:
         """Return the answer of another replica; that of the first try if none has a place, or that one ends."""
-        free = [one for one in self._with_place() if one.actor not in asked]
+        free = [one for one in self._with_place() if one not in asked]
         if free and not first.done() and hedging.take_try():
             target = min(free, key=lambda one: (one.far, one.ongoing))
             target.ongoing += 1
             try:
-                return await ask(target.actor)
+                return await ask(target)
             except (RetiredError, ActorError):
                 self._drop(target)
             finally:
                 self._give_back(target)
         return await first
 
-    async def stream(
-        self, ask: Callable[[Any], Any], sticky: str = "", *, again: bool | None = None
-    ) -> AsyncIterator[Any]:
+    async def stream(self, ask: Ask, sticky: str = "", *, again: bool | None = None) -> AsyncIterator[Any]:
         """Send a request that is answered item by item. The arguments are as for `call`."""
         deaths, begun = 0, False
         while True:
             target = await self._take(sticky)
             items = None
             try:
-                items = ask(target.actor)
+                items = ask(target)
                 async for ref in items:
                     item = await ref
                     begun = True
@@ -370,6 +385,7 @@ class Router:
         self._known: dict[tuple[str, str], Targets] = {}  # {(application, deployment): its replicas}
         self._why = "does not run, or was deleted"  # of what is not in the table
         self._own: dict[str, Any] = {}  # {application: last entry of the version of which this process is a replica}
+        self._is_listed = False  # the door has told of that version
         self._first = asyncio.Event()
         self._news = asyncio.Event()
         self._asked: Any = None  # the ref of the next table
@@ -402,7 +418,7 @@ class Router:
         if (me := context.here.replica) is not None and (entry := table.get(me.app_name)) is not None:
             listed = entry["deployments"].get(me.deployment, {}).get("replicas", ())
             if me.replica_tag in listed or entry["born"] == self._own.get(me.app_name, {}).get("born"):
-                self._own = {me.app_name: entry}
+                self._own, self._is_listed = {me.app_name: entry}, True
         for (app, deployment), targets in self._known.items():
             targets.update(self._settings(app, deployment), self._why)
         self._first.set()
@@ -429,7 +445,7 @@ class Router:
         """Return the replicas of a deployment."""
         await self._first.wait()
         me, keeper = context.here.replica, context.here.keeper
-        if keeper is not None and me is not None and me.app_name == app:
+        if not self._is_listed and me is not None and me.app_name == app:
             self._own = {app: await keeper.entry_with.remote(deployment)}
             self._take_in(self.table)
         found = self._known.get((app, deployment))
@@ -442,7 +458,8 @@ class Router:
         return found
 
 
-_routers: dict[str, Router] = {}  # {ID of a node: what its door tells}
+# {event loop: {ID of a node: what its door tells}}. A replica has a second loop if its plain constructor asks others.
+_routers: defaultdict[asyncio.AbstractEventLoop, dict[str, Router]] = defaultdict(dict)
 
 
 def liking(model: str, replica: str) -> bytes:
@@ -470,16 +487,16 @@ async def router(host: str) -> Router:
     Raises:
         DeploymentUnavailableError: nothing is served there.
     """
-    hosts = dict.fromkeys((this_host(), host or this_host()))
+    hosts, known = dict.fromkeys((this_host(), host or this_host())), _routers[asyncio.get_running_loop()]
     for one in hosts:
-        if one in _routers and not _routers[one].over:
-            return _routers[one]
+        if one in known and not known[one].over:
+            return known[one]
     for one in hosts:
         with contextlib.suppress(ActorNotFoundError):
             door = await home.in_thread(actor.get_actor, door_of(one), NAMESPACE)
-            if one not in _routers or _routers[one].over:  # no other task has made one meanwhile
-                _routers[one] = Router(door)
-            return _routers[one]
+            if one not in known or known[one].over:  # no other task has made one meanwhile
+                known[one] = Router(door)
+            return known[one]
     raise DeploymentUnavailableError("nothing is served here yet: call serve.run(app)")
 
 

@@ -57,9 +57,9 @@ class Relay:
         number = random.getrandbits(64)
         used: list[Any] = []
 
-        def ask(actor: Any) -> Any:
-            used[:] = [actor]
-            return actor.answer.remote(told, first, number)
+        def ask(target: router.Target) -> Any:
+            used[:] = [target.actor]
+            return target.actor.answer.remote(told, first, number)
 
         targets = await (await router.router("")).targets(self._app, self._deployment)
         messages, is_whole = await targets.call(ask, again=scope.get("method") in TWICE or None, far=self._far)

@@ -76,14 +76,14 @@ class Replica:
         Raises:
             Exception: what the constructor, `reconfigure` or `check_health` raised.
         """
-        home.settle_here(min(self._settings["ongoing_max"], THREADS_MAX))
         api.auto_init().reactor.spinning.stop()
         context.here.replica, context.here.keeper = self._context, keeper
         context.start_log(self._logging, self._context)
         target, args, kwargs = serialization.unpack_inline(self._blob)
         self._blob = b""
-        with home.may_wait():  # as constructors do for a model that lies in the store
+        with home.constructing():
             servable = Servable(target, args, kwargs)
+        home.settle_here(min(self._settings["ongoing_max"], THREADS_MAX))
         if servable.init is not None:
             await servable.init
         self._servable = servable
@@ -103,7 +103,6 @@ class Replica:
             app = self._context.app_name
             self._web = WebServer(app, servable, self._places, known, http, self._settings, path, self._counts)
             await self._web.start()
-        context.here.keeper = None
         await asyncio.sleep(0)  # so that nothing of this counts
         api.auto_init().in_actor().loop.held_up = self._held_up
 
@@ -126,9 +125,13 @@ class Replica:
         context.request.set(RequestContext(request_id, model_id, repeatable))
         status, began = "error", time.perf_counter()
         try:
-            async with self._places:
+            if not self._places.take_nowait():
+                await self._places.take()
+            try:
                 assert self._servable is not None
                 value = await self._servable.call(method, args, kwargs)
+            finally:
+                self._places.leave()
             if isinstance(value, _GENERATORS):
                 raise TypeError(f"{method}() yields: call it by a handle with .options(stream=True)")
             status = "ok"
