@@ -60,6 +60,7 @@ class ActorServer:
         self._arguments = Arguments(pulls)
         self.groups: dict[str, ConcurrencyGroup] = {}  # none before the actor is made
         self.running: dict[tuple[PeerID, int], Running] = {}  # {(caller, seq): call}
+        self.may_have_calls = False  # False: no call is queued
         self.retired = False  # no handle is left: it ends when nothing is left to do
         self.failure: Any = None  # (status, value) of every call, once the actor has ended
         self._callers: dict[PeerID, Caller] = {}
@@ -91,6 +92,7 @@ class ActorServer:
             self.flush()
             return
         self._arguments.fetch(peer, message.calls)
+        self.may_have_calls = True
         for record in message.calls:
             group = self.groups.get(caller.specs[record[2]].options.get("group", ""))
             if group is None:
@@ -186,11 +188,15 @@ class ActorServer:
 
     def next(self, now: float) -> Running | None:
         """Return a call to start now, or None; results that can wait no longer go out first."""
+        queued = False
         for group in self.groups.values():
-            if group.queue and group.busy < group.places:
-                entry = self._arguments_here(group)
-                if entry is not None:
-                    return self._start(group, entry, now)
+            if group.queue:
+                queued = True
+                if group.busy < group.places:
+                    entry = self._arguments_here(group) if self._arguments.awaited else group.queue.popleft()
+                    if entry is not None:
+                        return self._start(group, entry, now)
+        self.may_have_calls = queued
         if self._outbox.due:
             self._outbox.flush([])
         return None
@@ -304,5 +310,6 @@ class ActorServer:
         assert sum(group.busy for group in self.groups.values()) == len(self.running)
         assert all(group.busy <= group.places for group in self.groups.values())
         assert all(peer in self._callers for peer in self._outbox.due)
+        assert self.may_have_calls or not any(group.queue for group in self.groups.values())
 
     handles: ClassVar[Handles] = {Call: called, Retire: lambda self, peer, message, now: self.retire()}

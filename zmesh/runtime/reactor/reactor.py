@@ -432,7 +432,7 @@ class Reactor:
             with self.lock:
                 self.holder = me
                 self._leave(waiter)
-                if found.keys() != {fd}:
+                if len(found) != 1 or fd not in found:
                     self.pump(monotonic(), everything=False, one=True)
                     waiter.condition()  # type: ignore[misc]  # an event loop has one
                 self.holder = 0

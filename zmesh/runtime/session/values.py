@@ -90,8 +90,9 @@ class Values:
             inline: small values may travel in messages. If False, they go to shared memory too.
         """
         packed = serialization.pack(value, what)
-        inside = [ref._entry for ref in packed.refs]
-        if inside:
+        inside: list[Entry] = []
+        if packed.refs:
+            inside = [ref._entry for ref in packed.refs]
             self._session.promote(inside)
         if inline and packed.nbytes <= self.inline_bytes_max:
             blob = serialization.to_inline(packed)
@@ -122,8 +123,9 @@ class Values:
             packed = serialization.pack(call, f"arguments of {spec.name}", known)
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
-        held = [ref._entry for ref in packed.refs]
-        if held:
+        held: list[Entry] = []
+        if packed.refs:
+            held = [ref._entry for ref in packed.refs]
             self._session.promote(held)
         payload: Any
         if packed.nbytes <= self.inline_bytes_max:

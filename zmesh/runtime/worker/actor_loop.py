@@ -240,7 +240,7 @@ class ActorLoop:
         if self._actor.failure is not None:
             return True
         core = self._core
-        while (call := self._actor.next_call(monotonic())) is not None:
+        while core.server.may_have_calls and (call := self._actor.next_call(monotonic())) is not None:
             self._taken.append(call)
         if self._taken or self._there:
             return True
