@@ -20,7 +20,11 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh import serve
+from zmesh.runtime.values import serialization
+from zmesh.serve.config import DeploymentOptions
 from zmesh.serve.exceptions import RetiredError
+from zmesh.serve.router import this_host
+from zmesh.serve.running.group import Group, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
@@ -333,3 +337,25 @@ def test_a_large_request_runs_again_when_its_replica_dies(size: int, tmp_path: p
             client.request("PUT", f"/?try={attempt}", body, headers)
             assert client.getresponse().read().decode() == hashlib.sha256(body).hexdigest()
             client.auto_open = 0
+
+
+def test_a_replica_that_is_given_up_and_then_wanted_again_has_not_failed() -> None:
+    """The share of a host goes down and up when another one stands still during an update."""
+
+    async def steps() -> None:
+        changed = asyncio.Event()
+        blob = serialization.to_inline(serialization.pack((dict, (), {})))
+        options = DeploymentOptions("one", max_ongoing_requests=1)
+        site = Site("app", this_host(), None, None)
+        group = Group(site, (blob, [], []), options, has_web=False, changed=changed.set, successors=list)
+        group.adjust(1)
+        while not group.kept:
+            await asyncio.sleep(0)
+        group.adjust(0)
+        group.adjust(1)
+        await changed.wait()
+        assert (group.error, len(group.running)) == (None, 1)
+        site.retiring = site.deleted = True
+        await group.end()
+
+    asyncio.run(asyncio.wait_for(steps(), 60))

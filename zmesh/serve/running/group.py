@@ -247,7 +247,7 @@ class Group:
             starts = [self._start() for _ in range(self.share - len(self.kept))]
             made = await asyncio.gather(*starts, return_exceptions=True)
             failed = [one for one in made if isinstance(one, Exception)]
-            if not failed or self._site.retiring or len(self.kept) >= self.share:  # or they were ended on purpose
+            if not failed or self._site.retiring or len(self.kept) >= self.share:
                 continue
             error = failed[0]
             elsewhere = isinstance(error, TaskUnschedulableError) and pause <= MOVED_S
@@ -303,9 +303,10 @@ class Group:
                 if self.options.user_config is not config:  # it has changed meanwhile
                     await actor.reconfigure.remote(self.options.user_config)
             except Exception as error:
-                unwanted = tag not in self.kept or not kept.placed
+                if tag not in self.kept:  # it was ended on purpose
+                    return
                 self._drop(kept)
-                if unwanted:
+                if not kept.placed:
                     raise
                 self._failures += 1
                 self._message = f"{type(error).__name__}: {error}"
