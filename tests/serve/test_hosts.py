@@ -1,5 +1,7 @@
 """Three nodes serve one application: any of them answers, and the death of one costs the clients of others nothing."""
 
+import asyncio
+import contextlib
 import http.client
 import json
 import os
@@ -9,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -16,8 +19,12 @@ import pytest
 
 import zmesh
 from tests.mesh.test_hosts import Nodes, nodes_in
-from tests.until import until
+from tests.processes import family
+from tests.until import HANGS_S, until
 from zmesh import serve
+from zmesh.exceptions import TaskUnschedulableError
+from zmesh.serve.hosts import peers
+from zmesh.serve.running.group import ROOM_S
 
 pytestmark = pytest.mark.slow  # uvicorn, starlette and FastAPI are in the extra `libraries`
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
@@ -136,6 +143,50 @@ def test_any_host_answers_and_the_death_of_one_costs_the_others_nothing(three: N
     serve.delete("default")
     until(lambda: not any(is_served(ids[name]) for name in ("n1", "n2", "n3")))
     serve.shutdown()
+
+
+def test_a_host_that_stood_still_during_an_update_gets_the_new_version(three: Nodes) -> None:
+    deploy("n0", 1, 3)
+    zmesh.init("n0")
+    host = next(node["NodeID"] for node in zmesh.nodes() if node["NodeName"] == "n2")
+    frozen = family(three.all[2].pid)
+    try:
+        for pid in frozen:
+            os.kill(pid, signal.SIGSTOP)
+        deploy("n0", 2, 3)
+    finally:
+        for pid in frozen:
+            os.kill(pid, signal.SIGCONT)
+    until(lambda: host in replicas_of("default"), HANGS_S + ROOM_S)  # on a busy machine it may seem to have no room
+    with contextlib.closing(Client(host)) as client:
+        client.answers_again(2)
+    assert {status for status, _ in client.answers} == {200}
+
+
+def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_more_rarely(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The task that makes the keeper fails when a host that stands still is taken for dead."""
+    pauses: list[float] = []
+    served: Any = SimpleNamespace(name="app", home="here")
+    others = peers.Peers(served, None, SimpleNamespace(me="here"), list)
+
+    async def find(host: str) -> None:
+        raise TaskUnschedulableError(host)
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 6:
+            others._hear_all([])
+
+    async def steps() -> None:
+        others._hear_all(["there"])
+        await others._listening["there"]
+
+    monkeypatch.setattr(others, "_find", find)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    asyncio.run(steps())
+    assert pauses == [2, 4, 8, 16, 30, 30]
 
 
 def is_served(node_id: str) -> bool:
