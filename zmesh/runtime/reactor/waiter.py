@@ -57,7 +57,7 @@ class Callback:
     """
 
     __slots__ = ("_call", "_waits")
-    satisfied = False  # so nobody is woken
+    satisfied = False  # so no thread is woken
 
     def __init__(self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None) -> None:
         self._call, self._waits = call, waits
