@@ -19,7 +19,9 @@ from zmesh._tracebacks import shorten
 if TYPE_CHECKING:
     from zmesh.serve.running.protocol import Connection
 
-_LINES = {one.value: b"HTTP/1.1 %d %b\r\n" % (one.value, one.phrase.encode()) for one in HTTPStatus}
+_LINES = {one.value: b"HTTP/1.1 %d %b" % (one.value, one.phrase.encode()) for one in HTTPStatus}
+_FRAMING = frozenset((b"content-length", b"connection", b"transfer-encoding"))
+_CR, _LF = b"\r\n"
 _WITHOUT_BODY = (204, 304)  # Source: RFC 9112, 6.3
 SPOOLED_BYTES_MAX = 1_000_000_000  # of all bodies in the files of a replica; beyond it a request reads its own
 PIECE_BYTES = 256 * 1024  # an app receives so much of such a file at a time
@@ -221,73 +223,67 @@ class Exchange:
             await connection.drained.wait()
         if self.is_disconnected:
             raise ConnectionResetError("the client has left")  # so a stream needs no second task that listens for it
-        if self._is_chunked and message["type"] == "http.response.body":  # most often
-            body = message.get("body")
-            chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty one would be the last
-            if message.get("more_body"):
-                connection.write(chunk, whole=False)
-            else:
-                self._end(chunk + b"0\r\n\r\n")
-            return
-        expected = "http.response.body" if self.status else "http.response.start"
-        if self._complete or message["type"] != expected:
-            raise RuntimeError(
-                f"{message['type']} was sent, but {'nothing' if self._complete else expected} can follow"
-            )
+        kind = message["type"]
         if not self.status:
+            if kind != "http.response.start":
+                raise RuntimeError(f"{kind} was sent, but http.response.start can follow")
             self._begin(message["status"], message.get("headers", ()))
             return
-        body, is_last = message.get("body", b""), not message.get("more_body", False)
-        if self.scope["method"] == "HEAD":
-            body = b""
-        elif not self._is_stream:
-            self._left -= len(body)
-            if self._left < 0 or (is_last and self._left):
-                raise RuntimeError("the body of an answer has not as many bytes as its content-length says")
-        head, self._head = self._head, b""
-        if is_last:
-            self._end(head + body)
+        if self._complete or kind != "http.response.body":
+            raise RuntimeError(f"{kind} was sent, but {'nothing' if self._complete else 'the body'} can follow")
+        body, more = message.get("body", b""), message.get("more_body")
+        if self._is_chunked:
+            body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty one would be the last
+            if not more:
+                body += b"0\r\n\r\n"
         else:
-            connection.write(head + body, whole=False)
-
-    def _end(self, data: bytes) -> None:
-        """Write the last bytes of the answer."""
-        self._complete, self._is_chunked = True, False
-        self._connection.write(data, whole=True)
+            if self.scope["method"] == "HEAD":
+                body = b""
+            elif not self._is_stream:
+                self._left = left = self._left - len(body)
+                if left and (left < 0 or not more):
+                    raise RuntimeError("the body of an answer has not as many bytes as its content-length says")
+            body, self._head = self._head + body, b""
+        if more:
+            connection.write(body, whole=False)
+            return
+        self._complete = True
+        connection.write(body, whole=True)
         if self._spool is not None:
             self._drop_spool()
         if self._news is not None:
             self._news.set()
-        self._connection.answered(stays=self._stays)
+        connection.answered(stays=self._stays)
 
     def _begin(self, status: int, headers: Any) -> None:
-        lines = [_LINES.get(status) or b"HTTP/1.1 %d \r\n" % status, self._connection.server.date]
+        lines = [_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
         if self.request_id:
-            lines.append(b"x-request-id: %b\r\n" % self.request_id)
-        has_length = False
+            lines.append(b"x-request-id: " + self.request_id)
+        is_stream = True
         for name, value in headers:
             name = name.lower()
-            if name == b"content-length":
-                self._left, has_length = int(value), True
-            elif name == b"transfer-encoding" and value.lower() == b"chunked":
-                continue  # see below
-            elif name == b"connection":
-                if b"close" in value.lower():
-                    self._stays = False
-                continue
-            lines.append(b"%b: %b\r\n" % (name, value))
+            if name in _FRAMING:
+                if name == b"content-length":
+                    self._left, is_stream = int(value), False
+                elif name == b"connection":
+                    self._stays = self._stays and b"close" not in value.lower()
+                    continue
+                elif value.lower() == b"chunked":
+                    continue  # see below
+            lines.append(b": ".join((name, value)))
         if self.continues or not self._stays:  # or the client does not know whether to send the body
             self._stays = False
-            lines.append(b"connection: close\r\n")
-        is_stream = not (has_length or status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
+            lines.append(b"connection: close")
+        is_stream = is_stream and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
         is_chunked = is_stream and self.scope["http_version"] != "1.0"
         if is_chunked:
-            lines.append(b"transfer-encoding: chunked\r\n")
-        head = b"".join(lines)
-        if head.count(b"\n") != len(lines) or head.count(b"\r") != len(lines):
+            lines.append(b"transfer-encoding: chunked")
+        text = b"".join(lines)
+        if _CR in text or _LF in text:
             raise RuntimeError("a header of the answer has a line break")
-        self.status, self._is_stream, self._is_chunked = status, is_stream, is_chunked
+        self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
         if is_stream:
-            self._connection.write(head + b"\r\n", whole=False)
+            self._is_stream, self._is_chunked = True, is_chunked
+            self._connection.write(head, whole=False)
         else:
-            self._head = head + b"\r\n"
+            self._head = head

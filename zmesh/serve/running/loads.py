@@ -4,9 +4,9 @@ import asyncio
 import functools
 import logging
 from bisect import bisect_left
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
-from itertools import groupby
+from itertools import chain, groupby
 
 from zmesh.util import metrics
 
@@ -55,7 +55,7 @@ class Counts:
         self._tags = dict(zip(keys, (app, deployment), strict=True))
         self._requests = metrics.Counter("zmesh_serve_requests", "Requests that were answered.", (*keys, "status"))
         self._times = metrics.Histogram("zmesh_serve_request_seconds", "How long requests took.", BOUNDS_S, keys)
-        self._noted: list[tuple[int | str, float]] = []  # since the last time
+        self._noted: defaultdict[int | str, list[float]] = defaultdict(list)  # {status: seconds of each}, unwritten
         self._log = log  # write a line for each
         self._timer: asyncio.TimerHandle | None = None
 
@@ -66,16 +66,16 @@ class Counts:
             method: of HTTP; "CALL" for a call of a handle, whose `path` is the name of the method.
             status: of HTTP; "ok" or "error" for a call of a handle.
         """
-        self._noted.append((status, seconds))
+        self._noted[status].append(seconds)
         if self._log:
             _log.info("%s %s %s %.1fms", method, path, status, 1000 * seconds)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(COUNTED_EVERY_S, self._write)
 
     def _write(self) -> None:
-        noted, self._noted, self._timer = self._noted, [], None
-        for status, number in Counter(status for status, _ in noted).items():
-            self._requests.inc(number, self._tags | {"status": str(status)})
-        for _, some in groupby(sorted(seconds for _, seconds in noted), functools.partial(bisect_left, BOUNDS_S)):
+        noted, self._noted, self._timer = self._noted, defaultdict(list), None
+        for status, seconds in noted.items():
+            self._requests.inc(len(seconds), self._tags | {"status": str(status)})
+        for _, some in groupby(sorted(chain(*noted.values())), functools.partial(bisect_left, BOUNDS_S)):
             times = list(some)
             self._times.observe(sum(times) / len(times), self._tags, times=len(times))

@@ -1,6 +1,7 @@
 """The places of a replica: so many requests run at once, the others wait in their order."""
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from zmesh.serve.exceptions import ElsewhereError
@@ -14,12 +15,12 @@ class Places:
 
     Attributes:
         free: the number of requests more that could run now; below 0 if some wait.
-        listeners: called when that has changed.
     """
 
     def __init__(self, number: int) -> None:
         self.free = number
-        self.listeners: list[Callable[[], None]] = []
+        self._listeners: list[Callable[[], None]] = []
+        self._heard_max = -1.0
         self._number = number
         self._waiting: dict[asyncio.Future[None], bool] = {}  # {who waits: whether it may run on another host}
 
@@ -28,13 +29,18 @@ class Places:
         """The number of requests that run or wait."""
         return self._number - self.free
 
+    def listen(self, listener: Callable[[], None], free_max: float = math.inf) -> None:
+        """Call a function after each change that leaves at most `free_max` places free, and perhaps after others."""
+        self._listeners.append(listener)
+        self._heard_max = max(self._heard_max, free_max)
+
     def take_nowait(self) -> bool:
         """Take a place if one is free, and return whether that was so."""
         if self.free <= 0:
             return False
         self.free -= 1
-        for listener in self.listeners:
-            listener()
+        if self.free <= self._heard_max:
+            self._tell()
         return True
 
     async def take(self, *, may_leave: bool = False) -> None:
@@ -69,8 +75,8 @@ class Places:
                 turn.set_result(None)
                 break
         self.free += 1
-        for listener in self.listeners:
-            listener()
+        if self.free <= self._heard_max:
+            self._tell()
 
     def send_away(self, number: int) -> None:
         """Let so many of the requests that wait run on another host, those that came first."""
@@ -87,5 +93,8 @@ class Places:
 
     def _change(self, by: int) -> None:
         self.free -= by
-        for listener in self.listeners:
+        self._tell()
+
+    def _tell(self) -> None:
+        for listener in self._listeners:
             listener()

@@ -93,7 +93,7 @@ class Replica:
         if self._settings["scaled"]:
             tag, name = self._context.replica_tag, self._context.deployment
             teller = Teller(lambda: self._places.ongoing, lambda count: keeper.loaded.remote(name, tag, count))
-            self._places.listeners.append(teller.changed)
+            self._places.listen(teller.changed)
         if path:
             from zmesh.serve.running.web import WebServer  # which needs an extra
 

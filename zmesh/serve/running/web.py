@@ -37,7 +37,11 @@ from zmesh.serve.running.servable import JSON, TEXT, Lifespan, Servable
 START_S = 60.0  # how long a client waits for the first replica of an application
 MOVE_S = 0.01  # a request that has waited so long for a place goes to another replica that has one
 MOVED_MAX = 16  # requests that other replicas may send to this one at a time
+FOUND_MAX = 256  # paths whose route is remembered, and characters of each
 READ_BYTES_MAX = 256 * 1024  # at once
+_WISHES = frozenset(  # headers that few requests have
+    (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
+)
 
 Route = tuple[str, str, list[str]]  # (prefix, application, the sockets of its replicas)
 
@@ -82,12 +86,12 @@ class WebServer:
         self._backpressure = settings["backpressure"]
         self._queued_max = settings["queued_max"]
         self._prefix = settings["prefix"]
-        self._free = -1  # what the board says
         self._queue: dict[Connection, None] = {}  # those whose request waits for a place
         self._moving: asyncio.TimerHandle | None = None
         self._asking: asyncio.Task[None] | None = None
         self._path = path
         self._routes: dict[str, Route] = {}  # {prefix without a slash at its end: route}
+        self._found: dict[str, Route | None] = {}  # {path that was asked for: its route}
         self._prefix_max = 0  # characters
         self._table: Any = None
         self._rng = random.Random()  # the user's code may give `random` the same seed in each replica
@@ -111,7 +115,7 @@ class WebServer:
         self._door = Protection(os.path.join(os.path.dirname(self._path), NEWS), self._path, self._app)
         if self._ssl is None:
             self.protection = self._door
-            self._places.listeners.append(self._tell_places)
+            self._places.listen(self._tell_places, MOVED_MAX)
             self._tell_places()
         self._inbox.bind(self._path)
         self._inbox.setblocking(False)
@@ -120,10 +124,7 @@ class WebServer:
 
     def _tell_places(self) -> None:
         """Write on the board how many requests other replicas may send here."""
-        free = self._places.free
-        if free < MOVED_MAX or self._free < MOVED_MAX:
-            self._free = max(0, min(free, MOVED_MAX))
-            self._door.board.tell_places(self._free)
+        self._door.board.tell_places(max(0, min(self._places.free, MOVED_MAX)))
 
     def greet(self) -> bool:
         """Tell the door, which may be a new one, of this replica. Returns whether it needs the socket that listens."""
@@ -194,7 +195,7 @@ class WebServer:
         now = int(time.time())
         if now != self._second:
             self._second = now
-            self._date = b"date: %b\r\n" % formatdate(now, usegmt=True).encode()
+            self._date = b"date: %b" % formatdate(now, usegmt=True).encode()
         return self._date
 
     # Connections come from the socket that listens, and from other replicas.
@@ -267,16 +268,20 @@ class WebServer:
             found.insert(0, (self._prefix, self._app, []))
         self._routes = {route[0].rstrip("/"): route for route in found}
         self._prefix_max = max(map(len, self._routes), default=0)
+        self._found = {}
 
     def _find(self, path: str) -> Route | None:
         """Return the route with the longest prefix of a path."""
         if self._router.table is not self._table:
             self._refresh()
-        routes = self._routes
-        path = path[: self._prefix_max + 1]  # a client may send thousands of slashes
-        while path not in routes and path:
-            path = path.rpartition("/")[0]
-        return routes.get(path)
+        if path not in self._found:
+            prefix = path[: self._prefix_max + 1]  # a client may send thousands of slashes
+            while prefix and prefix not in self._routes:
+                prefix = prefix.rpartition("/")[0]
+            if len(self._found) >= FOUND_MAX or len(path) > FOUND_MAX:
+                return self._routes.get(prefix)
+            self._found[path] = self._routes.get(prefix)
+        return self._found[path]
 
     def elsewhere(self, path: str) -> str | None:
         """Return the socket of a replica of another application, if that answers a path; "" if it has none yet."""
@@ -321,21 +326,24 @@ class WebServer:
         Args:
             connection: to this replica; None: it cannot go to another one.
         """
-        kind, path, passed_here = scope["type"], scope["path"], relay.HOP in scope
-        headers = dict(scope["headers"])
-        known = headers.get(b"x-request-id")
-        about = RequestContext(
-            self._rng.getrandbits(128).to_bytes(16).hex() if known is None else known.decode("latin-1"),
-            (headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")).decode(),
-            scope.get("method") in TWICE,
-        )
-        answer.request_id = known or about.request_id.encode()
-        if known is None:
-            scope["headers"].append((b"x-request-id", answer.request_id))
-        context.request.set(about)
         began = time.perf_counter()
+        kind, path, http, passed_here = scope["type"], scope["path"], self._http, relay.HOP in scope
+        headers, method = dict(scope["headers"]), scope.get("method", "WS")
+        if known := headers.get(b"x-request-id"):
+            request_id, answer.request_id = known.decode("latin-1"), known
+        else:
+            request_id = self._rng.getrandbits(128).to_bytes(16).hex()
+            answer.request_id = request_id.encode()
+            scope["headers"].append((b"x-request-id", answer.request_id))
+        model_id, limit = "", http.request_timeout_s
+        if not _WISHES.isdisjoint(headers):
+            asked = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
+            model_id, limit = asked.decode(), self._limit(headers)
+            if kind == "http" and b"transfer-encoding" in headers:
+                receive = _Counted(receive, http.max_body_bytes)
+        context.request.set(RequestContext(request_id, model_id, method in TWICE))
         if passed_here:
-            path = path.removeprefix(self._http.root_path)  # which the host has added that passed it on
+            path = path.removeprefix(http.root_path)  # which the host has added that passed it on
         route = self._find(path)
         run = self._run
         if route is not None and route[1] != self._app:
@@ -345,20 +353,17 @@ class WebServer:
         if refusal is not None:
             await _say(kind, answer.send, *refusal)
             return
-        if about.model_id and connection is not None and self._goes_to_model(connection, about.model_id, route):
+        if model_id and connection is not None and self._goes_to_model(connection, model_id, route):
             return
-        prefix = route[0] if route else "/"
-        scope["root_path"] = self._http.root_path + ("" if prefix == "/" else prefix)
-        if self._http.root_path:
-            scope["path"] = self._http.root_path + path
-        if kind == "http" and b"transfer-encoding" in headers:
-            receive = _Counted(receive, self._http.max_body_bytes)
+        assert route is not None, "else it is refused"
+        scope["root_path"] = http.root_path if route[0] == "/" else http.root_path + route[0]
+        if http.root_path:
+            scope["path"] = http.root_path + path
         try:
-            limit = self._limit(headers) if kind == "http" else None
-            if limit is None:
+            if limit is None or kind != "http":
                 await run(connection, scope, receive, answer.send)
             else:
-                await _within(limit, run(connection, scope, receive, answer.send), about.request_id)
+                await _within(limit, run(connection, scope, receive, answer.send), request_id)
         except asyncio.CancelledError:
             return  # its client has left, and nobody else cancels it
         except Exception as error:
@@ -366,10 +371,10 @@ class WebServer:
                 return
             if answer.status:
                 raise  # where it is logged
-            await _say(kind, answer.send, *self._told(error, about.request_id, path))
+            await _say(kind, answer.send, *self._told(error, request_id, path))
         finally:
             if answer.status and passed_here == (relay.HOP in scope):  # else another host counts it
-                self._counts.note(scope.get("method", "WS"), path, answer.status, time.perf_counter() - began)
+                self._counts.note(method, path, answer.status, time.perf_counter() - began)
 
     def _goes_to_model(self, connection: Connection, model_id: str, route: Any) -> bool:
         """Pass a request on to the replica of this host that has its model, if that has a place."""
