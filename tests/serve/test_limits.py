@@ -1,6 +1,7 @@
 """What a client may do to a replica: a web server as there, in this process and without a mesh."""
 
 import asyncio
+import contextlib
 import json
 import pathlib
 import random
@@ -16,7 +17,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.exceptions import DeploymentUnavailableError
 from zmesh.serve.running import adoption, board, exchange
-from zmesh.serve.running.door import LISTEN
+from zmesh.serve.running.door import LISTEN, NEWS
 from zmesh.serve.running.loads import Counts
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.servable import Servable
@@ -545,3 +546,39 @@ def test_the_files_of_large_requests_have_a_limit_and_end_with_them(
                 assert not list(tmp_path.glob("replica.board.*"))
 
     asyncio.run(clients())
+
+
+def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_door_though_that_is_busy(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The door is busy when a replica has died, and the others do not know of the death yet."""
+
+    def heard() -> list[bytes]:
+        kinds = []
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                kinds.append(door.recv(adoption.MESSAGE_BYTES_MAX)[:1])
+        return kinds
+
+    def refuse(*_: Any) -> None:
+        heard()  # now the door has time again
+        refused.set()
+        raise ConnectionRefusedError
+
+    async def clients() -> None:
+        async with serving(tmp_path, App()) as connect:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other, contextlib.suppress(BlockingIOError):
+                while True:
+                    other.sendto(b"-", socket.MSG_DONTWAIT, str(tmp_path / NEWS))
+            client = await connect()
+            client[1].write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
+            await refused.wait()
+            assert heard() == [adoption.KEEP, adoption.MOVE]
+
+    refused = asyncio.Event()
+    monkeypatch.setattr(web, "give", refuse)
+    monkeypatch.setattr(web.WebServer, "elsewhere", lambda self, path: str(tmp_path / "dead"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
+        door.bind(str(tmp_path / NEWS))
+        door.setblocking(False)
+        asyncio.run(clients())

@@ -289,18 +289,24 @@ class Protection:
             with contextlib.suppress(OSError):
                 self._tell(KEEP, 0, [connection], self._path)  # it has arrived
 
-    def move(self, slot: int, other: str, head: bytes) -> bool:
+    def move(self, slot: int, other: str, head: bytes, wait_s: float = 0.0) -> bool:
         """Have the door give a connection to another replica, or if that dies meanwhile to a third.
 
         Returns:
-            Whether it will: not if it has not heard of the connection yet.
+            Whether it will: not if it has no room for a message within `wait_s`.
         """
-        if not slot or slot in self._unsaid:
+        if not slot:
             return False
         try:
+            self._door.settimeout(wait_s)
+            if slot in self._unsaid:
+                self._tell(KEEP, slot, [self._unsaid[slot]], self._path)
+                del self._unsaid[slot]
             self._tell(MOVE, slot, [], f"{self._path}\n{other}", head)
         except OSError:
             return False
+        finally:
+            self._door.setblocking(False)
         return True
 
     def release(self, slot: int) -> None:

@@ -253,9 +253,10 @@ class WebServer:
             return True
         try:
             give(path, transport.get_extra_info("socket").fileno(), head)
-        except OSError as error:
-            _log.warning("a connection could not be passed on: %s", error)
-            return False
+        except OSError as error:  # that replica has just died; the door knows another one
+            if not self._door.move(slot, path, head, adoption.SEND_S):
+                _log.warning("a connection could not be passed on: %s", error)
+                return False
         return True
 
     # Which application answers which path.
