@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import json
 import pathlib
 import random
 import socket
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -582,3 +584,23 @@ def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_door_though_t
         door.bind(str(tmp_path / NEWS))
         door.setblocking(False)
         asyncio.run(clients())
+
+
+def test_a_closed_connection_is_freed_without_the_collector(tmp_path: pathlib.Path) -> None:
+    """A server whose requests leave no garbage collects rarely, so thousands of connections would gather."""
+
+    async def clients() -> None:
+        async with serving(tmp_path, App()) as connect:
+            client = await connect()
+            assert (await ask(client, "GET / HTTP/1.1"))[0] == 200
+            (found,) = [weakref.ref(one) for one in gc.get_objects() if type(one) is protocol.Connection]
+            client[1].write_eof()
+            assert await client[0].read() == b""
+            assert found() is None
+
+    gc.collect()
+    gc.disable()
+    try:
+        asyncio.run(clients())
+    finally:
+        gc.enable()

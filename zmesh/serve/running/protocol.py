@@ -109,6 +109,7 @@ class Connection(asyncio.BufferedProtocol):
             self.drained.set()
         if self._task is not None and (self._gone or self._unanswered):
             self._task.cancel()
+        self._parser = self._read = self._task = None  # which refer to this, so that only the collector would free it
         self.server.connection_ended()
 
     def eof_received(self) -> None:
