@@ -1,10 +1,13 @@
 """What a client may do to a replica: a web server as there, in this process and without a mesh."""
 
 import asyncio
+import contextlib
+import gc
 import json
 import pathlib
 import random
 import socket
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -16,7 +19,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.exceptions import DeploymentUnavailableError
 from zmesh.serve.running import adoption, board, exchange
-from zmesh.serve.running.door import LISTEN
+from zmesh.serve.running.door import LISTEN, NEWS
 from zmesh.serve.running.loads import Counts
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.servable import Servable
@@ -525,3 +528,79 @@ def test_the_door_hears_of_a_connection_as_it_is_accepted_and_finds_it_on_the_bo
     monkeypatch.setattr(web.WebServer, "_accept", lambda self: (accept(self), steps.append("the loop goes on")))
     asyncio.run(clients())
     assert steps == [board.WAITS, "the loop goes on"]
+
+
+def test_the_files_of_large_requests_have_a_limit_and_end_with_them(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(board, "LARGE_BYTES_MAX", 500_000)
+
+    async def kept(request: Any) -> Any:
+        slot = board.read(str(tmp_path / "replica.board"), [1])[1]
+        return [slot.state, slot.data.endswith(await request.body())]
+
+    async def clients() -> None:
+        async with serving(tmp_path, kept) as connect:
+            client = await connect()
+            for size in (400_000, 600_000, 400_000):
+                found = json.loads((await ask(client, "PUT / HTTP/1.1", random.randbytes(size)))[2])
+                assert found == ([board.AGAIN, True] if size < 500_000 else [board.CUT, False])
+                assert not list(tmp_path.glob("replica.board.*"))
+
+    asyncio.run(clients())
+
+
+def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_door_though_that_is_busy(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The door is busy when a replica has died, and the others do not know of the death yet."""
+
+    def heard() -> list[bytes]:
+        kinds = []
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                kinds.append(door.recv(adoption.MESSAGE_BYTES_MAX)[:1])
+        return kinds
+
+    def refuse(*_: Any) -> None:
+        heard()  # now the door has time again
+        refused.set()
+        raise ConnectionRefusedError
+
+    async def clients() -> None:
+        async with serving(tmp_path, App()) as connect:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other, contextlib.suppress(BlockingIOError):
+                while True:
+                    other.sendto(b"-", socket.MSG_DONTWAIT, str(tmp_path / NEWS))
+            client = await connect()
+            client[1].write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
+            await refused.wait()
+            assert heard() == [adoption.KEEP, adoption.MOVE]
+
+    refused = asyncio.Event()
+    monkeypatch.setattr(web, "give", refuse)
+    monkeypatch.setattr(web.WebServer, "elsewhere", lambda self, path: str(tmp_path / "dead"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
+        door.bind(str(tmp_path / NEWS))
+        door.setblocking(False)
+        asyncio.run(clients())
+
+
+def test_a_closed_connection_is_freed_without_the_collector(tmp_path: pathlib.Path) -> None:
+    """A server whose requests leave no garbage collects rarely, so thousands of connections would gather."""
+
+    async def clients() -> None:
+        async with serving(tmp_path, App()) as connect:
+            client = await connect()
+            assert (await ask(client, "GET / HTTP/1.1"))[0] == 200
+            (found,) = [weakref.ref(one) for one in gc.get_objects() if type(one) is protocol.Connection]
+            client[1].write_eof()
+            assert await client[0].read() == b""
+            assert found() is None
+
+    gc.collect()
+    gc.disable()
+    try:
+        asyncio.run(clients())
+    finally:
+        gc.enable()

@@ -1,8 +1,12 @@
 """What the options of a deployment do to real replicas, and what updates do."""
 
 import asyncio
+import contextlib
+import hashlib
+import http.client
 import os
 import pathlib
+import random
 import signal
 import socket
 import threading
@@ -16,7 +20,11 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh import serve
+from zmesh.runtime.values import serialization
+from zmesh.serve.config import DeploymentOptions
 from zmesh.serve.exceptions import RetiredError
+from zmesh.serve.router import this_host
+from zmesh.serve.running.group import Group, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
@@ -311,3 +319,43 @@ def test_a_certificate_that_cannot_be_used_is_named_before_the_port_opens(tmp_pa
         serve.start(http_options={"ssl_certfile": str(path), "ssl_keyfile": str(tmp_path / "shop.key")})
     with pytest.raises(zmesh.exceptions.ConfigError, match=r"shop\.pem.*PEM"):
         serve.start(http_options={"ssl_certfile": str(path)})
+
+
+@pytest.mark.parametrize("size", [16_400, 3_000_000])
+def test_a_large_request_runs_again_when_its_replica_dies(size: int, tmp_path: pathlib.Path) -> None:
+    async def digest(request: Any) -> Any:
+        body = await request.body()
+        with contextlib.suppress(FileExistsError):
+            (tmp_path / request.query_params["try"]).touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
+        return hashlib.sha256(body).hexdigest()
+
+    serve.run(digest)
+    with contextlib.closing(http.client.HTTPConnection(urlsplit(serve.address()).netloc, timeout=60)) as client:
+        for attempt, headers in enumerate(({}, {"expect": "100-continue"})):
+            body = random.Random(attempt).randbytes(size)
+            client.request("PUT", f"/?try={attempt}", body, headers)
+            assert client.getresponse().read().decode() == hashlib.sha256(body).hexdigest()
+            client.auto_open = 0
+
+
+def test_a_replica_that_is_given_up_and_then_wanted_again_has_not_failed() -> None:
+    """The share of a host goes down and up when another one stands still during an update."""
+
+    async def steps() -> None:
+        changed = asyncio.Event()
+        blob = serialization.to_inline(serialization.pack((dict, (), {})))
+        options = DeploymentOptions("one", max_ongoing_requests=1)
+        site = Site("app", this_host(), None, None)
+        group = Group(site, (blob, [], []), options, has_web=False, changed=changed.set, successors=list)
+        group.adjust(1)
+        while not group.kept:
+            await asyncio.sleep(0)
+        group.adjust(0)
+        group.adjust(1)
+        await changed.wait()
+        assert (group.error, len(group.running)) == (None, 1)
+        site.retiring = site.deleted = True
+        await group.end()
+
+    asyncio.run(asyncio.wait_for(steps(), 60))
