@@ -23,6 +23,7 @@ RANKS = (
     "zmesh._version",
     "zmesh._dataclass",
     "zmesh._digest",
+    "zmesh._linux",
     "zmesh._log",
     "zmesh.exceptions",
     "zmesh._tracebacks",
@@ -100,6 +101,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
 }
 # What users import, and nothing behind it.
 FACE = ("zmesh", *(f"zmesh.{name}" for name in (
+    "_linux",  # stands for a part of the standard library
     "_tracebacks", "_version", "actor", "api", "cluster", "dashboard_process", "exceptions", "executor", "face_types",
     "hosts", "keys", "lifecycle", "object_ref", "observer", "options", "parallel_map", "pools", "progress_bar",
     "remote_function", "runtime_context", "testing", "util", "watch",

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import zipfile
 
-from zmesh import api
+from zmesh import _linux, api
 from zmesh.jobs.record import Order
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
@@ -88,7 +88,7 @@ class Runner:
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGXFSZ, signal.SIGUSR1],
         )
         os.close(out)
-        self._ended = os.pidfd_open(self._pid)
+        self._ended = _linux.pidfd_open(self._pid)
         return self._pid
 
     def wait(self) -> int:

@@ -8,6 +8,7 @@ import socket
 import sys
 import threading
 
+from zmesh import _linux
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.web import NEEDS, is_installed, server
 
@@ -38,7 +39,7 @@ def main() -> None:
 def _end_with(parent: int) -> None:
     """End this process when the one that started it has ended."""
     try:
-        pidfd = os.pidfd_open(parent)
+        pidfd = _linux.pidfd_open(parent)
         if os.getppid() == parent:
             select.select([pidfd], [], [])
     except ProcessLookupError:

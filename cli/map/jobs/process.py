@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from zmesh import _linux
+
 from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surroundings, Task, parts
 
 POLL_MS_MAX = 2**31 - 1
@@ -57,7 +59,7 @@ class Process:
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )
-        self._ends = [os.pidfd_open(self._pid), *pipe[:1]]  # all are readable when it has ended
+        self._ends = [_linux.pidfd_open(self._pid), *pipe[:1]]  # all are readable when it has ended
         self._has_ended = False
         if pipe:
             os.close(pipe[1])

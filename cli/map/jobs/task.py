@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 import zmesh
+from zmesh import _linux
 
 from .inherited import Inherited
 
@@ -80,7 +81,7 @@ class Ended:
     """How the jobs of each batch ended: kept in memory that outlives a worker, which tells of many at once."""
 
     def __init__(self) -> None:
-        self._file = os.memfd_create("ended")
+        self._file = _linux.memfd_create("ended")
         self.path = f"/proc/{os.getpid()}/fd/{self._file}"  # by which workers of this host find it
 
     def forget(self, slot: int) -> None:

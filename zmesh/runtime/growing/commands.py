@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from time import monotonic
 
+from zmesh import _linux
 from zmesh._dataclass import dataclass
 from zmesh.core.timers import Timers
 from zmesh.runtime.host import processes
@@ -35,9 +36,9 @@ class Commands:
         A command that takes longer than `seconds` is killed with all that it started in its session; its exit code is
         negative.
         """
-        output = os.memfd_create("zmesh-command", os.MFD_CLOEXEC)  # a pipe would stay open in what it leaves running
+        output = _linux.memfd_create("zmesh-command")  # a pipe would stay open in what it leaves running
         process = processes.start_command(text, output)
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = _linux.pidfd_open(process.pid)
         timer = self._timers.set(monotonic() + seconds, lambda now: self._kill(pidfd))
         self._running[pidfd] = _Command(process, output, timer, then)
         self._watch.add(pidfd, self._ended)

@@ -13,7 +13,7 @@ from time import monotonic, time
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zmesh
-from zmesh import exceptions
+from zmesh import _linux, exceptions
 from zmesh.exceptions import ConfigError, NotRunningError
 from zmesh.runtime.host import rundir
 
@@ -111,7 +111,7 @@ def started_at(pid: int) -> float:
 def open_pidfd(pid: int) -> int | None:
     """Return a descriptor that is readable when the process has ended; None if it has ended already."""
     try:
-        return os.pidfd_open(pid)
+        return _linux.pidfd_open(pid)
     except OSError as error:
         if error.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):  # the last two: the pid is that of a thread
             raise
@@ -128,7 +128,7 @@ def wait_exit(pidfd: int, timeout_s: float | None) -> bool:
 def kill(pidfd: int, number: int = signal.SIGKILL) -> None:
     """Send a signal to the process of a pidfd, if it has not ended."""
     with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, number)
+        _linux.pidfd_send_signal(pidfd, number)
 
 
 def current_directory() -> str:

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh import _linux
 from zmesh.core.output.lines import Text
 from zmesh.wire.ids import PeerID
 from zmesh.wire.messages.watching import Look
@@ -31,7 +32,7 @@ class _File:
         try:
             fd = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
         except OSError:  # the file system cannot do that, or there is no such directory
-            fd = os.memfd_create("zmesh-log", os.MFD_CLOEXEC)
+            fd = _linux.memfd_create("zmesh-log")
         self._file = open(fd, "r+b", buffering=0)  # noqa: SIM115  # as long as this object
         self.size = 0
 

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from zmesh import _linux
 from zmesh._dataclass import dataclass
 from zmesh.core.store.spilling import FULL, GONE, SPILL
 from zmesh.exceptions import (
@@ -64,7 +65,7 @@ _MESSAGE_BYTES_MAX = 64 * 1024
 _SEGMENTS_MAX = 2048  # segments in one message, up to 19 bytes each
 # A signal makes the kernel undo and restart an allocation. With the timer of a profiler a large one would never end.
 _ALLOCATE_STEP_BYTES = 16 * 1024 * 1024
-SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW  # if a segment shrank, its readers would get SIGBUS
+SEALS = _linux.F_SEAL_SHRINK | _linux.F_SEAL_GROW  # if a segment shrank, its readers would get SIGBUS
 
 
 def class_bytes(nbytes: int) -> int:
@@ -268,9 +269,9 @@ class Store:
     def _create(self, segment: int, size: int, nbytes: int, wait_s: float) -> Slab:
         fd = -1
         try:
-            fd = os.memfd_create("zmesh", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+            fd = _linux.memfd_create("zmesh")
             os.ftruncate(fd, size)
-            fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
+            fcntl.fcntl(fd, _linux.F_ADD_SEALS, SEALS)
             self._register(segment, fd, size, nbytes, wait_s)
             for start in range(0, size, _ALLOCATE_STEP_BYTES):
                 os.posix_fallocate(fd, start, min(_ALLOCATE_STEP_BYTES, size - start))

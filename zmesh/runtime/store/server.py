@@ -16,6 +16,7 @@ from typing import Any
 
 import msgpack
 
+from zmesh import _linux
 from zmesh._dataclass import dataclass
 from zmesh.core.store.spilling import (
     FULL,
@@ -142,9 +143,9 @@ class SegmentServer:
     def _memory(size: int) -> int:
         if descriptors.short(keep=descriptors.LAST):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        fd = os.memfd_create("zmesh", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        fd = _linux.memfd_create("zmesh")
         os.ftruncate(fd, size)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
+        fcntl.fcntl(fd, _linux.F_ADD_SEALS, SEALS)
         return fd
 
     def _add(self, segment: int, made: _Segment, mappers: list[PeerID], *, held: bool = False) -> None:
@@ -380,7 +381,7 @@ class SegmentServer:
                 connection.peer = subject
                 self._answer(connection, [number, self.ledger.capacity_bytes])
             case "register" if type(subject) is int and subject not in self._segments and peer:
-                if fds and fcntl.fcntl(fds[0], fcntl.F_GET_SEALS) & SEALS != SEALS:
+                if fds and fcntl.fcntl(fds[0], _linux.F_GET_SEALS) & SEALS != SEALS:
                     raise ValueError("a segment that can shrink")
                 self._register(connection, number, subject, fds)
             case "unregister" if type(subject) is list:

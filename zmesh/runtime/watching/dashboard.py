@@ -10,6 +10,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from zmesh import _linux
 from zmesh.core.timers import Timers
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host import processes
@@ -58,7 +59,7 @@ class DashboardProcess:
         assert process.stdout is not None
         process.stdout.close()  # this loop does not wait for it; what is wrong is in the log
         self._process = process
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = _linux.pidfd_open(process.pid)
         self._fds = [pidfd]
         self._watch.add(pidfd, self._ended)
 

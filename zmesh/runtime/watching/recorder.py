@@ -22,6 +22,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any
 
+from zmesh import _linux
 from zmesh._dataclass import dataclass
 from zmesh.core.tasks.execution import Running
 from zmesh.runtime.values.task_errors import told_error
@@ -66,7 +67,7 @@ class Recorders:
     """The file of one node, with a part for each slot. Made before the forkserver is forked, which hands it on."""
 
     def __init__(self) -> None:
-        self._fd = os.memfd_create("zmesh-recorders", os.MFD_CLOEXEC)
+        self._fd = _linux.memfd_create("zmesh-recorders")
         weakref.finalize(self, os.close, self._fd)
         self._bytes = 0
         self._parts: dict[int, mmap.mmap] = {}  # {slot: part that this process writes}

@@ -20,6 +20,7 @@ import struct
 from collections.abc import Callable
 
 import zmesh.serve.running.board as board
+from zmesh import _linux
 from zmesh.serve.running.board import AGAIN, FREE, ROOM_BYTES, TWICE, WAITS, Slot
 from zmesh.serve.running.exchange import last_answer
 
@@ -54,7 +55,7 @@ def _send(sender: socket.socket, message: bytes, descriptors: list[int]) -> None
     if len(message) <= MESSAGE_BYTES_MAX:
         socket.send_fds(sender, [message], descriptors)
         return
-    with open(os.memfd_create("request"), "wb") as file:
+    with open(_linux.memfd_create("request"), "wb") as file:
         file.write(message)
         file.seek(0)
         socket.send_fds(sender, [_IN_FILE], [*descriptors, file.fileno()])
@@ -270,7 +271,7 @@ class Protection:
         """
         self._door.connect(self._news)
         self._door.settimeout(SEND_S)
-        process = os.pidfd_open(os.getpid())
+        process = _linux.pidfd_open(os.getpid())
         try:
             known = [] if listening is None else [listening.fileno()]
             self._tell(HELLO, 0, [process, *known], f"{self._path}\n{self._app}")
