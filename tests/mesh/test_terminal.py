@@ -93,8 +93,8 @@ def test_lines_of_tasks_stand_above_the_progress_bar_of_the_program(tmp_path: pa
     window = Window(sys.executable, str(script))
     told = window.read_until(b"!")
     window.close()
-    # On an empty line: the last one has ended, or was overwritten with blanks.
-    lines = re.findall(rb"(?:\n|\r +\r)\x1b\[K\(\w+ pid=\d+\) (\w+ \d)(?=\r\n)", told)
+    # On an empty line: the last one has ended, or was overwritten with blanks. Lines that come together erase once.
+    lines = re.findall(rb"(?:\n(?:\x1b\[K)?|\r +\r\x1b\[K)\(\w+ pid=\d+\) (\w+ \d)(?=\r\n)", told)
     assert sorted(lines) == [b"begun 0", b"line 0", b"line 1", b"line 2"], told
     assert b"4/4" in told.splitlines()[-1]
 
