@@ -26,9 +26,10 @@ import pytest
 from tests.until import HANGS_S, until
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
 from zmesh.runtime.store import client as store
-from zmesh.runtime.store import mappings
-from zmesh.runtime.store.client import Store, class_bytes
+from zmesh.runtime.store import mappings, slabs
+from zmesh.runtime.store.client import Store
 from zmesh.runtime.store.server import SegmentServer
+from zmesh.runtime.store.slabs import class_bytes
 from zmesh.runtime.values import serialization
 
 MIB = 1024 * 1024
@@ -486,10 +487,40 @@ def test_an_interrupted_allocation_is_not_booked(node: Node, alice: Store, monke
 
 
 def test_free_slabs_are_limited_in_number(node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "FREE_SLABS_MAX", 2)
+    monkeypatch.setattr(slabs, "FREE_SLABS_MAX", 2)
     for slab in [alice.allocate(MIB) for _ in range(5)]:
         alice.recycle(slab.segment)
     until(lambda: node.server.used_bytes == 2 * MIB)
+
+
+def test_free_slabs_make_way_for_those_of_another_size(
+    node: Node, alice: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slabs, "FREE_BYTES", 2 * MIB)
+    for slab in [alice.allocate(MIB) for _ in range(8)]:
+        alice.recycle(slab.segment)
+    used = []
+    for _ in range(4):
+        alice.allocate(2 * MIB)
+        used.append(node.server.used_bytes // MIB)
+    assert used == [8, 8, 9, 11]  # three stay: FREE_BYTES, and one
+
+
+def test_objects_of_two_sizes_by_turns_keep_their_slabs(alice: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slabs, "FREE_BYTES", 0)
+    segments = []
+    for size in [MIB, 2 * MIB] * 3:
+        segments.append(alice.allocate(size).segment)
+        alice.recycle(segments[-1])
+    assert segments == segments[:2] * 3
+
+
+def test_a_slab_that_is_given_back_has_no_pages_though_it_is_mapped(alice: Store) -> None:
+    slab = alice.allocate(MIB)
+    slab.view[:] = b"x" * MIB
+    alice.recycle(slab.segment)
+    alice.trim()
+    assert slab.view == bytes(MIB)
 
 
 def test_the_segments_of_a_client_outlive_it_until_they_are_dropped(node: Node, alice: Store, bob: Store) -> None:

@@ -15,8 +15,8 @@ from zmesh.core.store.spilling import FULL
 from zmesh.core.timers import Timers
 from zmesh.runtime.network.bulk import Bulk
 from zmesh.runtime.network.curve import CurveKeys
-from zmesh.runtime.store.client import class_bytes
 from zmesh.runtime.store.server import SegmentServer
+from zmesh.runtime.store.slabs import class_bytes
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 
 SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: at most capacity / 4

@@ -35,7 +35,6 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from zmesh import _linux
-from zmesh._dataclass import dataclass
 from zmesh.core.store.spilling import FULL, GONE, SPILL
 from zmesh.exceptions import (
     LocalProtocolError,
@@ -48,13 +47,12 @@ from zmesh.exceptions import (
 from zmesh.runtime.host import descriptors
 from zmesh.runtime.store import forks
 from zmesh.runtime.store.mappings import Mapping, copy_on_write
+from zmesh.runtime.store.slabs import FreeSlabs, Slab, class_bytes
 from zmesh.wire.ids import PeerID
 
 if TYPE_CHECKING:
     import socket  # takes 3 ms, and many programs put nothing into shared memory
 
-SLAB_BYTES_MIN = 64 * 1024
-FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
 MAPPINGS_MAX = 64  # unused mappings that a process keeps for the next object in the same segment
 MAPPINGS_SHARE = 4  # they cover at most capacity / 4
 FULL_WAIT_S = 1.0  # time for other processes to give back unused slabs
@@ -66,14 +64,6 @@ _SEGMENTS_MAX = 2048  # segments in one message, up to 19 bytes each
 # A signal makes the kernel undo and restart an allocation. With the timer of a profiler a large one would never end.
 _ALLOCATE_STEP_BYTES = 16 * 1024 * 1024
 SEALS = _linux.F_SEAL_SHRINK | _linux.F_SEAL_GROW  # if a segment shrank, its readers would get SIGBUS
-
-
-def class_bytes(nbytes: int) -> int:
-    """Return the size class for `nbytes`: 64 KiB * (1, 1.25, 1.5, 1.75) * 2^k, so at most a fifth is unused."""
-    if nbytes <= SLAB_BYTES_MIN:
-        return SLAB_BYTES_MIN
-    quarter: int = 1 << ((nbytes - 1).bit_length() - 3)
-    return -(-nbytes // quarter) * quarter
 
 
 def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") -> StoreFullError:
@@ -88,27 +78,6 @@ def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") ->
     error = SpillError(f"{text} No object can be moved to disk: {spilling}.") if spilling else StoreFullError(text)
     error.__dict__.update(needed_bytes=needed, free_bytes=free, capacity_bytes=capacity)
     return error
-
-
-@dataclass(slots=True, eq=False)
-class Slab:
-    """A segment that this process has made.
-
-    Attributes:
-        segment: its ID, 63 random bits.
-        size: bytes of its size class.
-        memory: its mapping.
-        view: (size,) bytes, writable, page-aligned, shared with all readers.
-        written: bytes of the object in it; 0 while it is written.
-        free: no object lies in it.
-    """
-
-    segment: int
-    size: int
-    memory: Any
-    view: memoryview
-    written: int = 0
-    free: bool = False
 
 
 class Store:
@@ -131,8 +100,7 @@ class Store:
         # Guards the tables. Finalizers must not take it, as they may run while it is held.
         self._lock = threading.Lock()
         self._slabs: dict[int, Slab] = {}  # {segment: slab of this process, in use or free}
-        self._free: dict[int, list[Slab]] = {}  # {size: free slabs, the last used one last}
-        self._free_count = 0
+        self._free = FreeSlabs()
         self._mappings: weakref.WeakSet[Mapping] = weakref.WeakSet()  # views keep their mapping alive
         self._recent: OrderedDict[int, Mapping] = OrderedDict()  # {segment: its last mapping}, last used last
         self._recent_bytes = 0
@@ -168,15 +136,14 @@ class Store:
         size = class_bytes(nbytes)
         with self._lock:
             self._check()
-            free = self._free.get(size)
-            if free:
-                slab = free.pop()
-                slab.free = False
-                self._free_count -= 1
+            slab = self._free.take(size)
+            if slab is not None:
                 return slab
+            surplus = self._forgotten(self._free.surplus(size))
             segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
             self._begin(segment)
         try:
+            self._give_back(surplus)
             slab = self._create(segment, size, nbytes, wait_s)
             with self._lock:
                 self._check()
@@ -199,12 +166,7 @@ class Store:
                 if segment not in self._yielded:
                     return
                 del self._yielded[segment]
-            elif slab.free:
-                return
-            elif self._free_count < FREE_SLABS_MAX:
-                slab.free, slab.written = True, 0
-                self._free.setdefault(slab.size, []).append(slab)
-                self._free_count += 1
+            elif slab.free or self._free.keep(slab):
                 return
             else:
                 del self._slabs[segment]
@@ -224,15 +186,21 @@ class Store:
             self._unpin_inherited()
             if self._trouble is not None:
                 return 0
-            slabs = [slab for free in self._free.values() for slab in free]
-            for slab in slabs:
-                del self._slabs[slab.segment]
-            self._free.clear()
-            self._free_count = 0
+            slabs = self._forgotten(self._free.take_all())
             self._recent.clear()
             self._recent_bytes = 0
-        self._channel.tell("unregister", [slab.segment for slab in slabs])
+        self._give_back(slabs)
         return sum([slab.size for slab in slabs])
+
+    def _forgotten(self, slabs: list[Slab]) -> list[Slab]:
+        """Return slabs that were free, and are no longer of this process. Lock held."""
+        return [self._slabs.pop(slab.segment) for slab in slabs]
+
+    def _give_back(self, slabs: list[Slab]) -> None:
+        self._channel.tell("unregister", [slab.segment for slab in slabs])
+        for slab in slabs:  # else their pages would stay as long as a past reader keeps its mapping
+            with contextlib.suppress(OSError):
+                slab.memory.madvise(mmap.MADV_REMOVE)
 
     def unmap(self, segments: list[int]) -> None:
         """Unmap segments that the node wants to move to disk, except those in use. Tell the node which."""
@@ -254,8 +222,7 @@ class Store:
                 if slab is not None:
                     del self._slabs[segment]
                 if slab is not None and slab.free:
-                    self._free[slab.size].remove(slab)
-                    self._free_count -= 1
+                    self._free.remove(slab)
                     free.append(segment)
                 else:
                     closed.append((segment, 0 if slab is None else slab.written))
