@@ -922,6 +922,7 @@ def test_a_line_on_the_terminal_says_who_waits_for_what(
     data.range(4).map(dict).sort("id").take_all()
     lines = capsys.readouterr().err.split("\r\x1b[K")
     assert any("map(dict) -> sort(id): " in line for line in lines)
+    assert all(line.endswith("\r") for line in lines if line)  # what a task prints erases it, and is not glued to it
     assert lines[-1] == ""  # nothing of it stays
 
 

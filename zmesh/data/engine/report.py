@@ -96,7 +96,7 @@ class Report:
         if self.has_line:
             parts = [str(one) for one in self.counts if one.running or one.wants]
             line = " | ".join([*filter(None, [self.name]), f"{now - self.began:.0f} s", *parts])
-            sys.stderr.write(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}")
+            sys.stderr.write(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}\r")
             sys.stderr.flush()
             self._is_shown = True
 
