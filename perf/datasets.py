@@ -27,6 +27,7 @@ from zmesh import lifecycle
 
 ROW_BYTES = 8 + 8 + 800
 SAMPLE_S = 0.05
+FEW_BYTES = 4 << 20  # enough to start all workers, and to have them import what they need
 
 
 class Peak:
@@ -104,10 +105,6 @@ def run(folder: pathlib.Path, size: int, show: Any, only: str | None) -> None:
             read, mapped and written.
     """
     rows = size // ROW_BYTES
-    zmesh.data.range(1000).map_batches(filled, batch_size=1000).sort("key").take(
-        1
-    )  # workers start, modules are imported
-    show("before")
     source = zmesh.data.range(rows).map_batches(filled, batch_size=1000)
     if only in (None, "map"):
         source.write_parquet(folder / "in")
@@ -170,6 +167,10 @@ def main() -> None:
     print(f"{options.store} MiB of store, {options.store * options.times:,.0f} MiB of data\n")
     print("| part | until second | private MiB | store MiB |\n|---|---:|---:|---:|")
     with tempfile.TemporaryDirectory() as folder, mesh(store) as peak:
+        run(pathlib.Path(folder, "few"), FEW_BYTES, lambda part: None, options.only)
+        peak.take()
+        time.sleep(10 * SAMPLE_S)
+        show("idle, after the same with few rows")
         run(pathlib.Path(folder), int(store * options.times), show, options.only)
 
 

@@ -16,7 +16,7 @@ from zmesh import data  # noqa: E402
 from zmesh.data.expressions import col, lit  # noqa: E402
 
 STORE_BYTES = 32 << 20
-GROWTH_BYTES = 256 << 20  # less than the data; the allocators of fresh workers take more than half of it
+GROWTH_BYTES = 160 << 20  # half of the data; a fresh worker takes most of it for its imports
 CELLS = 10_240
 ROWS = 10 * STORE_BYTES // (8 * CELLS)  # 64 times 64
 

@@ -4,6 +4,7 @@ import datetime
 import pathlib
 import subprocess
 import sys
+import types
 from typing import Any
 
 import numpy as np
@@ -25,6 +26,7 @@ LISTS: list[list[Any]] = [
     [], [None, None], [1, -(2**63), 2**63 - 1], [None, *range(20)], [1.5, float("inf"), None], [1, 2.5],
     [True, False] * 9, [None, True], ["", "a", "bc"], ["ä", None, "\0€", "x"], [b"", None, b"\xff"],
     [datetime.date(1, 1, 1), None, datetime.date(2026, 2, 3)], [datetime.datetime(2026, 2, 3)], [[1], None],
+    [np.float32(1.5)], [np.int64(1), np.int64(2)], [np.uint8(1), None], [np.timedelta64(1, "s")],
 ]  # fmt: skip
 ARRAYS = [
     *(np.arange(11).astype(code) for code in (*without_pandas.NUMBERS, "?", "U", "S", "M8[s]")),
@@ -33,7 +35,8 @@ ARRAYS = [
 
 
 @pytest.mark.parametrize("values", [*LISTS, *ARRAYS], ids=lambda values: ascii(values)[:40])
-def test_arrays_are_those_of_arrow_both_ways(values: Any) -> None:
+def test_arrays_are_those_of_arrow_both_ways(values: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(without_pandas, "sys", types.SimpleNamespace(modules={}))  # as in a process without pandas
     made = without_pandas.array(values)
     made.validate(full=True)
     assert made.equals(pa.array(values))

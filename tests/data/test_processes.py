@@ -147,17 +147,16 @@ def growth_below(most: int) -> Iterator[None]:
 
 
 def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
-    """The store has 32 MiB, the data 320."""
+    """The store has 64 MiB, the data 640. The budget is 16 MiB, and so is the largest block. A worker may take three."""
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
-        return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 10_000))}
+        return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 20_000))}
 
-    with zmesh.init("local", num_cpus=2, object_store_memory=32 << 20):
+    with zmesh.init("local", num_cpus=2, object_store_memory=64 << 20):
         names = zmesh.data.range(4001).with_column("name", col("id") * 2)
-        zmesh.data.range(10).map_batches(filled).sort("id").join(names, "inner", on="id").write_parquet(
-            tmp_path / "few"
-        )
-        with growth_below(256 << 20):
+        few = zmesh.data.range(60, override_num_blocks=12).map_batches(filled)  # both workers start, and import
+        few.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "few")
+        with growth_below((16 + 2 * 3 * 16) << 20):
             made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
             made.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "out")
         back = zmesh.data.read_parquet(tmp_path / "out").select_columns(["id", "name"])

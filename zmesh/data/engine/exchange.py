@@ -101,16 +101,17 @@ def _cut(found: list[Block], cut: Callable[[Any, int], list[Any]], parts: int, s
     task = remote(num_returns=parts + 1, name=name, **settings.options)(work)
     columns: list[list[Block]] = [[] for _ in range(parts)]
     (count,) = settings.report.add([name])
-    each = min(parts * LEAST_BYTES, _size(found) / (2 * settings.cpus))
+    each, left = parts * LEAST_BYTES, _size(found)
     waiting = deque(enumerate(found))
     found.clear()
     running: dict[Any, tuple[Any, Any, Any]] = {}  # {ref of the sizes: (refs of the parts, schema, needs)}, in order
     while waiting or running:
         while waiting and len(running) < 2 * settings.cpus:
             some = [waiting.popleft()]
-            while waiting and _size(block for _, block in some) < each:
+            while waiting and min(taken := _size(block for _, block in some), left - taken) < each:
                 some.append(waiting.popleft())
             given = [block for _, block in some]
+            left -= _size(given)
             spans = [(block.start, block.rows) for block in given]
             *made, sizes = task.remote([number for number, _ in some], spans, *[block.ref for block in given])
             running[sizes] = made, tables_.union([block.schema for block in given]), needs_of(given)

@@ -7,6 +7,7 @@ else than these functions needs it; `as_table` makes a table of it.
 import base64
 import functools
 import itertools
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -253,10 +254,8 @@ PLACE = "zmesh.place"  # a column with the numbers of rows or groups; no key has
 
 
 def _with_nan(frame: Any) -> set[str]:
-    """Return the columns that have NaN. All are asked at once, as a frame may have thousands."""
-    floats = [name for name, kind in frame.schema.items() if kind.is_float()]
-    found = frame.select(pl.col(floats).is_nan().any()).rows()[0] if floats else ()
-    return {name for name, has_nan in zip(floats, found, strict=True) if has_nan}
+    """Return the columns that may have NaN: their sum is NaN. That is found in a quarter of the time of a query."""
+    return {one.name for one in frame.get_columns() if one.dtype.is_float() and math.isnan(one.sum())}
 
 
 def _values(aggregate: Any, frame: Any, with_nan: set[str]) -> Any:
@@ -510,11 +509,11 @@ class Join:
         """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
         widths = [_widths(side).max() or 0 for side in (one, other)]
         most = SLACK * self.block_bytes
-        if (len(one) + 1) * (len(other) + 1) * sum(widths) <= most:
+        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * sum(widths) <= most:
             return True
         keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
         rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and (has_ids or keys.n_unique() == len(keys)))
+        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
 
     def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""

@@ -208,7 +208,7 @@ class Server:
     def __init__(self, steps: tuple[chains.Step, ...], rows_max: int | None, keeps: bool) -> None:
         self._steps, self._rows_max, self._keeps = steps, rows_max, keeps
         self._is_made = False
-        memory.give_back()
+        memory.begin()
 
     def work(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
         """Return the block that the steps make of pieces, and its Made."""
@@ -231,7 +231,7 @@ class Work:
         """Return the block that the steps make of pieces, and its Made."""
         if not self.has_run:
             self.has_run = True
-            memory.give_back()
+            memory.begin()
         return chains.work(self.steps, tables_of(parts, tables), task, self.rows_max)
 
 

@@ -7,6 +7,8 @@ would start one.
 import os
 
 os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")
+# Else Arrow's allocator keeps what was freed for a second: two more blocks in each worker.
+os.environ.setdefault("MIMALLOC_PURGE_DELAY", "0")
 # Large pages: half of the time of a sort went into mapping small ones. An arena for each CPU that a task has booked,
 # not for each thread of polars: what one has freed serves the others, and a join takes a tenth less memory and time.
 os.environ.setdefault(

@@ -10,6 +10,7 @@ import pyarrow as pa
 from zmesh.data.engine.imports.without_pandas import DTYPES
 
 SMALL_BYTES = 64 << 10  # of a copy that the allocator of the C library makes
+KEPT_BYTES = 8 << 20  # the C library keeps freed arrays up to this size, and twice as much in all
 
 
 def size_of(table: Any) -> int:
@@ -26,7 +27,9 @@ def pool_for(size: int) -> Any:
     return pa.system_memory_pool() if size < SMALL_BYTES else None
 
 
-def give_back() -> None:
-    """Return to the system what the allocators of Arrow and of the C library have kept of earlier work."""
+def begin() -> None:
+    """Prepare the allocators for other work: they return what they have kept of the last."""
+    # The largest allocation that was freed tells the C library how much to keep. Source: mallopt(3), M_MMAP_THRESHOLD.
+    bytes(KEPT_BYTES)
     pa.default_memory_pool().release_unused()
     pa.system_memory_pool().release_unused()

@@ -7,6 +7,7 @@ Source: https://arrow.apache.org/docs/format/Columnar.html
 """
 
 import datetime
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,7 +27,7 @@ FILLERS: dict[type[Any], Any] = {  # {type of values: what lies in the place of 
 def array(values: Any) -> Any:
     """Return what `pyarrow.array` does for a list or an array of numpy. Contiguous numbers are not copied."""
     made = None
-    if type(values) is list:
+    if type(values) is list and "pandas" not in sys.modules:  # else Arrow is faster
         made = _of_list(values)
     elif type(values) is np.ndarray and values.ndim == 1:
         made = _of_list(values.tolist()) if values.dtype.kind == "U" and len(values) else _of_numbers(values)
@@ -64,6 +65,8 @@ def _of_list(values: list[Any]) -> Any:
     if not kinds:
         return pa.nulls(len(values))
     kind = kinds.pop()
+    if issubclass(kind, np.number) and not (kinds or has_nulls):
+        return _of_numbers(np.array(values))
     if kinds or kind not in FILLERS:
         return None
     there = None
