@@ -174,7 +174,7 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.tune.search.basic_variant",
         "zmesh.data.engine.kernels",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
-        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "files", "ids", "sinks")),
+        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "formats.files", "formats.sinks", "ids")),
         "zmesh.data.engine.imports.without_pandas",
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),
         *(

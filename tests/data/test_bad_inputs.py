@@ -17,7 +17,8 @@ pa = pytest.importorskip("pyarrow", reason='needs pyarrow: pip install "zmesh[da
 pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
 
 from zmesh import data  # noqa: E402
-from zmesh.data.engine import kernels, sinks  # noqa: E402
+from zmesh.data.engine import kernels  # noqa: E402
+from zmesh.data.engine.formats import sinks  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
 NEAREST = "no column 'prize'.*did you mean 'price'"

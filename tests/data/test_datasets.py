@@ -25,7 +25,8 @@ from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
 from zmesh.data import split  # noqa: E402
 from zmesh.data.datasource import FilenameProvider, Partitioning, PathPartitionFilter  # noqa: E402
-from zmesh.data.engine import exchange, files, kernels, run  # noqa: E402
+from zmesh.data.engine import exchange, kernels, run  # noqa: E402
+from zmesh.data.engine.formats import files  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 from zmesh.data.plan import rows_known  # noqa: E402
 

@@ -28,7 +28,7 @@ from zmesh import data  # noqa: E402
 KILLED = """
 import os, signal, sys
 import zmesh
-from zmesh.data.engine.paths import Folder
+from zmesh.data.engine.formats.paths import Folder
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)

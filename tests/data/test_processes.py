@@ -147,7 +147,7 @@ def growth_below(most: int) -> Iterator[None]:
 
 
 def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
-    """The store has 64 MiB, the data 640. The budget is 16 MiB, and so is the largest block. A worker may take three."""
+    """The store has 64 MiB, the data 640. The budget is 16 MiB, and so is the largest block. A worker may take 3."""
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 20_000))}

@@ -255,7 +255,7 @@ def test_functions_of_texts_times_and_lists() -> None:
 @pytest.fixture
 def short_beginning(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the first few lines of a file decide."""
-    monkeypatch.setattr("zmesh.data.engine.files.FIRST_BYTES", 40)
+    monkeypatch.setattr("zmesh.data.engine.formats.csv_files.FIRST_BYTES", 40)
 
 
 @pytest.mark.usefixtures("short_beginning")

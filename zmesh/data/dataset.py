@@ -9,7 +9,8 @@ from zmesh import api
 from zmesh._tracebacks import shortened
 from zmesh.data import aggregate as aggregates
 from zmesh.data import columns, plan
-from zmesh.data.engine import blocks, chain, exchange, sinks
+from zmesh.data.engine import blocks, chain, exchange
+from zmesh.data.engine.formats import sinks
 from zmesh.data.engine.pieces import Block, fitting, rows_of, views
 from zmesh.data.engine.report import Report
 from zmesh.data.engine.run import Settings, blocks_of

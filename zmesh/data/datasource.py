@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from zmesh.data.engine import blocks
-from zmesh.data.engine.paths import Partitioning as Partitioning
-from zmesh.data.engine.paths import PathPartitionFilter as PathPartitionFilter
+from zmesh.data.engine.formats.paths import Partitioning as Partitioning
+from zmesh.data.engine.formats.paths import PathPartitionFilter as PathPartitionFilter
 
 
 @dataclass(frozen=True)

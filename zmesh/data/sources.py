@@ -16,8 +16,9 @@ from zmesh import api
 from zmesh.data import columns
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
-from zmesh.data.engine import blocks, chain, files
-from zmesh.data.engine import paths as paths_
+from zmesh.data.engine import blocks, chain
+from zmesh.data.engine.formats import csv_files, files
+from zmesh.data.engine.formats import paths as paths_
 from zmesh.data.engine.imports import memory, without_pandas
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resources_for
@@ -404,10 +405,10 @@ def read_csv(paths: Any, **options: Any) -> Dataset:
     cut = files.pieces if is_whole else files.line_pieces
 
     def make(*how: Any, columns: Sequence[str] = ()) -> list[Piece]:
-        return cut(partial(files.csv, own, columns), "csv", *how)
+        return cut(partial(csv_files.read, own, columns), "csv", *how)
 
     endings = ("", ".csv", ".tsv", ".txt", ".gz", ".bz2", ".zst")
-    look = partial(files.pieces, partial(files.csv_header, own), "csv")
+    look = partial(files.pieces, partial(csv_files.header, own), "csv")
     return _read_files("read_csv", paths, endings, make, options, may_narrow=True, look=look)
 
 

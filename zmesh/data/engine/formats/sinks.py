@@ -16,9 +16,9 @@ import pyarrow as pa
 
 from zmesh.data.engine import blocks, exchange, kernels
 from zmesh.data.engine.chain import Task
+from zmesh.data.engine.formats.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import fs, pc, pq
-from zmesh.data.engine.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
 from zmesh.data.plan import Union
 from zmesh.exceptions import SchemaError
 

@@ -1,0 +1,1 @@
+"""Files of datasets: where they are, and how they are read and written."""

@@ -1,0 +1,139 @@
+"""Reads CSV: a file, or some lines of one."""
+
+import contextlib
+import copy
+import re
+from collections import deque
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data.engine import blocks
+from zmesh.data.engine.chain import leave_out
+from zmesh.data.engine.formats.files import lines_of
+from zmesh.data.engine.formats.paths import File
+from zmesh.data.engine.imports.later import pc
+
+FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
+
+
+def read(
+    options: dict[str, Any], columns: Sequence[str], file: File, start: int = 0, end: int | None = None
+) -> Iterator[Any]:
+    """Read CSV.
+
+    Args:
+        options: read_options, parse_options and convert_options of pyarrow.csv.
+        columns: others may be left out; none: all are needed.
+    """
+    from pyarrow import csv as arrow_csv
+
+    text = lines_of(file, start, end)
+    if not text.strip():
+        return
+    parsing = _parsing(options, file)
+    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
+    if end is not None and end < file.size and _ends_in_quotes(text, parsing):
+        raise ValueError("a value holds an end of line: parse_options needs newlines_in_values=True")
+    reading.use_threads = False
+    converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
+    first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
+    texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
+    converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
+    if start:
+        reading.column_names = first.names
+    if file.skips:
+        parsing = copy.copy(parsing)
+        parsing.invalid_row_handler = partial(_left_out, file, start)
+    table = None
+    if columns and not (file.skips or converting.include_columns or converting.include_missing_columns):
+        fewer = copy.copy(converting)
+        fewer.include_columns = list(columns)
+        with contextlib.suppress(KeyError):  # the header lacks one: it may be of a directory, or a mistake
+            table = _table(text, start, reading, parsing, fewer)
+    if table is None:
+        table = _table(text, start, reading, parsing, converting)
+    table = table.rename_columns(blocks.unlike(table.column_names))
+    yield _as_at_first(table, dict(zip(blocks.unlike(first.names), first.types, strict=True)), converting, file)
+
+
+def header(options: dict[str, Any], file: File) -> Iterator[Any]:
+    """Read the names of the columns: a table without rows and types."""
+    from pyarrow import csv as arrow_csv
+
+    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
+    reading.use_threads, reading.block_size, reading.skip_rows_after_names = False, FIRST_BYTES, FIRST_BYTES
+    parsing = copy.copy(_parsing(options, file))
+    parsing.invalid_row_handler = lambda row: "skip"
+    with file.filesystem.open_input_stream(file.path) as stream:
+        text = stream.read(FIRST_BYTES)
+    names = arrow_csv.read_csv(pa.BufferReader(text), reading, parsing).column_names
+    wanted = getattr(options.get("convert_options"), "include_columns", None)
+    yield pa.table({name: pa.nulls(0) for name in wanted or blocks.unlike(names)})
+
+
+def _parsing(options: dict[str, Any], file: File) -> Any:
+    """Return the ParseOptions for a file of CSV."""
+    from pyarrow.csv import ParseOptions
+
+    return options.get("parse_options") or ParseOptions(
+        delimiter="\t" if re.search(r"\.tsv(\.\w+)?$", file.path) else ","
+    )
+
+
+def _is_part(file: File, start: int, end: int | None) -> bool:
+    return end is not None and end - start < file.size
+
+
+def _table(text: bytes, start: int, reading: Any, parsing: Any, converting: Any) -> Any:
+    """Return the table of a text that begins at this byte of its file."""
+    from pyarrow.csv import read_csv
+
+    reading.block_size = len(text)
+    try:
+        return read_csv(pa.BufferReader(text), reading, parsing, converting)
+    except pa.ArrowInvalid as error:
+        if not start:
+            raise
+        raise pa.ArrowInvalid(re.sub(r"Row #\d+", f"a row after byte {start:,}", str(error), count=1)) from None
+
+
+def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any:
+    """Return the schema of all columns of the first rows of a file of CSV."""
+    parsing, converting = copy.copy(parsing), copy.copy(converting)
+    parsing.invalid_row_handler, converting.include_columns = lambda row: "skip", []
+    return _table(lines_of(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
+
+
+def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File) -> Any:
+    """Return a part of a file of CSV, whose first rows have these types.
+
+    Raises:
+        SchemaError: it has others that do not fit.
+    """
+    for place, one in enumerate(table.schema):
+        if first.get(one.name) == pa.null() and one.type == pa.string():  # parts without a text have nulls there
+            is_null = pc.is_in(table[place], pa.array(converting.null_values))
+            table = table.set_column(place, one, pc.if_else(is_null, None, table[place]))
+        elif one.name in first:
+            blocks.wider(one.name, first[one.name], one.type, (f"the first rows of {file.path}", "later ones"))
+    return table
+
+
+def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
+    """Return whether the last value has an opening quote, but no closing one. Others may hold quotes: 5" long."""
+    quote, comma = parsing.quote_char or "", parsing.delimiter
+    if not quote or text.count(quote.encode()) % 2 == 0:
+        return False
+    q = re.escape(quote)
+    values = re.finditer(rf"(?:^|[{re.escape(comma)}\r\n]){q}[^{q}]*(?:{q}{q}[^{q}]*)*({q}|\Z)".encode(), text)
+    return any(not one[1] for one in deque(values, maxlen=1))
+
+
+def _left_out(file: File, start: int, row: Any) -> str:
+    """Note a line of CSV with too many or too few values. Its number is known in the first part of a file."""
+    error = ValueError(f"{row.actual_columns} values, not {row.expected_columns}: {row.text}")
+    leave_out(file.path, None if start else row.number, error)
+    return "skip"
