@@ -131,3 +131,12 @@ def test_a_write_keeps_its_own_options_after_a_function(tmp_path: pathlib.Path) 
     names = types.SimpleNamespace(get_filename_for_task=name)
     data.range(1).map(dict).write_csv(tmp_path, filename_provider=names, ray_remote_args={"num_cpus": 0.5})
     assert os.listdir(tmp_path) == ["0.5.csv"]
+
+
+def test_of_two_overwrites_at_once_the_last_stays(tmp_path: pathlib.Path) -> None:
+    def overwrite_meanwhile(batch: Any) -> Any:
+        data.range(5).write_parquet(tmp_path, mode="overwrite")
+        return batch
+
+    data.range(2, override_num_blocks=1).map_batches(overwrite_meanwhile).write_parquet(tmp_path, mode="overwrite")
+    assert ids(tmp_path) == [0, 1]

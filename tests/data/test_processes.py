@@ -1,5 +1,6 @@
 """Datasets in workers of their own: actors, readers, and what happens when something dies."""
 
+import asyncio
 import contextlib
 import os
 import pathlib
@@ -336,3 +337,28 @@ def test_a_row_that_is_larger_than_the_store_is_an_error_that_names_the_operator
     with pytest.raises(zmesh.exceptions.StoreFullError) as caught:
         zmesh.data.range(1).map(large).materialize()
     assert "it ran map(large)" in "".join(traceback.format_exception(caught.value))
+
+
+class Same:
+    def __call__(self, batch: Any) -> Any:
+        return batch
+
+
+@pytest.mark.usefixtures("mesh")
+def test_actors_of_all_steps_and_runs_leave_cpus_to_the_largest_task() -> None:
+    source, each = zmesh.data.range(100, override_num_blocks=20), {"num_cpus": 1, "concurrency": 1}
+    assert source.map_batches(Same, **each).map_batches(Same, **each).sum("id") == 4950
+    assert source.map_batches(dict, num_cpus=2).sort("id").map_batches(Same, **each).sum("id") == 4950
+    one = source.map_batches(Same, **each)
+    assert all(here == there for here, there in zip(one.iter_rows(), one.iter_rows(), strict=True))
+
+
+@pytest.mark.usefixtures("mesh")
+def test_an_async_class_may_have_several_threads() -> None:
+    class Ask:
+        async def __call__(self, batch: Any) -> Any:
+            await asyncio.sleep(0.01)
+            return batch
+
+    source = zmesh.data.range(100, override_num_blocks=10)
+    assert source.map_batches(Ask, concurrency=1, batch_size=2, max_concurrency=4).sum("id") == 4950

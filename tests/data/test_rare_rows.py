@@ -409,3 +409,62 @@ def test_a_function_gets_all_of_a_partition_that_is_larger_than_a_block(monkeypa
 def test_many_files_of_one_block_are_read_in_their_order(tmp_path: pathlib.Path) -> None:
     data.range(12, override_num_blocks=1).write_csv(tmp_path, max_rows_per_file=1)
     assert [row["id"] for row in data.read_csv(tmp_path).take_all()] == list(range(12))
+
+
+@pytest.mark.parametrize("parts", [1, 4])
+def test_a_value_of_the_wrong_type_costs_its_line_of_csv(tmp_path: pathlib.Path, parts: int) -> None:
+    from pyarrow.csv import ConvertOptions
+
+    lines = [{3: "oops,a", 50: "1,2,3", 98: "x,a"}.get(number, f"{number},a") for number in range(100)]
+    (tmp_path / "a.csv").write_text("\n".join(["id,text", *lines]))
+    types_ = ConvertOptions(column_types={"id": pa.int64()})
+    source = data.read_csv(tmp_path, on_error="skip", convert_options=types_, override_num_blocks=parts)
+    assert [row["id"] for row in source.take_all()] == [number for number in range(100) if number not in (3, 50, 98)]
+    assert len(source.errors()) == 3
+    assert [one["row"] for one in source.errors() if "oops" in one["text"]] == [5]
+
+
+def test_a_late_text_among_numbers_costs_its_line_of_csv(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmesh.data.engine.formats.csv_files.FIRST_BYTES", 40)
+    (tmp_path / "a.csv").write_text("\n".join(["id", *map(str, range(80)), "oops", *map(str, range(80, 100))]))
+    assert data.read_csv(tmp_path, on_error="skip", override_num_blocks=3).sum("id") == 4950
+
+
+def test_csv_without_a_header_is_read_in_parts(tmp_path: pathlib.Path) -> None:
+    from pyarrow.csv import ReadOptions
+
+    (tmp_path / "a.csv").write_text("1,x\n" * 100)
+    without = ReadOptions(autogenerate_column_names=True)
+    assert data.read_csv(tmp_path, read_options=without, override_num_blocks=3).sum("f0") == 100
+
+
+def test_lines_of_json_that_are_no_objects_are_left_out(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"a":1}\n{bad\nnull\n7\n{"a":2}\n')
+    assert data.read_json(tmp_path, lines=True, on_error="skip").take_all() == [{"a": 1}, {"a": 2}]
+
+
+def test_a_table_is_one_batch_unless_it_is_said_otherwise() -> None:
+    def sums(**options: int) -> list[int]:
+        source = data.from_arrow([pa.table({"v": range(6)})] * 2)
+        return [row["v"] for row in source.map_batches(lambda batch: {"v": [batch["v"].sum()]}, **options).take_all()]
+
+    assert sums() == [15, 15]
+    assert sums(batch_size=3) == [3, 12, 3, 12]
+
+
+def test_all_files_of_a_write_have_the_same_types(tmp_path: pathlib.Path) -> None:
+    data.range(3, override_num_blocks=3).map(lambda row: {"v": row["id"] and 1.25}).write_parquet(tmp_path)
+    assert [parquet.read_schema(file).types for file in tmp_path.iterdir()] == [[pa.float64()]] * 3
+
+
+def test_odd_names_and_values_of_partitions_are_read_back(tmp_path: pathlib.Path) -> None:
+    rows = [{"_day": 1.5, "v": 1}, {"_day": float("nan"), "v": 2}]
+    data.from_items(rows).write_parquet(tmp_path, partition_cols=["_day"], try_create_dir=False)
+    assert data.read_parquet(tmp_path).take_all() == [{"v": 1, "_day": "1.5"}, {"v": 2, "_day": None}]
+
+
+def test_keys_may_be_views_of_texts() -> None:
+    views = data.from_arrow(pa.table({"k": pa.array(["a"], pa.string_view())}))
+    assert views.join(data.from_items([{"k": "a"}]), "inner", on="k", partition_size_hint=10).count() == 1

@@ -256,11 +256,13 @@ class Dataset:
         right_on: str | Sequence[str] | None = None,
         left_suffix: str | None = None,
         right_suffix: str | None = None,
+        partition_size_hint: int | None = None,
     ) -> "Dataset":
         """Join with another dataset where the columns `on` are equal; a missing value is equal to nothing.
 
         Args:
             join_type: inner, left_outer, right_outer, full_outer, left_semi, right_semi, left_anti or right_anti.
+            partition_size_hint: is ignored, as the bytes are known before they are cut.
             num_partitions: into how many parts both are cut at least, if neither is small.
             left_suffix, right_suffix: for other columns with the same name.
         """

@@ -436,17 +436,28 @@ def without_unions(node: Node) -> Iterator[Node]:
         yield node
 
 
+def task_cpus(node: Node) -> float:
+    """Return the most CPUs that a task of a plan asks for."""
+    own = 1.0
+    if isinstance(node, Apply) and node.resources.pool is None:
+        own = dict(node.resources.options).get("num_cpus", 1.0)
+    return max([own, *map(task_cpus, _inputs(node))])
+
+
+def _inputs(node: Node) -> Sequence[Node]:
+    return [node.input] if isinstance(node, Apply | Limit) else getattr(node, "inputs", ())
+
+
 def files_of(node: Node) -> list[str]:
     """Return the paths of all files that are read."""
     if isinstance(node, Read):
         return [] if node.files is None else node.files()
-    inputs = [node.input] if isinstance(node, Apply | Limit) else getattr(node, "inputs", ())
-    return [path for one in inputs for path in files_of(one)]
+    return [path for one in _inputs(node) for path in files_of(one)]
 
 
 def lines(node: Node, depth: int = 0) -> list[str]:
     """Return the tree as lines of text, the last operator first."""
-    inputs: Sequence[Node] = getattr(node, "inputs", None) or ([node.input] if hasattr(node, "input") else [])
+    inputs = _inputs(node)
     if isinstance(node, Apply):
         text = node.step.name
         if node.resources.pool:

@@ -88,16 +88,18 @@ class _Carried:
         return _Carried, (blocks.compact(self._table),)
 
 
-def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None) -> Dataset:
-    """Return the dataset of tables in the memory of this process."""
+def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None, *, are_blocks: bool = False) -> Dataset:
+    """Return the dataset of tables in the memory of this process. `are_blocks`: they are cut only if nobody sees it."""
 
     def pieces(sizes: Sizes) -> Iterator[Piece]:
         shares = [None] * len(tables) if wanted is None else _shares([len(table) for table in tables], wanted)
         for table, share in zip(tables, shares, strict=True):
-            start = 0
-            for count in counts_for(len(table), memory.size_of(table), share, sizes):
+            start, size = 0, memory.size_of(table)
+            if share is None and are_blocks and sizes.sees_blocks:
+                share = -(-size // (128 * LEAST_BYTES))
+            for count in counts_for(len(table), size, share, sizes):
                 part = table.slice(start, count)
-                yield Piece(_Carried(part), (), count, memory.size_of(part))
+                yield Piece(_Carried(part), (), count, size * count // max(1, len(table)))
                 start += count
 
     def schema() -> Any:
@@ -164,13 +166,13 @@ def _full(shape: tuple[int, ...], start: int, end: int) -> Iterator[Any]:
 
 def from_arrow(tables: Any, *, override_num_blocks: int | None = None) -> Dataset:
     """Return the dataset of a pyarrow.Table, or of several."""
-    return _of_tables(_all(tables), "from_arrow", override_num_blocks)
+    return _of_tables(_all(tables), "from_arrow", override_num_blocks, are_blocks=True)
 
 
 def from_pandas(dfs: Any, *, override_num_blocks: int | None = None) -> Dataset:
     """Return the dataset of a pandas.DataFrame, or of several. Their indexes are left out."""
     tables = [blocks.from_batch(copy.deepcopy(one), "from_pandas") for one in _all(dfs)]
-    return _of_tables(tables, "from_pandas", override_num_blocks)
+    return _of_tables(tables, "from_pandas", override_num_blocks, are_blocks=True)
 
 
 def from_numpy(ndarrays: Any, *, override_num_blocks: int | None = None) -> Dataset:
@@ -180,7 +182,7 @@ def from_numpy(ndarrays: Any, *, override_num_blocks: int | None = None) -> Data
     """
     arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _all(ndarrays))]
     tables = [blocks.from_batch({"data": one}, "from_numpy") for one in arrays]
-    return _of_tables(tables, "from_numpy", override_num_blocks)
+    return _of_tables(tables, "from_numpy", override_num_blocks, are_blocks=True)
 
 
 def from_arrow_refs(tables: Any) -> MaterializedDataset:

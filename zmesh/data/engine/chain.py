@@ -251,10 +251,11 @@ def is_class(function: Any) -> bool:
     return inspect.isclass(function) and any("__call__" in vars(base) for base in function.__mro__)
 
 
-@functools.cache
 def _loop() -> Any:
-    """Return the event loop of this process: what a function keeps open, as connections, belongs to one."""
-    return asyncio.new_event_loop()
+    """Return the event loop of this thread: what a function keeps open, as connections, belongs to one."""
+    if not hasattr(_here, "loop"):
+        _here.loop = asyncio.new_event_loop()
+    return _here.loop
 
 
 async def _given(made: Any) -> Any:

@@ -421,7 +421,8 @@ STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer t
 
 
 def _plain_type(kind: Any) -> Any:
-    return kind.value_type if pa.types.is_dictionary(kind) else kind
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return blocks.USUAL.get(kind, kind)
 
 
 def _cast(table: Any, name: str, kind: Any) -> Any:

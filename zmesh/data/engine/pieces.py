@@ -102,6 +102,7 @@ class Sizes:
         most_bytes: of a piece of a very large source.
         batch: rows that the first function of the user gets at once.
         places: there should be so many pieces at least, as a function may take long for each row.
+        sees_blocks: it shows where blocks end, as to a function that gets all of one.
     """
 
     cpus: int
@@ -109,6 +110,7 @@ class Sizes:
     most_bytes: int
     batch: int
     places: int
+    sees_blocks: bool
 
 
 def fitting(blocks: Iterator[Block]) -> Iterator[Block]:

@@ -6,6 +6,7 @@ import math
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from dataclasses import dataclass, replace
@@ -21,7 +22,7 @@ from zmesh.data.engine.flow import Flow, Stage, Start
 from zmesh.data.engine.imports import memory
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report
-from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse
+from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse, task_cpus
 from zmesh.exceptions import ActorError, StoreFullError, TaskError, WorkerDiedError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -51,6 +52,7 @@ class Settings:
         has_cut: it was said that blocks are smaller than the program has asked for.
         report: what the parts of the run did.
         options: of all its tasks and actors, whatever the steps ask for.
+        task_cpus: the most that a task asks for, of the plan and of what follows it.
         modules: that the workers of its tasks should have from their start, as far as the plan was looked at.
 
     Args:
@@ -78,6 +80,7 @@ class Settings:
         self.report.has_line = context.enable_progress_bars and sys.stderr.isatty()
         are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
         self.options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        self.task_cpus = 1.0
         self.modules: tuple[str, ...] = ()
 
     @functools.cached_property
@@ -118,6 +121,7 @@ def blocks_of(
         rows_max: so many rows are enough; more may come.
         may_be_few: little data may come in one block, though several could be worked on at once.
     """
+    settings.task_cpus = max(settings.task_cpus, task_cpus(node))
     if isinstance(node, Held):
         yield from node.blocks
     elif isinstance(node, Union):
@@ -161,7 +165,8 @@ def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
     most = min(LARGE_PIECE_BYTES, settings.block_bytes)
     are_large = any(step.whole for step in steps) or (may_be_few and not steps)
     batch = next((chain.least_rows for chain in line if chain.least_rows), 1)
-    return Sizes(settings.cpus, most if are_large else min(PIECE_BYTES, most), most, batch, places)
+    are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
+    return Sizes(settings.cpus, most if are_large else min(PIECE_BYTES, most), most, batch, places, are_seen)
 
 
 def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
@@ -262,6 +267,10 @@ class _Tasks:
         """Let go of what it has."""
 
 
+_booked: "weakref.WeakKeyDictionary[_Actors, float]" = weakref.WeakKeyDictionary()  # CPUs, of all runs of this process
+_booking = threading.RLock()  # a run that is dropped ends wherever garbage is collected
+
+
 class _Actors:
     """Runs a chain in actors, each with few calls at once. There are more of them when blocks wait."""
 
@@ -271,10 +280,11 @@ class _Actors:
         self._ahead = chain.resources.ahead or AHEAD
         options = dict(chain.resources.options)
         cpus = options.pop("num_cpus", None)
-        if cpus and self._most * cpus < settings.cpus:  # else they would leave none to the tasks that feed them
-            options["num_cpus"] = cpus
+        with _booking:  # else they might leave too few to the tasks that feed them
+            if cpus and sum(_booked.values()) + self._most * cpus + settings.task_cpus <= settings.cpus:
+                options["num_cpus"], _booked[self] = cpus, self._most * cpus
         options = {"max_restarts": -1, "max_task_retries": RETRIES} | options | settings.options
-        made: Any = remote(type("Server", (Server,), {"__preload__": settings.modules})).options(**options)
+        made: Any = remote(type(chain.name, (Server,), {"__preload__": settings.modules})).options(**options)
         facts = chain.steps, rows_max, chains.hosts() > 1
         self._make: Callable[[], Any] = lambda: made.remote(*facts)
         self._starting: dict[Any, Any] = {}  # {ref that is ready when the actor is: actor}
@@ -319,6 +329,8 @@ class _Actors:
                 kill(actor)
         self._busy.clear()
         self._starting.clear()
+        with _booking:
+            _booked.pop(self, None)
 
 
 class _Run:

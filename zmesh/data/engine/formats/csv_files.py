@@ -4,7 +4,7 @@ import contextlib
 import copy
 import re
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -12,9 +12,10 @@ import pyarrow as pa
 
 from zmesh.data.engine import blocks
 from zmesh.data.engine.chain import leave_out
-from zmesh.data.engine.formats.files import lines_of
+from zmesh.data.engine.formats.files import has_plain_lines, lines_of
 from zmesh.data.engine.formats.paths import File
 from zmesh.data.engine.imports.later import pc
+from zmesh.exceptions import SchemaError
 
 FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
 
@@ -43,20 +44,51 @@ def read(
     texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
     converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
     if start:
-        reading.column_names = first.names
+        reading.column_names, reading.autogenerate_column_names = first.names, False
+    kinds = dict(zip(blocks.unlike(first.names), first.types, strict=True))
+
+    def parsed(text: bytes, converting: Any = converting) -> Any:
+        table = _table(text, start, reading, parsing, converting)
+        return _as_at_first(table.rename_columns(blocks.unlike(table.column_names)), kinds, converting, file)
+
+    table = None
     if file.skips:
         parsing = copy.copy(parsing)
         parsing.invalid_row_handler = partial(_left_out, file, start)
-    table = None
-    if columns and not (file.skips or converting.include_columns or converting.include_missing_columns):
+        try:
+            table = parsed(text)
+        except (pa.ArrowInvalid, SchemaError):
+            if parsing.newlines_in_values or reading.skip_rows or not has_plain_lines(reading.encoding):
+                raise
+            parsing.invalid_row_handler = lambda row: "skip"  # these were noted
+            lines = text.splitlines(keepends=True)
+            head = b"" if reading.column_names or reading.autogenerate_column_names else lines[0]
+            bad = dict(_bad_lines(lambda some: parsed(head + some), lines, int(bool(head)), len(lines)))
+            for number, error in bad.items():
+                leave_out(file.path, None if start else number + 1, error, None, blocks.shown(lines[number]))
+            text = b"".join(line for number, line in enumerate(lines) if number not in bad)
+            if not text.strip():
+                return
+    elif columns and not (converting.include_columns or converting.include_missing_columns):
         fewer = copy.copy(converting)
         fewer.include_columns = list(columns)
         with contextlib.suppress(KeyError):  # the header lacks one: it may be of a directory, or a mistake
-            table = _table(text, start, reading, parsing, fewer)
-    if table is None:
-        table = _table(text, start, reading, parsing, converting)
-    table = table.rename_columns(blocks.unlike(table.column_names))
-    yield _as_at_first(table, dict(zip(blocks.unlike(first.names), first.types, strict=True)), converting, file)
+            table = parsed(text, fewer)
+    yield parsed(text) if table is None else table
+
+
+def _bad_lines(parse: Callable[[bytes], Any], lines: list[bytes], low: int, high: int) -> Iterator[tuple[int, Any]]:
+    """Yield (number, error) of the lines in a range whose values have the wrong type. Arrow names only the first."""
+    text = b"".join(lines[low:high])
+    try:
+        if text.strip():
+            parse(text)
+    except (pa.ArrowInvalid, SchemaError) as error:
+        if high - low == 1:
+            yield low, error
+        else:
+            yield from _bad_lines(parse, lines, low, (low + high) // 2)
+            yield from _bad_lines(parse, lines, (low + high) // 2, high)
 
 
 def header(options: dict[str, Any], file: File) -> Iterator[Any]:
@@ -104,7 +136,9 @@ def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any
     """Return the schema of all columns of the first rows of a file of CSV."""
     parsing, converting = copy.copy(parsing), copy.copy(converting)
     parsing.invalid_row_handler, converting.include_columns = lambda row: "skip", []
-    return _table(lines_of(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
+    given, converting.column_types = converting.column_types, {}  # a value that is not of its type is found later
+    found = _table(lines_of(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
+    return pa.schema([(one.name, given.get(one.name, one.type)) for one in found])
 
 
 def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File) -> Any:

@@ -191,8 +191,8 @@ def json_(
             rows = []
             for number, line in enumerate(text.splitlines()):
                 try:
-                    rows += [json.loads(line)] if line.strip() else []
-                except json.JSONDecodeError as broken:
+                    rows += [_object(line)] if line.strip() else []
+                except ValueError as broken:
                     if not file.skips:
                         place = "a row" if start else f"row {number:,} (counted from 0)"
                         error.add_note(f"zmesh.data: at {place}: {blocks.shown(line)}")
@@ -201,6 +201,13 @@ def json_(
             if not file.skips:
                 raise error from None
         yield blocks.from_rows(rows, file.path)
+
+
+def _object(line: bytes) -> dict[str, Any]:
+    found = json.loads(line)
+    if not isinstance(found, dict):
+        raise ValueError(f"a row is an object, not {blocks.shown(found)}")
+    return found
 
 
 def _as_text(column: Any) -> Any:

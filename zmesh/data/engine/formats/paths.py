@@ -319,7 +319,8 @@ def _fits(path: str, endings: Sequence[str]) -> bool:
 
 
 def _is_hidden(path: str, root: str) -> bool:
-    return any(part.startswith((".", "_")) for part in os.path.relpath(path, root).split("/"))
+    parts = os.path.relpath(path, root).split("/")
+    return any(part.startswith(".") or (part.startswith("_") and "=" not in part) for part in parts)
 
 
 def _partitions(path: str, partitioning: Any) -> dict[str, Any]:

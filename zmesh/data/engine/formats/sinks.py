@@ -113,7 +113,7 @@ class Sink:
         return whole
 
     def give_types(self, written: list[dict[str, Any]]) -> None:
-        """Write files of parquet again that have a column without values, and so without the type that others have.
+        """Write files of parquet again whose types are narrower than those of others: most readers take one file's.
 
         Args:
             written: the rows that calls have returned, each with "where" it is from.
@@ -131,7 +131,7 @@ class Sink:
         space, _ = place_of(self.path, self.filesystem)
         for one in written:
             own = schemas[one["schema"]]
-            wanted = pa.schema([whole.field(each.name) if pa.types.is_null(each.type) else each for each in own])
+            wanted = pa.schema([each.with_type(whole.field(each.name).type) for each in own])
             if not wanted.equals(own) and space.get_file_info(one["path"]).is_file:  # else only another host has it
                 with space.open_input_file(one["path"]) as stream:
                     table = pq.ParquetFile(stream).read()
@@ -146,11 +146,14 @@ class Sink:
         found: dict[str, list[Any]] = {}  # null and the text that stands for it have one directory
         for group in kernels.groups(table, self.partition_cols):
             values = [(name, group[name][0].as_py()) for name in self.partition_cols]
-            folder = "/".join(
-                f"{name}={NO_VALUE if value is None else quote(str(value), safe='')}" for name, value in values
-            )
+            folder = "/".join(f"{name}={_in_path(value)}" for name, value in values)
             found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
         return [(folder, blocks.unite(groups)) for folder, groups in found.items()]
+
+
+def _in_path(value: Any) -> str:
+    """Return how a value stands in the name of a directory. NaN is missing, as numpy has no other mark for that."""
+    return NO_VALUE if value is None or value != value else quote(str(value), safe="")
 
 
 def parquet(options: dict[str, Any], table: Any, stream: Any) -> None:
@@ -299,7 +302,7 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
         FileExistsError: mode is "error", and the directory exists.
         OSError: there is no right to write, or the disk is full.
     """
-    mode = options.pop("mode", "append")
+    mode, may_make = options.pop("mode", "append"), options.pop("try_create_dir", True)
     least, most = options.pop("min_rows_per_file", None), options.pop("max_rows_per_file", None)
     resources = {"concurrency": options.pop("concurrency", None), **(options.pop("ray_remote_args", None) or {})}
     filesystem, names = options.pop("filesystem", None), options.pop("filename_provider", None)
@@ -322,10 +325,11 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
         return
     space, root = place_of(sink.path, filesystem)
     folder = Folder(space, root.rstrip("/"))
-    space.create_dir(root, recursive=True)
+    if may_make:
+        space.create_dir(root, recursive=True)
     finish_writes(space, folder.files())
-    replaced = folder.files() if mode == "overwrite" else []
-    waits = bool(replaced) or names is not None  # names of a provider may be those of files that are there
+    before = folder.files() if mode == "overwrite" else []
+    waits = mode == "overwrite" or names is not None  # names of a provider may be those of files that are there
     waiting = f"{folder.path}/{WAITING}{sink.run}"
     try:
         sink.try_out()
@@ -338,7 +342,9 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
             raise FileNotFoundError(f"{min(made - there)} was written, but is not here: all hosts must share {root}")
         folder.remove(one for one in there - made if os.path.basename(one).startswith("."))  # of killed tasks
         if waits:
-            folder.plan(sink.run, {*replaced} - {folder.path + one.removeprefix(waiting) for one in made})
+            now = folder.files() if mode == "overwrite" else []  # another write may have ended meanwhile
+            replaced = {*before, *(one for one in now if "/." not in one.removeprefix(folder.path))}
+            folder.plan(sink.run, replaced - {folder.path + one.removeprefix(waiting) for one in made})
     except BaseException as error:
         error.add_note(_undone(folder, sink.run, is_new))
         raise
