@@ -57,15 +57,18 @@ def reporter(config: dict[str, Any]) -> None:
 
 
 def grow(config: dict[str, Any]) -> None:
-    """Go on from a state of 10 MB, and save it after each step."""
+    """Go on from a state of 10 MB, and save it after each step, or after `every` so many."""
     checkpoint = tune.get_checkpoint()
     height, weights = 0.0, bytes(STATE_BYTES)
     if checkpoint is not None:
         with checkpoint.as_directory() as folder:
             height = float(pathlib.Path(folder, "height").read_text())
             weights = pathlib.Path(folder, "weights").read_bytes()
-    for _ in range(config.get("steps", sys.maxsize)):
+    for step in range(1, config.get("steps", sys.maxsize) + 1):
         height += 1 - abs(config["rate"] - 0.5)
+        if step % config.get("every", 1):
+            tune.report({"height": height})
+            continue
         with tempfile.TemporaryDirectory() as folder:
             pathlib.Path(folder, "height").write_text(str(height))
             pathlib.Path(folder, "weights").write_bytes(weights)
@@ -101,10 +104,10 @@ def search(what: str, trials: int, storage: str) -> dict[str, float]:
     elif what in ("report", "decided"):
         function, space, settings["num_samples"] = reporter, {"reports": trials}, 1
         run["stop"] = (lambda trial_id, result: False) if what == "decided" else None
-    elif what in ("population", "values"):
+    elif what in ("population", "values", "compared"):
         is_ray = mesh.__name__ == "ray"
-        function = grow if is_ray or what == "population" else grow_values
-        space = {"rate": tune.uniform(0, 1)}
+        function = grow if is_ray or what != "values" else grow_values
+        space = {"rate": tune.uniform(0, 1), "every": 5 if what == "compared" else 1}
         mutations = {"rate": tune.uniform(0, 1)}
         population = PopulationBasedTraining(
             "training_iteration", perturbation_interval=5, hyperparam_mutations=mutations

@@ -187,6 +187,34 @@ def test_a_gang_survives_a_host_and_grows_with_a_new_one(
     assert len(list(tmp_path.glob("start-*"))) == 3
 
 
+@pytest.mark.slow
+def test_a_gang_grows_though_tasks_wait_for_the_new_host(
+    nodes: Nodes,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(driver, "LOOK_S", 1.0)
+    zmesh.init(nodes.start().name)
+    busy = []
+
+    def loop() -> None:
+        for _ in range(600):
+            size = train.get_context().get_world_size()
+            train.report({"size": size}, checkpoint=train.Checkpoint.from_dict({}))
+            if size == 2:
+                return
+            time.sleep(0.05)
+
+    class Grower(train.UserCallback):
+        def after_report(self, run_context: Any, metrics: Any, checkpoint: Any) -> None:
+            if len(nodes.all) == 1:
+                busy.extend(zmesh.remote(lambda: time.sleep(0.1)).remote() for _ in range(600))
+                nodes.start()
+
+    run = RunConfig(callbacks=[Grower()])
+    result = DataParallelTrainer(loop, scaling_config=ScalingConfig(num_workers=(1, 2)), run_config=run).fit()
+    assert result.metrics["size"] == 2
+
+
 PROGRAM = """
 import sys, time
 import zmesh

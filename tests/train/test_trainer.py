@@ -342,3 +342,15 @@ def test_a_result_from_a_path_has_the_best_checkpoints_that_fit_gave() -> None:
     result = DataParallelTrainer(epochs, train_loop_config={"epochs": 4}, run_config=run).fit()
     for one in (result, train.Result.from_path(result.path)):
         assert [metrics["epoch"] for _, metrics in one.best_checkpoints] == [1, 0]
+
+
+def test_all_ranks_may_name_a_directory_in_which_only_the_first_writes() -> None:
+    def loop() -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            if train.get_context().get_world_rank() == 0:
+                pathlib.Path(folder, "model").write_text("weights")
+            train.report({}, checkpoint=train.Checkpoint.from_directory(folder))
+
+    checkpoint = DataParallelTrainer(loop, scaling_config=TWO).fit().checkpoint
+    assert checkpoint is not None
+    assert pathlib.Path(checkpoint.path, "model").read_text() == "weights"

@@ -467,3 +467,78 @@ def test_searches_of_one_name_at_two_urls_are_not_mixed() -> None:
     tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://one")
     with pytest.raises(ConfigError, match="has the copy of memory://one/same on this host"):
         tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://other")
+
+
+def test_the_best_checkpoints_of_a_running_trial_are_written_too(
+    tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[str] = []
+
+    def train(config: dict[str, Any]) -> None:
+        for step in range(1, 7):
+            monkeypatch.setattr(study_file, "CHECKPOINT_S", 0.0 if step == 6 else 1e9)
+            tune.report({"loss": abs(step - 2)}, checkpoint=tune.Checkpoint.from_dict({"step": step}))
+        seen.extend(sorted(one.name for one in tmp_path.rglob("checkpoint_*")))
+
+    kept = tune.CheckpointConfig(1, "loss", "min")
+    Tuner(train, run_config=RunConfig(stop=lambda trial_id, result: False, checkpoint_config=kept)).fit()
+    assert seen == ["checkpoint_000002", "checkpoint_000006"]
+
+
+def test_a_searcher_of_the_program_goes_on_from_what_it_has_saved() -> None:
+    class Counting(tune.search.Searcher):
+        count = 0
+
+        def suggest(self, trial_id: str) -> Any:
+            self.count += 1
+            return {"x": self.count}
+
+    def give(config: dict[str, Any]) -> int:
+        return int(config["x"])
+
+    first = tune.minimize(give, {}, search_alg=Counting(), num_samples=3)
+    again = Tuner.restore(first.experiment_path, give, num_samples=5).fit()
+    assert [result.config["x"] for result in again] == [1, 2, 3, 4, 5]
+
+
+def test_minimize_lets_a_good_trial_run_to_its_end() -> None:
+    results = tune.minimize(lambda config: ({"loss": 1 / step} for step in range(1, 301)), {})
+    assert results.best.metrics["training_iteration"] == 300
+
+
+def test_a_class_that_can_save_its_state_does_so_at_its_end() -> None:
+    class Once(tune.Trainable):
+        def step(self) -> dict[str, Any]:
+            return {"done": True}
+
+        def save_checkpoint(self, checkpoint_dir: str) -> dict[str, Any]:
+            return {"weights": 7}
+
+    checkpoint = Tuner(Once).fit()[0].checkpoint
+    assert checkpoint is not None
+    assert checkpoint.to_dict() == {"weights": 7}
+    never = RunConfig(checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False))
+    assert Tuner(Once, run_config=never).fit()[0].checkpoint is None
+
+
+@pytest.mark.parametrize("at_end", [None, True])
+def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) -> None:
+    class Member(tune.Trainable):
+        def setup(self, config: dict[str, Any], **parameters: Any) -> None:
+            self.first = config["x"]
+
+        def step(self) -> dict[str, Any]:
+            return {"first": self.first}
+
+        def save_checkpoint(self, checkpoint_dir: str) -> dict[str, Any]:
+            return {"first": self.first}
+
+        def load_checkpoint(self, checkpoint: Any) -> None:
+            self.first = checkpoint["first"]
+
+    scheduler = tune.schedulers.PopulationBasedTraining("training_iteration", None, None, 1, 0, {"x": [1, 2]})
+    results = tune.maximize(
+        Member, {"x": tune.grid_search([2, 1])}, scheduler=scheduler, max_concurrent_trials=1,
+        stop={"training_iteration": 4}, checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=at_end),
+    )  # fmt: skip
+    assert [result.metrics["first"] for result in results] == [2, 2]

@@ -413,3 +413,16 @@ def test_num_to_keep_holds_after_the_program_was_killed(resumes: bool, written_s
     assert [str(path) for path in kept] == [checkpoint.path for checkpoint, _ in result.best_checkpoints]
     steps = [tune.Checkpoint(path).to_dict()["step"] for path in kept]
     assert steps == [result.metrics["step"] - 1, result.metrics["step"]]
+
+
+def test_a_trial_whose_process_was_killed_for_good_keeps_its_checkpoint() -> None:
+    def train(config: dict[str, Any]) -> None:
+        tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_dict({"step": 1}))
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    asks_each_time = RunConfig(stop=lambda trial_id, result: False)
+    results = Tuner(train, run_config=asks_each_time).fit()
+    assert results.num_errors == 1
+    for found in (results, Tuner.restore(results.experiment_path, train).get_results()):
+        assert found[0].checkpoint is not None
+        assert found[0].checkpoint.to_dict() == {"step": 1}

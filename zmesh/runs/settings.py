@@ -43,14 +43,14 @@ class CheckpointConfig:
         checkpoint_score_attribute: the metric by which the best are chosen; None: the latest are kept.
         checkpoint_score_order: "max" or "min".
         checkpoint_frequency: for classes: the state is saved after so many steps; 0: never.
-        checkpoint_at_end: for classes: whether it is saved when the trial ends.
+        checkpoint_at_end: for classes: whether it is saved when the trial ends; None: if it has `save_checkpoint`.
     """
 
     num_to_keep: int | None = None
     checkpoint_score_attribute: str | None = None
     checkpoint_score_order: str = "max"
     checkpoint_frequency: int = 0
-    checkpoint_at_end: bool = False
+    checkpoint_at_end: bool | None = None
 
     def __post_init__(self) -> None:
         if self.num_to_keep is not None and (not isinstance(self.num_to_keep, int) or self.num_to_keep < 1):

@@ -9,7 +9,8 @@ results    Result, Checkpoint; TrainingFailedError, WorkerGroupError
 from zmesh.exceptions import TrainingFailedError, WorkerGroupError
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig, SyncConfig
-from zmesh.train import collective, torch
+from zmesh.train import collective
+from zmesh.train import torch as torch  # not in __all__: `import *` would hide the package of this name
 from zmesh.train.callback import UserCallback
 from zmesh.train.context import TrainContext, get_checkpoint, get_context, get_dataset_shard, report
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
@@ -36,5 +37,4 @@ __all__ = [
     "get_context",
     "get_dataset_shard",
     "report",
-    "torch",
 ]

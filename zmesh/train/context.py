@@ -129,7 +129,7 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
             as `report` returns.
 
     Raises:
-        FileNotFoundError: the directory of the checkpoint is empty or missing.
+        FileNotFoundError: the directory of the checkpoint is missing, or that of rank 0 is empty.
 
     Example:
         >>> zmesh.train.report({"loss": 0.5})
@@ -142,6 +142,8 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
     if member is None:
         reporting.report(metrics, checkpoint)
         return
+    if checkpoint is not None and member.place.rank and _is_empty(checkpoint.location):
+        checkpoint = None  # all ranks name a directory, and only the first writes
     if checkpoint is not None:
         if checkpoint.has_values and member.place.rank == 1:
             warnings.warn("of the dicts that ranks report only the first is kept: give shards as files", stacklevel=2)
@@ -151,6 +153,10 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
             checkpoint = checkpoint.shared(member.replicas)
         member.checkpoint = checkpoint
     member.meet(REPORT, (plain(metrics), checkpoint))
+
+
+def _is_empty(path: str | None) -> bool:
+    return path is not None and os.path.isdir(path) and not os.listdir(path)
 
 
 def report_with_file(metrics: dict[str, Any], filename: str, save: Callable[[str], Any] | None) -> None:

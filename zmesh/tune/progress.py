@@ -164,6 +164,7 @@ class CLIReporter:
         max_progress_rows: how many trials to show: those that run first, then the best.
         max_report_frequency: seconds between two tables.
         metric, mode: orders the trials; by default they come in their order.
+        sort_by_metric: has no effect, as `metric` says so.
     """
 
     def __init__(
@@ -175,6 +176,7 @@ class CLIReporter:
         max_report_frequency: float = 5,
         metric: str | None = None,
         mode: str | None = None,
+        sort_by_metric: bool = False,
     ) -> None:
         self._metrics, self._parameters = _heads(metric_columns), _heads(parameter_columns)
         self._rows_max, self._every = max_progress_rows, max_report_frequency

@@ -268,22 +268,26 @@ def function_of(cls: type[Trainable], config: CheckpointConfig, pauses: bool) ->
         config: how often that is.
         pauses: whether trials may have to go on later: then the state is saved when that is decided, too.
     """
+    saves_last = config.checkpoint_at_end is None and cls.save_checkpoint is not Trainable.save_checkpoint
 
     def run(values: dict[str, Any], **parameters: Any) -> None:
         one = cls(values, **parameters)
+        is_wanted = False  # a checkpoint, if the trial ends now
         try:
             checkpoint = get_checkpoint()
             if checkpoint is not None:
                 _load(one, checkpoint)
             while True:  # until `report` ends it
+                is_wanted = bool(config.checkpoint_at_end)  # amid a step, the state may be of no use
                 metrics = one.step()
                 one.training_iteration += 1
                 often = config.checkpoint_frequency
                 is_due = (bool(often) and one.training_iteration % often == 0) or (pauses and is_decision_due())
+                is_wanted = (is_wanted or saves_last) and not is_due  # a second one would undo what PBT has copied
                 with _saved(one) if is_due else nullcontext() as made:
                     report(metrics, made)
         except TrialStopped:
-            if config.checkpoint_at_end:
+            if is_wanted:
                 with _saved(one) as made:
                     amend(made)
             raise

@@ -22,7 +22,7 @@ from zmesh.tune.result_grid import ResultGrid, results_in
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
 from zmesh.tune.search.sample import Domain, Function
-from zmesh.tune.search.searcher import goals_of
+from zmesh.tune.search.searcher import goals_of, restore_state, with_own_state
 from zmesh.tune.search.variants import classes, merged, outline, parts
 from zmesh.tune.stopper import FunctionStopper, Stopper
 from zmesh.tune.study import ERROR, TERMINATED, Rules, Study, Trial
@@ -286,6 +286,7 @@ class Tuner:
         try:
             study = self._study(record, name)
             record.note(checkpoints=asdict(run.checkpoint_config))
+            record.writes_best = run.checkpoint_config.checkpoint_score_attribute is not None
             callbacks = list(run.callbacks)
             samples, total = self._config.num_samples, rules.total
             for callback in callbacks:
@@ -347,6 +348,9 @@ class Tuner:
             for trial in trials:
                 trial.config = merged(self._space, trial.config)  # refs and actors are not in the record
             searcher.resume(facts["seed"], len(trials))
+            own = with_own_state(searcher)
+            if own is not None and "searcher" in facts:
+                restore_state(own, facts["searcher"])
             unfinished = [trial for trial in trials if trial.status not in (TERMINATED, ERROR)]
             study.resume(trials, **vars(self._resumes or ResumeConfig()))
             for trial in unfinished:
@@ -501,7 +505,8 @@ def _search(mode: str, trainable: Any, space: Mapping[str, Any], settings: dict[
     if isinstance(settings.get("mode"), str):
         raise ConfigError(f"{mode}imize looks for the {mode}imum: mode= is for a list of metrics")
     several = not isinstance(settings.get("metric"), str | None)
-    defaults = {"mode": mode, "num_samples": 100 if is_drawn else 1, "scheduler": None if several else ASHAScheduler()}
+    scheduler = None if several else ASHAScheduler(max_t=2**32)  # good trials run to their own end
+    defaults = {"mode": mode, "num_samples": 100 if is_drawn else 1, "scheduler": scheduler}
     tune_config, run_config = split(defaults | settings)
     prepared = trainable_of(trainable)
     return Tuner(

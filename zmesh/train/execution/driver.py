@@ -66,6 +66,7 @@ class Driver:
         self._lines: dict[int, str] = {}  # {rank: where its function was, if it is long in one place}
         self._looked_at = 0.0
         self._room = 0  # for so many ranks there was room when it looked last
+        self._total = 0  # for so many the hosts were large enough when the ranks began
 
     def run(self) -> None:
         """Run until the gang has finished or failed.
@@ -129,6 +130,7 @@ class Driver:
             return
         gang.started(size, len({one["node"] for one in found}), time.monotonic())
         self._looked_at, self._room = time.monotonic(), size
+        self._total = _room(self._scaling.bundle, "total") if size < gang.rules.most else size
         self._calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._ranks)}
 
     def _begin(self, found: list[dict[str, Any]]) -> None:
@@ -279,7 +281,9 @@ class Driver:
         gang, now = self._gang, time.monotonic()
         if gang.status == RUNNING and gang.size < gang.rules.most and now - self._looked_at > LOOK_S:
             before = self._room
-            self._looked_at, self._room = now, gang.size + _room(self._scaling.bundle, "available")
+            bundle = self._scaling.bundle
+            joined = _room(bundle, "total") - self._total  # also if tasks use that now, as those of its datasets do
+            self._looked_at, self._room = now, gang.size + max(joined, _room(bundle, "available"))
             gang.has_room(min(before, self._room))
 
 

@@ -30,6 +30,7 @@ from zmesh.tune.progress import Progress
 from zmesh.tune.record.study_file import Record
 from zmesh.tune.reporting import IDLE, PAUSED, SPENT, Given, Row
 from zmesh.tune.schedulers import TrialScheduler
+from zmesh.tune.search.searcher import state_of, with_own_state
 from zmesh.tune.study import ERROR, PENDING, TERMINATED, Study, Trial, stronger
 from zmesh.tune.trainables import Prepared
 from zmesh.util.placement_group import PlacementGroup, remove_placement_group
@@ -132,6 +133,8 @@ class Driver:
         self._is_urgent = False  # some of these have begun or ended, and are written soon
         self._finished: list[Trial] = []  # trials that have ended, and whose checkpoints are to be written
         self._dropped: list[str] = []  # copies of checkpoints that nobody needs, and that are still there
+        self._searcher = with_own_state(study.rules.searcher)
+        self._searcher_at = -inf  # when it may be saved again, by time.monotonic()
         self._round = 0
         self._false_starts = 0
         self._has_warned = False  # of a metric that is not finite
@@ -166,6 +169,7 @@ class Driver:
             ends = TERMINATED, ERROR
             self._finished += [trial for trial in self._study.trials if trial.kept and trial.status not in ends]
             self._write_checkpoints()
+            self._searcher_at = -inf
             self._save()
             self._study.close()
             for place in {*self._calls.values(), *self._idle}:
@@ -373,10 +377,23 @@ class Driver:
 
     def _save(self) -> None:
         self._record.save(self._unsaved.values(), self._study.goals)
+        self._save_searcher()
         self._recorded |= {one: trial.checkpoints() for one, trial in self._unsaved.items() if trial.kept}
         self._unsaved.clear()
         self._is_urgent = False
         self._saved_at = time.monotonic()
+
+    def _save_searcher(self) -> None:
+        """Note what a searcher of the program knows, in a tenth of the time at most."""
+        began = time.monotonic()
+        if self._searcher is None or began < self._searcher_at:
+            return
+        try:
+            self._record.note(searcher=state_of(self._searcher))
+        except Exception as error:  # user code
+            self._searcher = None
+            _log.warning("if the search is interrupted, its searcher will begin anew: save() has raised %r", error)
+        self._searcher_at = began + 10 * (time.monotonic() - began)
 
     def _end_dropped(self) -> None:
         """See to trials that ended while they were paused."""
@@ -453,6 +470,7 @@ class Driver:
             else:
                 self._study.failed(trial, error)
             self._tell_end(trial)
+        self._finished += [trial for trial in trials if trial.kept and trial.status in (TERMINATED, ERROR)]
         self._record.save(trials, self._study.goals)
 
     def _keep_time(self) -> None:

@@ -39,6 +39,7 @@ FILE = "study.db"
 LOCK = ".lock"
 ORIGIN = ".url"  # has that of the storage
 CHECKPOINT_S = 10.0  # a running trial's newest checkpoint is written this often, and all that are kept at its end
+TABLES_S = 0.5  # so long after a checkpoint the tables follow it to the storage, once for all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 WARN_S = 60.0  # a disk that cannot be written is mentioned this often
 
@@ -62,6 +63,9 @@ class Record:
         is_shared: whether other hosts of the mesh keep copies, too.
         is_new: a run of this name has ended. A copy of it may be left on a host that was cut off then.
 
+    Attributes:
+        writes_best: of running trials, not only the newest checkpoint is written: all that are kept for their score.
+
     Raises:
         ConfigError: another program runs the search, or the folder cannot be written.
     """
@@ -70,6 +74,7 @@ class Record:
         self, folder: str, storage: Storage | None = None, *, is_shared: bool = False, is_new: bool = False
     ) -> None:
         self.folder = folder
+        self.writes_best = False
         self._storage = storage
         self._sender = ThreadPoolExecutor(1, "tune-storage") if storage is not None else None
         self._sent: list[Future[None]] = []  # what is on its way to the storage
@@ -324,14 +329,15 @@ class Record:
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
         paths = {}  # {path: number of the report}
-        for checkpoint, index in kept if last else kept[-1:]:
+        for checkpoint, index in kept if last or self.writes_best else kept[-1:]:
             path = os.path.join(folder, folder_name(trial.rows[index][0]))
+            is_new = checkpoint.location != path
             if self._holders.get(path, checkpoint) is not checkpoint:  # the trial went on from before this report
                 self._remove(path)
             checkpoint.keep(path)
             self._holders[path] = checkpoint
             paths[path] = trial.rows[index][0]
-            if not last:
+            if is_new and not last:
                 self._send(os.path.relpath(path, self.folder))
         update = "update report set checkpoint = ? where trial = ? and iteration = ?"
         self._write([(update, [(path, trial.number, iteration) for path, iteration in paths.items()])])
@@ -342,6 +348,7 @@ class Record:
                 checkpoint.release()
         else:
             self.save([trial], self._goals)  # first: else the file might know of no checkpoint that is there
+            self._sent_at = min(self._sent_at, time.monotonic() - CHECKPOINT_S + TABLES_S)
         wanted = {folder_name(trial.rows[index][0]) for _, index in kept}
         for name in os.listdir(folder):
             if name.startswith("checkpoint_") and name not in wanted:

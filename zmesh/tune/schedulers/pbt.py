@@ -32,6 +32,7 @@ class PopulationBasedTraining(TrialScheduler):
         perturbation_factors: the factors.
         custom_explore_fn: changes the config after that, and returns it.
         synch: whether trials wait for each other, so that all are compared at the same time.
+        log_config, require_attrs: have no effect: each report has the config of its time, and needs the metric.
     """
 
     needs_metric = True
@@ -50,6 +51,8 @@ class PopulationBasedTraining(TrialScheduler):
         perturbation_factors: tuple[float, float] = (1.2, 0.8),
         custom_explore_fn: Callable[[dict[str, Any]], dict[str, Any]] | None = None,
         synch: bool = False,
+        log_config: bool = True,
+        require_attrs: bool = True,
     ) -> None:
         if not hyperparam_mutations and custom_explore_fn is None:
             raise ConfigError('say what may change: hyperparam_mutations={"lr": tune.loguniform(1e-4, 1e-1)}')

@@ -20,9 +20,10 @@ class Domain:
         """Return one value."""
         raise NotImplementedError
 
-    def sample(self) -> Any:
-        """Return one value, drawn with the chance of this process."""
-        return self.draw(random.Random())
+    def sample(self, *, size: int = 1) -> Any:
+        """Return one value, or a list of `size` values, drawn with the chance of this process."""
+        rng = random.Random()
+        return self.draw(rng) if size == 1 else [self.draw(rng) for _ in range(size)]
 
 
 class Float(Domain):

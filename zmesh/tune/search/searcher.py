@@ -8,6 +8,7 @@ from typing import Any
 import cloudpickle
 
 from zmesh.exceptions import ConfigError
+from zmesh.runs import scratch
 
 
 def goals_of(metric: Any, mode: Any) -> tuple[tuple[str, str], ...]:
@@ -86,7 +87,7 @@ class Searcher:
         """Note a trial that had ended before the program was started again."""
 
     def save(self, checkpoint_path: str | os.PathLike[str]) -> None:
-        """Write all that it knows to a file, so that another search may begin with it."""
+        """Write all that it knows to a file, so that another search may begin with it, or this one may go on."""
         Path(checkpoint_path).write_bytes(cloudpickle.dumps(self.__dict__))
 
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:
@@ -165,3 +166,24 @@ class ConcurrencyLimiter(Searcher):
             self.searcher.on_trial_complete(one, last, failed)
             del self._live[one]
         self._ended.clear()
+
+
+def with_own_state(searcher: Searcher) -> Searcher | None:
+    """Return the searcher that needs `save` and `restore` to go on; None if it learns all anew from the trials."""
+    inner = searcher.searcher if isinstance(searcher, ConcurrencyLimiter) else searcher
+    is_told = any(getattr(type(inner), name) is not getattr(Searcher, name) for name in ("resume", "on_trial_restored"))
+    return None if is_told else inner
+
+
+def state_of(searcher: Searcher) -> bytes:
+    """Return what its `save` writes."""
+    with scratch.folder() as folder:
+        searcher.save(os.path.join(folder, "state"))
+        return Path(folder, "state").read_bytes()
+
+
+def restore_state(searcher: Searcher, state: bytes) -> None:
+    """Have its `restore` read what `state_of` has returned."""
+    with scratch.folder() as folder:
+        Path(folder, "state").write_bytes(state)
+        searcher.restore(os.path.join(folder, "state"))
