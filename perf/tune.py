@@ -25,8 +25,9 @@ QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "report": ("a report upon which nobody decides, us", "median_us", 2_000),
     "decided": ("a report upon which somebody decides, us", "median_us", 1_000),
     "population": ("PBT: 8 trials of 20 steps, checkpoints of 10 MB, s", "seconds", 8),
-    "compared": ("the same with a checkpoint only when trials are compared, each fifth step, s", "seconds", 8),
     "values": ("the same with the states as values, by Ray as files, s", "seconds", 8),
+    "population5": ("PBT with a checkpoint when trials are compared, at each fifth step, s", "seconds", 8),
+    "values5": ("the same with the states as values, by Ray as files, s", "seconds", 8),
 }
 ALONE = {"optuna": ["optuna"], "population": ["loop", "copy"], "values": ["loop", "copy"]}  # without a search
 ONLY_HERE = ("many",)  # Ray would take an hour

@@ -76,13 +76,16 @@ def grow(config: dict[str, Any]) -> None:
 
 
 def grow_values(config: dict[str, Any]) -> None:
-    """Do what `grow` does, and change the state in each step, as training does; it is reported as a value."""
+    """Do what `grow` does, and change the state before it is saved, as training does; it is reported as a value."""
     checkpoint = tune.get_checkpoint()
     state = {"height": 0.0, "weights": numpy.zeros(STATE_BYTES, numpy.uint8)}
     if checkpoint is not None:
         state = checkpoint.to_dict()
-    for _ in range(config.get("steps", sys.maxsize)):
+    for step in range(1, config.get("steps", sys.maxsize) + 1):
         state["height"] += 1 - abs(config["rate"] - 0.5)
+        if step % config.get("every", 1):
+            tune.report({"height": state["height"]})
+            continue
         state["weights"] += 1
         tune.report({"height": state["height"]}, checkpoint=tune.Checkpoint.from_dict(state))
 
@@ -104,10 +107,10 @@ def search(what: str, trials: int, storage: str) -> dict[str, float]:
     elif what in ("report", "decided"):
         function, space, settings["num_samples"] = reporter, {"reports": trials}, 1
         run["stop"] = (lambda trial_id, result: False) if what == "decided" else None
-    elif what in ("population", "values", "compared"):
+    elif what.startswith(("population", "values")):
         is_ray = mesh.__name__ == "ray"
-        function = grow if is_ray or what != "values" else grow_values
-        space = {"rate": tune.uniform(0, 1), "every": 5 if what == "compared" else 1}
+        function = grow if is_ray or what.startswith("population") else grow_values
+        space = {"rate": tune.uniform(0, 1), "every": 5 if what.endswith("5") else 1}
         mutations = {"rate": tune.uniform(0, 1)}
         population = PopulationBasedTraining(
             "training_iteration", perturbation_interval=5, hyperparam_mutations=mutations
