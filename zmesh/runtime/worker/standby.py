@@ -36,7 +36,10 @@ def start(run_dir: RunDir) -> None:
     """Fork the standby, which ends with this process. Call it before any thread or ZeroMQ context exists."""
     settle()
     parent = os.getpid()
-    if os.fork():
+    try:
+        if os.fork():
+            return
+    except OSError:  # no further process may start: commands do their work themselves
         return
     try:
         die_with_parent(parent)
