@@ -310,7 +310,9 @@ def dense(values: Any) -> Any:
 
 
 def _one(chunks: Any) -> Any:
-    return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
+    if chunks.num_chunks > 1:  # `combine_chunks` ignores the allocator that it is given
+        return pa.concat_arrays(chunks.chunks, memory.pool_for(chunks.nbytes))
+    return chunks.chunk(0) if chunks.num_chunks else chunks.combine_chunks()
 
 
 def _stacked(chunks: Any) -> Any:
