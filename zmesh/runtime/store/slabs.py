@@ -6,7 +6,7 @@ from zmesh._dataclass import dataclass
 
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
-FREE_BYTES = 128 << 20  # with more in unused slabs, a process gives some back for each new one
+FREE_BYTES = 256 << 20  # with more in unused slabs, a process gives some back for each new one
 
 
 def class_bytes(nbytes: int) -> int:
