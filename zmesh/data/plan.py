@@ -438,10 +438,13 @@ def without_unions(node: Node) -> Iterator[Node]:
 
 def task_cpus(node: Node) -> float:
     """Return the most CPUs that a task of a plan asks for."""
-    own = 1.0
-    if isinstance(node, Apply) and node.resources.pool is None:
-        own = dict(node.resources.options).get("num_cpus", 1.0)
-    return max([own, *map(task_cpus, _inputs(node))])
+    most, nodes = 1.0, [node]
+    while nodes:
+        node = nodes.pop()
+        nodes += _inputs(node)
+        if isinstance(node, Apply) and node.resources.pool is None:
+            most = max(most, dict(node.resources.options).get("num_cpus", 0))
+    return most
 
 
 def _inputs(node: Node) -> Sequence[Node]:

@@ -85,7 +85,7 @@ def _bad_lines(parse: Callable[[bytes], Any], lines: list[bytes], low: int, high
             parse(text)
     except (pa.ArrowInvalid, SchemaError) as error:
         if high - low == 1:
-            yield low, error
+            yield low, type(error)(re.sub(r"Row #\d+: ", "", str(error)))  # that is its number in this text
         else:
             yield from _bad_lines(parse, lines, low, (low + high) // 2)
             yield from _bad_lines(parse, lines, (low + high) // 2, high)
