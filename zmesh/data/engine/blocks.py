@@ -310,9 +310,10 @@ def dense(values: Any) -> Any:
 
 
 def _one(chunks: Any) -> Any:
-    if chunks.num_chunks > 1:  # `combine_chunks` ignores the allocator that it is given
-        return pa.concat_arrays(chunks.chunks, memory.pool_for(chunks.nbytes))
-    return chunks.chunk(0) if chunks.num_chunks else chunks.combine_chunks()
+    if chunks.num_chunks > 1 and chunks.type.id in without_pandas.DTYPES and not chunks.null_count:
+        # numpy uses pages that the C library has kept, and Arrow would take fresh ones.
+        return without_pandas.array(np.concatenate([without_pandas.to_numpy(one) for one in chunks.chunks]))
+    return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
 
 
 def _stacked(chunks: Any) -> Any:

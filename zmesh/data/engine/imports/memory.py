@@ -1,7 +1,6 @@
 """How much memory a table takes, and what the allocators of a process keep.
 
-The allocator of Arrow begins with some MB of large pages. So a run of few numbers does without it. And it keeps no
-pages for later, so copies of some MB are faster in those that the C library has kept.
+The allocator of Arrow begins with some MB of large pages. So a run of few numbers does without it.
 """
 
 from typing import Any
@@ -10,6 +9,7 @@ import pyarrow as pa
 
 from zmesh.data.engine.imports.without_pandas import DTYPES
 
+SMALL_BYTES = 64 << 10  # of a copy that the allocator of the C library makes: larger aligned ones fragment its heap
 KEPT_BYTES = 8 << 20  # the C library keeps freed arrays up to this size, and twice as much in all
 
 
@@ -24,7 +24,7 @@ def size_of(table: Any) -> int:
 
 def pool_for(size: int) -> Any:
     """Return the allocator for a copy of so many bytes; None: that of Arrow."""
-    return pa.system_memory_pool() if size < KEPT_BYTES else None
+    return pa.system_memory_pool() if size < SMALL_BYTES else None
 
 
 def begin() -> None:
