@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import glob
 import os
 import pathlib
 import signal
@@ -186,8 +187,8 @@ def test_a_worker_that_is_killed_while_it_writes_leaves_no_half_file(tmp_path: p
 
     def kill() -> None:
         while len(killed) < 2:
-            begun = any((tmp_path / "out").glob(".*")) or threading.Event().wait(0.002)
-            for path in pathlib.Path("/proc").glob("[0-9]*/fd/*") if begun else ():
+            begun = glob.glob(f"{tmp_path}/out/.*") or threading.Event().wait(0.002)
+            for path in map(pathlib.Path, glob.glob("/proc/[0-9]*/fd/*")) if begun else ():  # processes may end
                 with contextlib.suppress(OSError):
                     file = os.readlink(path)
                     if file.startswith(f"{tmp_path}/out/.") and int(path.parts[2]) not in killed:
