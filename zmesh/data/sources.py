@@ -25,7 +25,7 @@ from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resource
 from zmesh.remote_function import remote
 
 BLOCKS_MAX = 200  # at first, for what is in memory
-LEAST_BYTES = 1 << 20
+LEAST_BYTES, MOST_BYTES = 1 << 20, 128 << 20  # of a piece of it
 ITEMS_MAX = 100  # of a dataset of torch or Hugging Face: so many are turned into a table at once
 OPTIONS = (  # that readers of files take out, but for those that some of them name
     *("concurrency", "file_extensions", "filesystem", "ignore_missing_paths", "include_paths", "on_error"),
@@ -58,7 +58,7 @@ def counts_for(rows: int, size: int, wanted: int | None, sizes: Sizes) -> list[i
         wanted: how many pieces there should be; None: as said above, and they are whole batches.
     """
     if wanted is None:
-        wanted = max(min(BLOCKS_MAX, size // LEAST_BYTES), -(-size // (128 * LEAST_BYTES)), sizes.places)
+        wanted = max(min(BLOCKS_MAX, size // LEAST_BYTES), -(-size // MOST_BYTES), sizes.places)
         batch, batches = sizes.batch, -(-rows // sizes.batch)
     else:
         batch, batches = 1, rows
@@ -96,7 +96,7 @@ def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None, *, a
         for table, share in zip(tables, shares, strict=True):
             start, size = 0, memory.size_of(table)
             if share is None and are_blocks and sizes.sees_blocks:
-                share = -(-size // (128 * LEAST_BYTES))
+                share = -(-size // MOST_BYTES)
             for count in counts_for(len(table), size, share, sizes):
                 part = table.slice(start, count)
                 yield Piece(_Carried(part), (), count, size * count // max(1, len(table)))

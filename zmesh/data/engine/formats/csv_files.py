@@ -61,12 +61,7 @@ def read(
             if parsing.newlines_in_values or reading.skip_rows or not has_plain_lines(reading.encoding):
                 raise
             parsing.invalid_row_handler = lambda row: "skip"  # these were noted
-            lines = text.splitlines(keepends=True)
-            head = b"" if reading.column_names or reading.autogenerate_column_names else lines[0]
-            bad = dict(_bad_lines(lambda some: parsed(head + some), lines, int(bool(head)), len(lines)))
-            for number, error in bad.items():
-                leave_out(file.path, None if start else number + 1, error, None, blocks.shown(lines[number]))
-            text = b"".join(line for number, line in enumerate(lines) if number not in bad)
+            text = _without_bad_lines(text, parsed, reading, file, start)
             if not text.strip():
                 return
     elif columns and not (converting.include_columns or converting.include_missing_columns):
@@ -75,6 +70,16 @@ def read(
         with contextlib.suppress(KeyError):  # the header lacks one: it may be of a directory, or a mistake
             table = parsed(text, fewer)
     yield parsed(text) if table is None else table
+
+
+def _without_bad_lines(text: bytes, parse: Callable[[bytes], Any], reading: Any, file: File, start: int) -> bytes:
+    """Return a text without the lines whose values have the wrong type, and note these."""
+    lines = text.splitlines(keepends=True)
+    head = b"" if reading.column_names or reading.autogenerate_column_names else lines[0]
+    bad = dict(_bad_lines(lambda some: parse(head + some), lines, int(bool(head)), len(lines)))
+    for number, error in bad.items():
+        leave_out(file.path, None if start else number + 1, error, None, blocks.shown(lines[number]))
+    return b"".join(line for number, line in enumerate(lines) if number not in bad)
 
 
 def _bad_lines(parse: Callable[[bytes], Any], lines: list[bytes], low: int, high: int) -> Iterator[tuple[int, Any]]:
