@@ -103,6 +103,20 @@ def test_each_point_of_a_grid_is_tried_as_often_as_there_are_samples() -> None:
     assert len({config["b"] for config in found}) == 6
 
 
+def test_a_constant_grid_search_draws_once_for_all_points_what_does_not_depend_on_them() -> None:
+    space = {
+        "a": tune.grid_search([1, 2]),
+        "free": tune.sample_from(lambda config: config["b"] + random.random()),
+        "bound": tune.sample_from(lambda config: config["a"] + config["b"]),
+        "b": tune.uniform(0, 1),
+    }
+    found = configs(3, space, constant_grid_search=True)
+    drawn = [(config["b"], config["free"]) for config in found]
+    assert drawn[::2] == drawn[1::2]
+    assert len(set(drawn)) == 3
+    assert [config["bound"] for config in found] == [a + b for b, _ in drawn[::2] for a in (1, 2)]
+
+
 def test_given_points_come_first_and_a_seed_repeats_the_rest() -> None:
     space = {"x": tune.uniform(0, 1), "y": tune.uniform(0, 1)}
     first, second = (configs(4, space, points_to_evaluate=[{"x": 7}], random_state=5) for _ in range(2))

@@ -285,8 +285,7 @@ class Tuner:
         record = Record(folder, storage, is_shared=True, is_new=is_new)
         try:
             study = self._study(record, name)
-            record.note(checkpoints=asdict(run.checkpoint_config))
-            record.writes_best = run.checkpoint_config.checkpoint_score_attribute is not None
+            record.note_checkpoints(asdict(run.checkpoint_config))
             callbacks = list(run.callbacks)
             samples, total = self._config.num_samples, rules.total
             for callback in callbacks:

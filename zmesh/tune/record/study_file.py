@@ -63,9 +63,6 @@ class Record:
         is_shared: whether other hosts of the mesh keep copies, too.
         is_new: a run of this name has ended. A copy of it may be left on a host that was cut off then.
 
-    Attributes:
-        writes_best: of running trials, not only the newest checkpoint is written: all that are kept for their score.
-
     Raises:
         ConfigError: another program runs the search, or the folder cannot be written.
     """
@@ -74,7 +71,7 @@ class Record:
         self, folder: str, storage: Storage | None = None, *, is_shared: bool = False, is_new: bool = False
     ) -> None:
         self.folder = folder
-        self.writes_best = False
+        self._writes_best = False
         self._storage = storage
         self._sender = ThreadPoolExecutor(1, "tune-storage") if storage is not None else None
         self._sent: list[Future[None]] = []  # what is on its way to the storage
@@ -242,6 +239,11 @@ class Record:
         rows = [(key, cloudpickle.dumps(value)) for key, value in facts.items()]
         self._write([("insert or replace into study values (?, ?)", rows)])
 
+    def note_checkpoints(self, config: dict[str, Any]) -> None:
+        """Write the fields of the CheckpointConfig. With a score, running trials have all kept ones written."""
+        self.note(checkpoints=config)
+        self._writes_best = config["checkpoint_score_attribute"] is not None
+
     def note_space(self, space: Any) -> None:
         """Write what is drawn, for Optuna."""
         rows = optuna_tables.parameter_rows(space)
@@ -329,7 +331,7 @@ class Record:
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
         paths = {}  # {path: number of the report}
-        for checkpoint, index in kept if last or self.writes_best else kept[-1:]:
+        for checkpoint, index in kept if last or self._writes_best else kept[-1:]:
             path = os.path.join(folder, folder_name(trial.rows[index][0]))
             is_new = checkpoint.location != path
             if self._holders.get(path, checkpoint) is not checkpoint:  # the trial went on from before this report

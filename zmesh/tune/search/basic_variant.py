@@ -8,7 +8,7 @@ from typing import Any
 
 from zmesh.exceptions import ConfigError
 from zmesh.tune.search.searcher import Searcher
-from zmesh.tune.search.variants import draw, grid_points, merged
+from zmesh.tune.search.variants import draw, draw_beside_grids, grid_points, merged
 
 
 class BasicVariantGenerator(Searcher):
@@ -17,6 +17,7 @@ class BasicVariantGenerator(Searcher):
     Args:
         points_to_evaluate: configs, or parts of them, that come before random ones. All are tried.
         max_concurrent: how many trials run at a time; 0: as many as fit.
+        constant_grid_search: values are drawn once for each sample, and hold for all points of the grids.
         random_state: a whole number, or a generator of NumPy, that makes the configs repeatable. By default the state
             of `numpy.random` does, so that `numpy.random.seed` has the same effect.
     """
@@ -27,6 +28,7 @@ class BasicVariantGenerator(Searcher):
         self,
         points_to_evaluate: list[dict[str, Any]] | None = None,
         max_concurrent: int = 0,
+        constant_grid_search: bool = False,
         random_state: Any = None,
     ) -> None:
         if max_concurrent < 0:
@@ -38,6 +40,7 @@ class BasicVariantGenerator(Searcher):
         super().__init__()
         self.max_concurrent = max_concurrent
         self.total: int | None = None  # how many configs there will be, if that is known
+        self._is_constant = constant_grid_search
         self._points = list(points_to_evaluate or [])
         self.seed = None if random_state is None else int(random_state)  # of the chance that draws
         self._plan: tuple[dict[str, Any], int] = {}, 0  # the space, and samples of each point of its grids
@@ -71,7 +74,7 @@ class BasicVariantGenerator(Searcher):
     def _all(self, space: dict[str, Any], samples: int, rng: random.Random) -> Iterator[dict[str, Any]]:
         for number in count() if samples == -1 else range(samples):
             part = merged(space, self._points[number]) if number < len(self._points) else space
-            for point in grid_points(part):
+            for point in grid_points(draw_beside_grids(part, rng) if self._is_constant else part):
                 yield draw(point, rng)
 
     def suggest(self, trial_id: str) -> Any:

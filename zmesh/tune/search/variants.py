@@ -1,5 +1,6 @@
 """Makes configs of a search space: every point of its grids, with values drawn for the rest. No I/O, no clock."""
 
+import contextlib
 import itertools
 import random
 from collections.abc import Iterator
@@ -103,6 +104,16 @@ def draw(space: Any, rng: random.Random) -> Any:
     raise ConfigError(f"the functions of sample_from() need each other, so none can be the first: {names}")
 
 
+def draw_beside_grids(space: Any, rng: random.Random) -> Any:
+    """Return the space with a value for each domain that is in no grid, and needs the value of none."""
+    domains = [(path, part) for path, part in parts(space) if not is_grid(part)]
+    for path, one in sorted(domains, key=lambda domain: isinstance(domain[1], Function)):
+        with contextlib.suppress(_UnresolvedError):
+            value = one.function(_Seen(space)) if isinstance(one, Function) else one
+            space = replaced(space, path, _fill(value, path, rng, []))
+    return space
+
+
 def _fill(tree: Any, path: tuple[Any, ...], rng: random.Random, functions: list[Any]) -> Any:
     """Copy containers and draw values; leave functions in place, and add (path, function) of each to `functions`."""
     if isinstance(tree, Function):
@@ -154,7 +165,7 @@ class _Seen(dict[Any, Any]):
 
     def __getitem__(self, key: Any) -> Any:
         value = super().__getitem__(key)
-        if isinstance(value, Domain):
+        if isinstance(value, Domain) or is_grid(value):
             raise _UnresolvedError
         return _Seen(value) if type(value) is dict else value
 
