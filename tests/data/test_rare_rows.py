@@ -4,6 +4,7 @@ import datetime
 import pathlib
 import types
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import pytest
@@ -468,3 +469,55 @@ def test_odd_names_and_values_of_partitions_are_read_back(tmp_path: pathlib.Path
 def test_keys_may_be_views_of_texts() -> None:
     views = data.from_arrow(pa.table({"k": pa.array(["a"], pa.string_view())}))
     assert views.join(data.from_items([{"k": "a"}]), "inner", on="k", partition_size_hint=10).count() == 1
+
+
+def test_a_line_of_json_with_a_rare_type_costs_only_itself(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.jsonl").write_text('{"a": "n/a"}\n{"a": 1}\n{"a": null}\n{"a": 2.5}\n{"a": [1]}\n')
+    rows = data.read_json(tmp_path, lines=True, on_error="skip")
+    assert [row["a"] for row in rows.take_all()] == [1, None, 2.5]
+    assert len(rows.errors()) == 2
+
+
+def test_nulls_of_the_only_column_come_back_from_csv(tmp_path: pathlib.Path) -> None:
+    rows = [{"a": None}, {"a": 1}, {"a": None}]
+    data.from_items(rows, override_num_blocks=1).write_csv(tmp_path)
+    assert data.read_csv(tmp_path).take_all() == rows
+
+
+@pytest.mark.parametrize("values", [np.array([b"a\0b", b"\0c"]), np.array([1, 256], ">i4"), np.array([[1, 2]], ">f8")])
+def test_bytes_with_zeros_and_numbers_of_the_other_byte_order_stay_as_they_are(values: np.ndarray) -> None:
+    assert [np.asarray(row["data"]).tolist() for row in data.from_numpy(values).take_all()] == values.tolist()
+
+
+def test_aggregates_of_one_name_are_numbered() -> None:
+    low, high = agg.Quantile("id", q=0.1), agg.Quantile("id", q=0.9)
+    assert data.range(11).aggregate(low, high) == {"quantile(id)": 1, "quantile(id)_2": 9}
+    assert high.name == "quantile(id)"
+
+
+def test_whole_numbers_of_numpy_are_whole_numbers() -> None:
+    two: Any = np.int64(2)
+    source = data.range(5, override_num_blocks=1)
+    assert len(source.take(two)) == 2
+    sizes = source.map_batches(lambda batch: {"size": [len(batch["id"])]}, batch_size=two, name="mine")
+    assert [row["size"] for row in sizes.take_all()] == [2, 2, 1]
+    assert [part.count() for part in source.train_test_split(two)] == [3, 2]
+    assert [part.count() for part in source.split_at_indices(np.array([1, 3]))] == [1, 2, 2]
+
+
+def test_views_of_texts_are_texts() -> None:
+    source = data.from_arrow(pa.table({"s": pa.array(["a", "b"], pa.string_view())}))
+    assert source.random_shuffle().filter(expr=col("s") == "a").take_all() == [{"s": "a"}]
+
+
+def test_times_of_two_zones_fit_into_one_column() -> None:
+    times = [datetime.datetime.fromisoformat(f"2026-03-29T12:00+0{hours}:00") for hours in (1, 2)]
+    source = data.range(2, override_num_blocks=2).map(lambda row: {"at": times[row["id"]]})
+    assert [row["at"] for row in source.sort("at").take_all()] == times[::-1]
+
+
+def test_errors_of_expressions_and_of_iterators_say_where_they_are_from() -> None:
+    with pytest.raises(pa.ArrowException, match=r"while computing .*year"):
+        data.from_items([{"year": "2026"}]).filter(expr=col("year") == 1).take_all()
+    with pytest.raises(RuntimeError, match=r"(?s)StopIteration.*at row 0"):
+        data.range(1).map(lambda row: next(iter(()))).take_all()

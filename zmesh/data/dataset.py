@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from numbers import Integral
 from typing import Any, NoReturn
 
 from zmesh import api
@@ -88,16 +89,16 @@ class Dataset:
         Raises:
             ValueError: a class shall run in tasks or a function in actors, or GPUs are asked for without `batch_size`.
         """
-        if num_gpus and not isinstance(batch_size, int):
+        if num_gpus and not isinstance(batch_size, Integral):
             raise ValueError("with num_gpus= give batch_size=, so that a batch fits into the memory of the GPU")
-        if batch_size != "auto" and batch_size is not None and (not isinstance(batch_size, int) or batch_size < 1):
+        if batch_size not in ("auto", None) and (not isinstance(batch_size, Integral) or int(batch_size) < 1):
             raise ValueError(f"batch_size must be a whole number from 1, None or 'auto', not {batch_size!r}")
         options: dict[str, Any] = {"compute": compute, "concurrency": concurrency, **ray_remote_args}
         options |= {"num_cpus": num_cpus, "num_gpus": num_gpus, "memory": memory, "on_error": on_error}
         options |= {"fn_args": fn_args, "fn_kwargs": fn_kwargs}
         options |= {"fn_constructor_args": fn_constructor_args, "fn_constructor_kwargs": fn_constructor_kwargs}
         check_format(batch_format)
-        facts = {"size": 1024 if batch_size == "auto" else batch_size, "batch_format": batch_format}
+        facts = {"size": 1024 if batch_size == "auto" else batch_size and int(batch_size), "batch_format": batch_format}
         return self._calls(chain.Batches, "map_batches", fn, options, writable=not zero_copy_batch, **facts)
 
     def map(self, fn: Any, **options: Any) -> "Dataset":
@@ -173,9 +174,9 @@ class Dataset:
 
     def limit(self, limit: int) -> "Dataset":
         """Keep the first rows."""
-        if not isinstance(limit, int) or limit < 0:
+        if not isinstance(limit, Integral) or limit < 0:
             raise ValueError(f"limit must be a whole number from 0, not {limit!r}")
-        return self._with(Limit(self._node, limit))
+        return self._with(Limit(self._node, int(limit)))
 
     def union(self, *other: "Dataset") -> "Dataset":
         """Append the rows of other datasets."""
@@ -498,8 +499,9 @@ class Dataset:
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
         """Run it, and return the rows before, between and after these places."""
-        if not indices or list(indices) != sorted(indices) or indices[0] < 0:
-            raise ValueError(f"indices must be whole numbers from 0 that do not fall, not {list(indices)}")
+        indices = [int(one) if isinstance(one, Integral) else one for one in indices]
+        if not indices or indices != sorted(indices) or indices[0] < 0:
+            raise ValueError(f"indices must be whole numbers from 0 that do not fall, not {indices}")
         found = self._held()
         ends = [*indices, max(indices[-1], sum(block.rows for block in found))]
         return _parts(found, [end - start for start, end in zip([0, *ends], ends, strict=False)])
@@ -523,14 +525,14 @@ class Dataset:
         """
         source = self.random_shuffle(seed=seed) if shuffle else self
         if stratify is not None:
-            if isinstance(test_size, int) or shuffle:
+            if isinstance(test_size, Integral) or shuffle:
                 raise ValueError("stratify takes a share as test_size, and no shuffle")
             groups = source.groupby(stratify)
             first, last = (partial(columns.share, test_size, is_last) for is_last in (False, True))
             return tuple(groups.map_groups(one, batch_format="pyarrow").materialize() for one in (first, last))  # type: ignore[return-value]
         done = source.materialize()
         rows = done.count()
-        last_rows = test_size if isinstance(test_size, int) else rows - int(rows * (1 - test_size))
+        last_rows = int(test_size) if isinstance(test_size, Integral) else rows - int(rows * (1 - test_size))
         if not 0 < last_rows < rows:
             raise ValueError(f"test_size={test_size} leaves nothing of {rows} rows for one part")
         return tuple(done.split_at_indices([rows - last_rows]))  # type: ignore[return-value]

@@ -496,7 +496,11 @@ def with_columns(expressions: Mapping[str, Expr], table: Any, task: Any) -> Any:
 
 def _for(table: Any, expression: Expr) -> Any:
     """Return an array with the value for each row."""
-    value = expression.compute(partial(kernels.column, table))
+    try:
+        value = expression.compute(partial(kernels.column, table))
+    except pa.ArrowException as error:
+        error.add_note(f"zmesh.data: while computing {expression!r}")
+        raise
     if isinstance(value, pa.Array | pa.ChunkedArray):
         return value
     value = value if isinstance(value, pa.Scalar) else without_pandas.scalar(value)

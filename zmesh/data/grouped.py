@@ -1,6 +1,8 @@
 """What `groupby` returns: groups, of which aggregates or functions of yours make rows."""
 
+from collections import Counter
 from collections.abc import Sequence
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,12 +23,15 @@ class GroupedData:
     def aggregate(self, *aggs: aggregates.AnyAggregate) -> "Dataset":
         """Return a row for each group: the keys, then a column for each aggregate.
 
+        An aggregate whose name another has before it gets a number: `quantile(x)_2`.
+
         Raises:
-            ValueError: two aggregates have the same name.
+            ValueError: an aggregate has the name of a key.
         """
         for one in aggs:
             if not isinstance(one, aggregates.AnyAggregate):
                 raise TypeError(f"aggregate takes aggregates, as Sum('price') of zmesh.data.aggregate, not {one!r}")
+        aggs = _numbered(aggs)
         names = [*self._keys, *(one.name for one in aggs)]
         if not aggs or len(set(names)) < len(names):
             raise ValueError(f"aggregate needs aggregates with unlike names, not {list(aggs)}: give alias_name=")
@@ -86,3 +91,14 @@ def aggregates_for(
     """Return an aggregate for each column: those of `on`, or all of `names`."""
     wanted = [on] if isinstance(on, str) else on if on is not None else names or []
     return [kind(name, **options) for name in wanted]
+
+
+def _numbered(aggs: Sequence[aggregates.AnyAggregate]) -> tuple[aggregates.AnyAggregate, ...]:
+    """Return copies of aggregates. The second of a name ends in `_2`, as in Ray."""
+    seen: Counter[str] = Counter()
+    made = tuple(map(copy, aggs))
+    for one in made:
+        seen[one.name] += 1
+        if seen[one.name] > 1:
+            one.name = f"{one.name}_{seen[one.name]}"
+    return made

@@ -114,6 +114,8 @@ def calls(node: "Node", step: type[Call], name: str, fn: Any, options: dict[str,
     """
     if not callable(fn):
         raise TypeError(f"{name} takes a function or a class, not {fn!r}")
+    if isinstance(fn, partial) and is_class(fn.func):
+        raise TypeError(f"{name} takes the class itself, and its arguments as fn_constructor_args=")
     check_options(name, options, OPTIONS)
     made = step(
         name=f"{name}({getattr(fn, '__name__', type(fn).__name__)})",

@@ -152,7 +152,7 @@ def _of_numbers(name: str, column: str, n: int, size: int, make: Callable[..., A
             yield Piece(partial(make, start, start + count), (), count, count * size)
             start += count
 
-    return Dataset(Read(name, pieces, lambda: n, names=[column]))
+    return Dataset(Read(name, pieces, lambda: int(n), names=[column]))
 
 
 def _numbers(start: int, end: int) -> Iterator[Any]:
@@ -166,7 +166,8 @@ def _full(shape: tuple[int, ...], start: int, end: int) -> Iterator[Any]:
 
 def from_arrow(tables: Any, *, override_num_blocks: int | None = None) -> Dataset:
     """Return the dataset of a pyarrow.Table, or of several."""
-    return _of_tables(_all(tables), "from_arrow", override_num_blocks, are_blocks=True)
+    tables = [blocks.from_batch(one, "from_arrow") for one in _all(tables)]
+    return _of_tables(tables, "from_arrow", override_num_blocks, are_blocks=True)
 
 
 def from_pandas(dfs: Any, *, override_num_blocks: int | None = None) -> Dataset:

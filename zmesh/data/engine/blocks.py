@@ -81,10 +81,9 @@ def from_batch(batch: Any, giver: str) -> Any:
         ValueError: its columns have unlike lengths.
         SchemaError: values of a column do not fit together.
     """
-    if isinstance(batch, pa.Table):
-        return batch
-    if isinstance(batch, pa.RecordBatch):
-        return pa.Table.from_batches([batch])
+    if isinstance(batch, pa.Table | pa.RecordBatch):
+        table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
+        return plain(table) if pa.string_view() in table.schema.types else table  # Arrow can do little with views
     if isinstance(batch, dict):
         columns = {str(name): column(values, str(name), giver) for name, values in batch.items()}
         lengths = {name: len(values) for name, values in columns.items()}
@@ -186,6 +185,7 @@ def _in_lists(value: Any) -> Any:
 
 def _of_numbers(values: Any) -> Any:
     """Return a column from an array of one dimension. Arrow has not all units of time that numpy has."""
+    values = values if values.dtype.isnative else values.astype(values.dtype.newbyteorder())
     if values.dtype.kind in "mM" and values.dtype.name.endswith(UNITS_OF_NUMPY[values.dtype.kind]):
         values = values.astype(f"{values.dtype.kind}8[s]")
     return without_pandas.array(values)
@@ -198,7 +198,7 @@ def _tensors(values: Any) -> Any:
         return pa.ExtensionArray.from_storage(kind, pa.array([], kind.storage_type))
     if not values.size:  # parquet cannot hold lists whose fixed size is 0
         return _of_shapes(values, RaggedTensor(pa.from_numpy_dtype(values.dtype)))
-    flat = without_pandas.array(values.ravel())
+    flat = _of_numbers(values.ravel())
     kind = pa.fixed_shape_tensor(flat.type, values.shape[1:], permutation=[*range(values.ndim - 1)])
     return pa.ExtensionArray.from_storage(kind, pa.FixedSizeListArray.from_arrays(flat, values[0].size))
 
@@ -434,6 +434,8 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
         return one
     if (one, other) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
         return pa.uint64()  # `column` takes it only in blocks whose numbers need it
+    if all(pa.types.is_timestamp(kind) and kind.tz for kind in (one, other)) and one.tz != other.tz:
+        return wider(name, pa.timestamp(one.unit, "UTC"), pa.timestamp(other.unit, "UTC"))
     if all(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in (one, other)):
         values = wider(name, _value_type(one), _value_type(other), places)
         if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (one, other)) and one.shape == other.shape:
@@ -446,8 +448,8 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
         if here == there:
             here, there = f"one block of {here}", "another"
         raise SchemaError(
-            f"the column {name!r} is {one} in {here} and {other} in {there}: convert it in a map, or say its "
-            "type where it is read, for CSV by convert_options=pyarrow.csv.ConvertOptions(column_types={...})"
+            f"the column {name!r} is {one} in {here} and {other} in {there}: convert it in a map, or say its type "
+            "where it is read: mode= for images, for CSV convert_options=pyarrow.csv.ConvertOptions(column_types={...})"
         ) from None
     return merged.field(name).type
 

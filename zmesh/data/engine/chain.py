@@ -201,7 +201,9 @@ class Call(Step):
         if item is not None:
             text += f": {blocks.shown(item)}"
         if "read-only" in str(error):
-            text += "; the batch is read-only: copy it, or say zero_copy_batch=False"
+            text += "; the batch is read-only: copy it" + (", or say zero_copy_batch=False" if item is None else "")
+        if isinstance(error, StopIteration):  # a generator would raise another error in its place, without the note
+            error = RuntimeError("the function raised StopIteration").with_traceback(error.__traceback__)
         error.add_note(text)
         raise error
 

@@ -248,7 +248,7 @@ class _Tasks:
 
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
         options = dict(chain.resources.options) | settings.options
-        decorator = (remote if options else _remote_again)(num_returns=2, name=chain.name, **options)
+        decorator = (remote if options else _remote_again)(**{"name": chain.name, **options, "num_returns": 2})
         self._function = decorator(Work(chain.steps, rows_max, settings.modules))
         self.slots = chain.resources.limit or AHEAD * chain.resources.places(settings.cpus)
 

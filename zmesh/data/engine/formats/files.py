@@ -6,6 +6,7 @@ A large file is cut into pieces: parquet by its row groups, texts at the ends of
 import copy
 import io
 import json
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -32,6 +33,7 @@ AS_IN_POLARS = {  # types that polars reads as Arrow does
     *(pa.float32(), pa.float64(), pa.bool_(), pa.string(), pa.binary(), pa.date32()),
     *(pa.large_string(), pa.large_binary()),  # as in files that polars wrote
 }
+JSON_KINDS = {int: "a number", float: "a number", str: "a text", bool: "true or false", list: "a list", dict: "a dict"}
 NO_GROUP = -1  # in place of the number of a row group: only the columns
 
 
@@ -188,19 +190,39 @@ def json_(
         try:
             rows = [json.loads(text)]  # one object over several lines
         except json.JSONDecodeError:
-            rows = []
-            for number, line in enumerate(text.splitlines()):
-                try:
-                    rows += [_object(line)] if line.strip() else []
-                except ValueError as broken:
-                    if not file.skips:
-                        place = "a row" if start else f"row {number:,} (counted from 0)"
-                        error.add_note(f"zmesh.data: at {place}: {blocks.shown(line)}")
-                        raise error from None
-                    leave_out(file.path, None if start else number, broken)
-            if not file.skips:
-                raise error from None
+            rows = _good_rows(text, error, file, start)
         yield blocks.from_rows(rows, file.path)
+
+
+def _good_rows(text: bytes, error: Exception, file: File, start: int) -> list[dict[str, Any]]:
+    """Return the rows of lines of JSON that Arrow has refused, without broken ones and those with a rare type.
+
+    Raises:
+        Exception: the error of Arrow, unless the file skips.
+    """
+    rows: dict[int, dict[str, Any]] = {}  # {number of the line: its row}
+    for number, line in enumerate(text.splitlines()):
+        try:
+            rows |= {number: _object(line)} if line.strip() else {}
+        except ValueError as broken:
+            if not file.skips:
+                place = "a row" if start else f"row {number:,} (counted from 0)"
+                error.add_note(f"zmesh.data: at {place}: {blocks.shown(line)}")
+                raise error from None
+            leave_out(file.path, None if start else number, broken)
+    if not file.skips:
+        raise error from None
+    counts = Counter(pair for row in rows.values() for pair in _kinds(row))
+    usual = dict(pair for pair, _ in reversed(counts.most_common()))
+    for number, row in list(rows.items()):
+        if odd := [f"{name!r} is {kind}, not {usual[name]}" for name, kind in _kinds(row) if kind != usual[name]]:
+            leave_out(file.path, None if start else number, ValueError(odd[0]), None, blocks.shown(rows.pop(number)))
+    return list(rows.values())
+
+
+def _kinds(row: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return (column, its type in JSON) of the values that are not null."""
+    return [(name, JSON_KINDS[type(value)]) for name, value in row.items() if value is not None]
 
 
 def _object(line: bytes) -> dict[str, Any]:

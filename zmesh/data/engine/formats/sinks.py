@@ -209,6 +209,8 @@ def csv(options: dict[str, Any], table: Any, stream: Any) -> None:
     for one in table.schema:
         if pa.types.is_nested(one.type) or isinstance(one.type, pa.BaseExtensionType):
             raise SchemaError(f"CSV cannot hold the column {one.name!r}, {one.type}: drop it, or write parquet or JSON")
+    if table.num_columns == 1 and table[0].null_count:  # readers pass over empty lines
+        table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
     write_csv(table, stream, **options)
 
 

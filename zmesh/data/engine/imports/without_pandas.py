@@ -25,12 +25,15 @@ FILLERS: dict[type[Any], Any] = {  # {type of values: what lies in the place of 
 
 
 def array(values: Any) -> Any:
-    """Return what `pyarrow.array` does for a list or an array of numpy. Contiguous numbers are not copied."""
+    """Return what `pyarrow.array` does for a list or an array of numpy. Contiguous numbers are not copied.
+
+    Unlike there, texts and bytes of numpy do not end at their first zero.
+    """
     made = None
     if type(values) is list and "pandas" not in sys.modules:  # else Arrow is faster
         made = _of_list(values)
     elif type(values) is np.ndarray and values.ndim == 1:
-        made = _of_list(values.tolist()) if values.dtype.kind == "U" and len(values) else _of_numbers(values)
+        made = _of_list(values.tolist()) if values.dtype.kind in "US" and len(values) else _of_numbers(values)
     return pa.array(values) if made is None else made
 
 
