@@ -24,7 +24,8 @@ from zmesh.train.execution.gang import (
     Gang,
     Rules,
 )
-from zmesh.tune.study import LOST_MAX, Trial
+from zmesh.tune.experiment import Trial
+from zmesh.tune.study import LOST_MAX
 
 
 def gang_of(size: int, hosts: int = 1, **rules: Any) -> Gang:

@@ -276,6 +276,8 @@ def test_wrong_settings_are_refused_before_a_rank_starts(settings: dict[str, Any
 def test_wrong_functions_are_refused_before_a_rank_starts() -> None:
     with pytest.raises(TypeError, match="takes a, b"):
         DataParallelTrainer(lambda a, b: None)
+    with pytest.raises(TypeError, match="without yield"):
+        DataParallelTrainer(lambda: (yield))
     with pytest.raises(TypeError, match="must be a function"):
         DataParallelTrainer(3)  # type: ignore[arg-type]  # as a newcomer may do
     with pytest.raises(ConfigError, match="must be a dict"):
@@ -354,3 +356,24 @@ def test_all_ranks_may_name_a_directory_in_which_only_the_first_writes() -> None
     checkpoint = DataParallelTrainer(loop, scaling_config=TWO).fit().checkpoint
     assert checkpoint is not None
     assert pathlib.Path(checkpoint.path, "model").read_text() == "weights"
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> None:
+    def loop() -> list[list[str]]:
+        held = []
+        for epoch in range(3):
+            with tempfile.TemporaryDirectory() as path:
+                pathlib.Path(path, str(train.get_context().get_world_rank())).write_text(str(epoch))
+                train.report({}, train.Checkpoint.from_directory(path))
+            held.append(train.get_checkpoint())
+        return [[file.read_text() for file in pathlib.Path(one.path).iterdir()] for one in held if one]
+
+    result = DataParallelTrainer(loop, scaling_config=ScalingConfig(num_workers=workers)).fit()
+    assert result.return_value == [max(1, workers) * [epoch] for epoch in "012"]
+
+
+def test_a_score_that_reports_lack_is_mentioned() -> None:
+    run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
+    with pytest.warns(UserWarning, match="'los': this report has only 'loss'"):
+        DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()

@@ -232,3 +232,13 @@ def test_a_metric_that_is_no_float_fails_its_trial_and_not_the_search(value: Any
 def test_optuna_reads_a_search_with_a_number_too_large_for_a_float() -> None:
     results = tune.minimize(lambda config: {"y": 1, "count": 10**400}, {}, metric="y")
     assert results.to_optuna().trials[0].user_attrs == {"y": 1, "count": None}
+
+
+def test_a_storage_of_the_user_has_the_curves_of_the_trials() -> None:
+    def train(config: dict[str, Any]) -> None:
+        for loss in (3, 2, 1):
+            tune.report({"loss": loss})
+
+    searcher = OptunaSearch(storage=optuna.storages.InMemoryStorage())
+    tune.run(train, config={"x": tune.uniform(0, 1)}, metric="loss", mode="min", search_alg=searcher)
+    assert searcher.study.trials[0].intermediate_values == {1: 3, 2: 2, 3: 1}

@@ -20,10 +20,10 @@ from zmesh import tune
 from zmesh.exceptions import ConfigError, TuneError
 from zmesh.runs import scratch, spares
 from zmesh.tune import RunConfig, TuneConfig, Tuner
+from zmesh.tune.experiment import Trial
 from zmesh.tune.logger import CSVLoggerCallback, JsonLoggerCallback, LoggerCallback
 from zmesh.tune.record import study_file
 from zmesh.tune.schedulers import ASHAScheduler
-from zmesh.tune.study import Trial
 
 
 @pytest.fixture(autouse=True)

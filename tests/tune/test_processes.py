@@ -426,3 +426,67 @@ def test_a_trial_whose_process_was_killed_for_good_keeps_its_checkpoint() -> Non
     for found in (results, Tuner.restore(results.experiment_path, train).get_results()):
         assert found[0].checkpoint is not None
         assert found[0].checkpoint.to_dict() == {"step": 1}
+
+
+DIES_AFTER_A_COMPARISON = """
+import os, signal, sys
+import zmesh
+from zmesh import tune
+from zmesh.tune.record.study_file import Record
+
+def train(config):
+    saved = tune.get_checkpoint()
+    for step in range(saved.to_dict()["step"] + 1 if saved else 1, 4):
+        tune.report({"step": step}, tune.Checkpoint.from_dict({"step": step}))
+
+def save(record, trials, goals, real=Record.save):
+    trials = list(trials)
+    real(record, trials, goals)
+    if any(trial.pruned for trial in trials):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+Record.save = save
+zmesh.init("local", num_cpus=1)
+scheduler = tune.schedulers.HyperBandScheduler(max_t=3)
+config = tune.TuneConfig(metric="step", mode="max", num_samples=3, scheduler=scheduler)
+tune.Tuner(train, tune_config=config, run_config=tune.RunConfig(name="study", storage_path=sys.argv[1])).fit()
+"""
+
+
+@pytest.mark.slow
+def test_trials_that_were_ended_in_a_pause_have_their_checkpoints_after_a_kill(tmp_path: pathlib.Path) -> None:
+    def train(config: dict[str, Any]) -> None:
+        """It has nothing left to report."""
+
+    done = subprocess.run([sys.executable, "-c", DIES_AFTER_A_COMPARISON, str(tmp_path)], check=False)
+    assert done.returncode == -signal.SIGKILL
+    results = Tuner.restore(tmp_path / "study", train).fit()
+    assert [one.checkpoint and one.checkpoint.to_dict() for one in results] == 3 * [{"step": 1}]
+
+
+def test_trials_know_the_directory_of_the_program_and_may_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    def train(config: dict[str, Any]) -> dict[str, str]:
+        return {"here": os.getcwd(), "before": os.environ["TUNE_ORIG_WORKING_DIR"]}
+
+    (result,) = Tuner(train).fit()
+    assert (result.metrics["here"], result.metrics["before"]) == (result.path, os.getcwd())
+    monkeypatch.setenv("RAY_CHDIR_TO_TRIAL_DIR", "0")
+    assert Tuner(train).fit()[0].metrics["here"] == os.getcwd()
+
+
+def test_a_callback_sees_a_trial_as_it_was_at_the_report() -> None:
+    seen = []
+
+    class Watcher(tune.Callback):
+        def on_trial_result(self, iteration: int, trials: Any, trial: Any, result: Any, **info: Any) -> None:
+            seen.append((result["step"], trial.last_result["step"], trial.is_finished()))
+
+    def train(config: dict[str, Any]) -> None:
+        for step in (3, 1, 2):
+            tune.report({"step": step})
+
+    analysis = tune.run(train, callbacks=[Watcher()], metric="step", mode="max")
+    assert seen == [(3, 3, False), (1, 1, False), (2, 2, False)]
+    trial = analysis.best_trial
+    assert (trial.status, trial.path) == (trial.TERMINATED, analysis.best_path)
+    assert trial.metric_analysis == {"step": {"min": 1, "max": 3, "avg": 2, "last": 2}}

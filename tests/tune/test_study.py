@@ -9,6 +9,7 @@ import pytest
 from zmesh import tune
 from zmesh.exceptions import ConfigError, TuneError
 from zmesh.runs.checkpoints import Checkpoint
+from zmesh.tune.experiment import ERROR, TERMINATED, Trial
 from zmesh.tune.reporting import Row
 from zmesh.tune.schedulers import (
     ASHAScheduler,
@@ -26,7 +27,7 @@ from zmesh.tune.stopper import (
     TimeoutStopper,
     TrialPlateauStopper,
 )
-from zmesh.tune.study import ERROR, LOST_MAX, TERMINATED, Rules, Study, Trial
+from zmesh.tune.study import LOST_MAX, Rules, Study
 
 
 def study_of(samples: int, **rules: Any) -> Study:
@@ -522,3 +523,19 @@ def test_with_synch_trials_that_are_ahead_after_a_restore_wait_for_the_others() 
         study.paused(trial)
     assert [study.take(), study.take()] == [behind, None]
     assert behind.reached[0] == 1, "it has not copied a trial that had more time"
+
+
+def test_a_trial_that_gets_the_state_of_one_that_is_through_goes_on_with_its_own() -> None:
+    population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
+    study = study_of(2, scheduler=population)
+    best, worst = [trial for _ in range(2) if (trial := study.take()) is not None]
+    config, own = worst.config, Checkpoint("/worst")
+    study.reported(best, [row(step, 0, Checkpoint("/best")) for step in (1, 2, 3)])
+    assert study.reported(worst, [row(1, 1, own)]) == "PAUSE"
+    study.paused(worst)
+    assert study.take() is worst
+    assert worst.reached[0] == 3
+    study.ended(worst)  # its function has found nothing left to do
+    assert study.take() is worst
+    assert (worst.checkpoint, worst.config, worst.reached[0]) == (own, config, 1)
+    study.check()

@@ -75,3 +75,8 @@ def percentile(ordered: list[float], part: float) -> float:
     low = ordered[below]
     high = ordered[min(below + 1, len(ordered) - 1)]
     return low if low == high or low == -inf else low + (high - low) * (place - below)
+
+
+def keys(metrics: dict[str, Any]) -> str:
+    """Return the keys of a report as a text for errors."""
+    return ", ".join(map(repr, metrics)) or "no metrics"

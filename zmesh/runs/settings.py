@@ -2,6 +2,7 @@
 
 import os
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -9,7 +10,7 @@ from itertools import chain, count
 from typing import Any
 
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import lookup, score
+from zmesh.runs.metrics import MISSING, keys, lookup, score
 from zmesh.runs.storage import Storage, is_url, plain_path
 
 
@@ -66,6 +67,12 @@ class CheckpointConfig:
                     f"{name}= is for subclasses of tune.Trainable: a function saves its state by itself, with "
                     "report(metrics, checkpoint=...)"
                 )
+
+    def warn_without_score(self, metrics: dict[str, Any]) -> None:
+        """Warn if the report of a checkpoint lacks the score: that checkpoint counts as the worst."""
+        key = self.checkpoint_score_attribute
+        if key is not None and lookup(metrics, key, MISSING) is MISSING:
+            warnings.warn(f"checkpoint_score_attribute={key!r}: this report has only {keys(metrics)}", stacklevel=5)
 
     def best(self, kept: list[tuple[Any, dict[str, Any]]]) -> list[tuple[Any, dict[str, Any]]]:
         """Return those (checkpoint, report) that are kept for their score, the best last, without the latest."""

@@ -12,7 +12,7 @@ class TrainRunContext:
     """The run of which a callback hears.
 
     Attributes:
-        run_config: as the trainer was given it.
+        run_config: as the trainer was given it, with the name of the run.
     """
 
     run_config: RunConfig

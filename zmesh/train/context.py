@@ -65,7 +65,7 @@ class Member:
     Attributes:
         place: see there.
         name: of the run.
-        checkpoint: from which the run goes on, later the last that this rank has reported.
+        checkpoint: from which the run goes on, later the last that was reported, with the files of all ranks.
         replicas: how many hosts have a copy of each checkpoint.
         lends: a folder for copies of checkpoints, if all ranks and the program are on this host; else "".
         shards: {name: this rank's part of a dataset}.
@@ -84,7 +84,7 @@ class Member:
         self.replicas, self.lends = replicas, lends
 
     def meet(self, call: str, given: Any) -> Any:
-        """Wait until all ranks have made the same call."""
+        """Wait until all ranks have made the same call. A report returns its checkpoint, or None."""
         raise NotImplementedError
 
     def broadcast(self, data: Any) -> Any:
@@ -151,8 +151,7 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
             checkpoint = checkpoint.lent(member.lends)
         else:
             checkpoint = checkpoint.shared(member.replicas)
-        member.checkpoint = checkpoint
-    member.meet(REPORT, (plain(metrics), checkpoint))
+    member.checkpoint = member.meet(REPORT, (plain(metrics), checkpoint)) or member.checkpoint
 
 
 def _is_empty(path: str | None) -> bool:
@@ -170,7 +169,7 @@ def report_with_file(metrics: dict[str, Any], filename: str, save: Callable[[str
 
 
 def get_checkpoint() -> Checkpoint | None:
-    """Return the last checkpoint: that from which the run goes on, or None if it begins.
+    """Return the last checkpoint: that which was reported, or from which the run goes on; None if there is none.
 
     Example:
         >>> zmesh.train.get_checkpoint() is None

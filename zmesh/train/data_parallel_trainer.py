@@ -17,7 +17,7 @@ from zmesh.runs.settings import CheckpointConfig, RunConfig
 from zmesh.train.context import Place
 from zmesh.train.datasets import DataConfig, Datasets
 from zmesh.train.execution.alone import run_alone
-from zmesh.train.execution.driver import Driver
+from zmesh.train.execution.driver import Driver, described
 from zmesh.train.execution.gang import FAILED, Gang, Rules
 from zmesh.train.execution.run import Result, Run
 from zmesh.train.execution.worker import RankWorker
@@ -223,6 +223,8 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
     rest = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     needed = [one.name for one in parameters if one.default is one.empty and one.kind not in rest]
     name = getattr(function, "__name__", repr(function))
+    if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function):
+        raise TypeError(f"{name}() must be a plain function, without yield or async: it calls report(metrics)")
     if len(needed) > 1:
         raise TypeError(f"{name}() must take no argument, or one, the config; it takes {', '.join(needed)}")
     if parameters:
@@ -243,9 +245,7 @@ def _error(gang: Gang, run: Run) -> WorkerGroupError:
     often = f" {gang.trial.failures} times, the last time" if gang.trial.failures > 1 else ""
     can_go_on = gang.trial.kept and get_context().get_trial_id() is None  # a search does so by itself
     goes_on = f"To go on from its last checkpoint, start it again with the name {run.name!r}" if can_go_on else ""
-    kind = type(getattr(cause, "cause", None) or cause).__name__
-    said = str(cause).rstrip(".")
-    text = f"the training has failed{often} as rank {rank} of {gang.size}: {kind}: {said}. {goes_on}"
+    text = f"the training has failed{often} as rank {rank} of {gang.size}: {described(cause)}. {goes_on}"
     error = WorkerGroupError(text.rstrip())
     error.worker_failures = dict(gang.errors)
     error.__cause__ = cause

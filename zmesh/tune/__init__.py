@@ -74,7 +74,7 @@ _HOME = {  # {module: the names that live there}
     "zmesh.tune.trainables": ("Trainable", "register_trainable", "with_parameters", "with_resources"),
     "zmesh.tune.tuner": ("ResumeConfig", "TuneConfig", "Tuner", "maximize", "minimize"),
 }
-_MODULES = ("integration", "logger", "schedulers", "search", "stopper")
+_MODULES = ("experiment", "integration", "logger", "schedulers", "search", "stopper")
 
 __all__ = [
     "CLIReporter",

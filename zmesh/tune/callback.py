@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from zmesh.runs.checkpoints import Checkpoint
-    from zmesh.tune.study import Trial
+    from zmesh.tune.experiment import Trial
 
 
 class Callback:

@@ -8,8 +8,8 @@ from zmesh.exceptions import ConfigError, TuneError
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh.runs.storage import plain_path
+from zmesh.tune.experiment import Trial
 from zmesh.tune.result_grid import ResultGrid, results_in
-from zmesh.tune.study import Trial
 from zmesh.tune.trainables import trainable_of, with_resources
 from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, split
 
@@ -87,6 +87,11 @@ class ExperimentAnalysis:
     def best_checkpoint(self) -> Checkpoint | None:
         """The kept checkpoint of that trial whose report was best."""
         return self.get_best_checkpoint(self.best_trial)
+
+    @property
+    def best_path(self) -> str:
+        """The folder of that trial."""
+        return self._grid.result_of(self.best_trial).path
 
     @property
     def best_dataframe(self) -> "pandas.DataFrame":

@@ -14,7 +14,7 @@ from zmesh.tune.callback import Callback
 
 if TYPE_CHECKING:
     from zmesh.runs.checkpoints import Checkpoint
-    from zmesh.tune.study import Trial
+    from zmesh.tune.experiment import Trial
 
 
 class LoggerCallback(Callback):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import MISSING, flat, lookup, score
-from zmesh.tune.study import Trial
+from zmesh.tune.experiment import Trial
 from zmesh.tune.trainables import RETURNED
 
 if TYPE_CHECKING:

@@ -8,7 +8,8 @@ from math import inf
 from typing import Any
 
 from zmesh.runs.metrics import flat, lookup, score
-from zmesh.tune.study import ERROR, OWN_KEYS, RUNNING, Study, Trial
+from zmesh.tune.experiment import ERROR, OWN_KEYS, RUNNING, Trial
+from zmesh.tune.study import Study
 from zmesh.tune.trainables import RETURNED
 from zmesh.util.metrics import Gauge
 

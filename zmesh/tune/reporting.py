@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from zmesh.exceptions import ArgumentError, StoreFullError
 from zmesh.runs.checkpoints import Checkpoint, folder_name
-from zmesh.runs.metrics import MISSING, PLAIN, lookup, plain
+from zmesh.runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.resources import PlacementGroupFactory
@@ -136,9 +136,7 @@ class Running:
         metrics = {key: value if type(value) in PLAIN else plain(value) for key, value in metrics.items()}
         if checkpoint is not None:
             self.checkpoint = self._shared(checkpoint)
-            key = self.keeps.checkpoint_score_attribute
-            if key is not None and lookup(metrics, key, MISSING) is MISSING:
-                warnings.warn(f"checkpoint_score_attribute={key!r}: this report has only {keys(metrics)}", stacklevel=4)
+            self.keeps.warn_without_score(metrics)
         saved = None if checkpoint is None else self.checkpoint
         self.last = self.iteration, now, now - self.begun, metrics, saved
         self.rows.append(self.last)
@@ -231,11 +229,6 @@ class Running:
             elif value >= limit:
                 return True
         return False
-
-
-def keys(metrics: dict[str, Any]) -> str:
-    """Return the keys of a report as a text for errors."""
-    return ", ".join(map(repr, metrics)) or "no metrics"
 
 
 current: Running | None = None  # the trial that runs in this process

@@ -12,11 +12,11 @@ from zmesh.runs.metrics import flat, lookup, score
 from zmesh.runs.results import table
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runs.storage import Storage, plain_path
+from zmesh.tune.experiment import ERROR, PENDING, RUNNING, TERMINATED, Trial
 from zmesh.tune.plots import draw, draw_front
 from zmesh.tune.record.optuna_tables import load_study
 from zmesh.tune.record.study_file import Record, read, read_checkpoint_config
 from zmesh.tune.search.searcher import goals_of
-from zmesh.tune.study import ERROR, PENDING, RUNNING, TERMINATED, Trial
 
 if TYPE_CHECKING:
     import pandas

@@ -15,6 +15,7 @@ from zmesh.runs.metrics import flat, plain
 from zmesh.runs.settings import RunConfig
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.execution.driver import Driver
+from zmesh.tune.experiment import ERROR, TERMINATED, Trial
 from zmesh.tune.progress import Progress
 from zmesh.tune.record.keepers import has_keepers
 from zmesh.tune.record.study_file import FILE, Record, make_room
@@ -25,7 +26,7 @@ from zmesh.tune.search.sample import Domain, Function
 from zmesh.tune.search.searcher import goals_of, restore_state, with_own_state
 from zmesh.tune.search.variants import classes, merged, outline, parts
 from zmesh.tune.stopper import FunctionStopper, Stopper
-from zmesh.tune.study import ERROR, TERMINATED, Rules, Study, Trial
+from zmesh.tune.study import Rules, Study
 from zmesh.tune.trainables import check_call, function_of, trainable_of
 
 _log = logging.getLogger("zmesh.tune")

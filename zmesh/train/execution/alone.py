@@ -22,8 +22,10 @@ class _Alone(Member):
             import torch.distributed
 
             torch.distributed.barrier()
-        if call == REPORT:
-            self._on_report(*given)
+        if call != REPORT:
+            return None
+        self._on_report(*given)
+        return given[1]
 
     def broadcast(self, data: Any) -> Any:
         box = [data]

@@ -248,7 +248,8 @@ class Driver:
         if gang.status == PENDING and gang.errors:
             rank, cause = next(iter(gang.errors.items()))
             place = f"from the checkpoint of report {len(gang.trial.rows)}" if gang.trial.rows else "from the beginning"
-            _log.warning("all ranks start anew %s, as rank %d of %d has failed: %s", place, rank, gang.size, cause)
+            said = described(cause)
+            _log.warning("all ranks start anew %s, as rank %d of %d has failed: %s", place, rank, gang.size, said)
 
     def _failed(self, rank: int, now: float) -> None:
         """Get the error of a function, with its traceback."""
@@ -263,6 +264,7 @@ class Driver:
         if met is None:
             return
         metrics: Sequence[dict[str, Any]] = ()
+        answer = met[0] if call == BROADCAST else None
         if call == REPORT:
             for _, part in met:
                 if part is not None:
@@ -270,9 +272,9 @@ class Driver:
             metrics = [one for one, _ in met]
             if gang.report(metrics[0], [part for _, part in met], time.monotonic(), time.time()):
                 _log.warning("there is room for more ranks: all start anew from this checkpoint")
+            answer = gang.trial.rows[-1][4]
         if gang.status == RUNNING:
-            answer = (met[0] if call == BROADCAST else None,)
-            self._calls |= {actor.advance.remote(answer): one for one, actor in enumerate(self._ranks)}
+            self._calls |= {actor.advance.remote((answer,)): one for one, actor in enumerate(self._ranks)}
         if call == REPORT:
             self._run.reported(list(metrics))
 
@@ -285,6 +287,12 @@ class Driver:
             joined = _room(bundle, "total") - self._total  # also if tasks use that now, as those of its datasets do
             self._looked_at, self._room = now, gang.size + max(joined, _room(bundle, "available"))
             gang.has_room(min(before, self._room))
+
+
+def described(error: BaseException) -> str:
+    """Return the type of the error of a rank, and its text."""
+    kind = type(getattr(error, "cause", None) or error).__name__
+    return f"{kind}: {error}".rstrip(".: ")
 
 
 def _is_lost(error: ActorError) -> bool:

@@ -10,7 +10,8 @@ from typing import Any
 from zmesh.exceptions import LocalProtocolError
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.settings import CheckpointConfig
-from zmesh.tune.study import LOST_MAX, Trial
+from zmesh.tune.experiment import Trial
+from zmesh.tune.study import LOST_MAX
 
 # PENDING: ranks are to be started. RUNNING: all run. BROKEN: one has failed, others may tell why. The rest are ends.
 PENDING, RUNNING, BROKEN, FINISHED, FAILED = "PENDING", "RUNNING", "BROKEN", "FINISHED", "FAILED"

@@ -10,9 +10,9 @@ from zmesh.runs.checkpoints import LENT, Checkpoint
 from zmesh.runs.settings import CheckpointConfig, RunConfig
 from zmesh.runs.storage import plain_path
 from zmesh.train.callback import TrainRunContext
+from zmesh.tune.experiment import ERROR, RUNNING, TERMINATED, Trial
 from zmesh.tune.record.study_file import Record, make_room, read, read_checkpoint_config
 from zmesh.tune.reporting import get_checkpoint, get_context
-from zmesh.tune.study import ERROR, RUNNING, TERMINATED, Trial
 
 CHECKPOINTS = "checkpoints"  # the name of their folder
 KIND = "a training run"  # how the record tells it from a search
@@ -66,7 +66,7 @@ class Run:
             config = replace(config, storage_path=trial_folder)
         self.folder = config.folder(default_name)
         self.name = os.path.basename(self.folder)
-        self._callbacks, self._context = list(config.callbacks), TrainRunContext(config)
+        self._callbacks, self._context = list(config.callbacks), TrainRunContext(replace(config, name=self.name))
         storage = config.storage(self.folder)
         self._record = Record(self.folder, storage, is_shared=True, is_new=make_room(self.folder, storage))
         if self._record.facts().setdefault("trainable", KIND) != KIND:
@@ -87,6 +87,7 @@ class Run:
         self._record.save([trial])  # first: other hosts take note of the object, which is let go when there are files
         if checkpoint is not None:
             self._record.keep_checkpoints(trial, last=True)
+            self._context.run_config.checkpoint_config.warn_without_score(metrics[0])
         for callback in self._callbacks:
             callback.after_report(run_context=self._context, metrics=metrics, checkpoint=checkpoint)
 

@@ -4,6 +4,7 @@ import logging
 import os
 import socket
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import ceil, inf
@@ -25,13 +26,14 @@ from zmesh.runs.spares import drop
 from zmesh.tune.callback import Callback
 from zmesh.tune.execution import resources
 from zmesh.tune.execution.slots import FAILED, STOPPED, Slot, mark_of
+from zmesh.tune.experiment import ERROR, PENDING, TERMINATED, Trial
 from zmesh.tune.logger import LoggerCallback
 from zmesh.tune.progress import Progress
 from zmesh.tune.record.study_file import Record
 from zmesh.tune.reporting import IDLE, PAUSED, SPENT, Given, Row
 from zmesh.tune.schedulers import TrialScheduler
 from zmesh.tune.search.searcher import state_of, with_own_state
-from zmesh.tune.study import ERROR, PENDING, TERMINATED, Study, Trial, stronger
+from zmesh.tune.study import Study, stronger
 from zmesh.tune.trainables import Prepared
 from zmesh.util.placement_group import PlacementGroup, remove_placement_group
 
@@ -119,7 +121,9 @@ class Driver:
             self._slot, self._more = self._slot.options(**self._more), {}
         me = socket.gethostname(), os.getpid()
         renews = self._reuse and not reuse  # as if each trial had a new process
-        self._arguments = trainable.parameters, stop, me, record.folder, log_files, study.rules.checkpoints, renews
+        stays = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
+        keeps = study.rules.checkpoints
+        self._arguments = trainable.parameters, stop, me, record.folder, log_files, keeps, stays, renews
         self._calls: dict[ObjectRef[Any], Place] = {}  # {what the slot is doing: slot}
         self._idle: list[Place] = []
         self._looked_at = -inf  # when it last asked how many slots fit, by time.monotonic()
@@ -153,6 +157,7 @@ class Driver:
                 self._tell("on_step_begin", iteration=self._round)
                 self._add_slots()
                 self._give()
+                self._end_dropped()
                 self._write_checkpoints()
                 if self._unsaved and time.monotonic() - self._saved_at > (BUNCH_S if self._is_urgent else SAVE_S):
                     self._save()
@@ -331,13 +336,8 @@ class Driver:
             for row in rows:
                 if row[4] is not None:
                     row[4].own(self._dropped.append)
-            before = len(trial.rows)
-            decision, current = stronger(place.told, study.reported(trial, rows)), trial
-            for index in range(before, len(trial.rows)) if self._callbacks else ():
-                self._tell("on_trial_result", trial, result=trial.result(index))
-                if trial.rows[index][4] is not None:
-                    self._tell("on_trial_save", trial)
-                    self._tell("on_checkpoint", trial, checkpoint=trial.rows[index][4])
+            news = self._told(trial, rows) if self._callbacks else rows
+            decision, current = stronger(place.told, study.reported(trial, news)), trial
             if end is not None:
                 del place.trials[trial_id]
                 place.worked_s += trial.rows[-1][2] if trial.rows else BUNCH_S
@@ -349,7 +349,6 @@ class Driver:
                 continue
             self._record.keep_checkpoints(trial, last=trial.status in (TERMINATED, ERROR))
             self._unsaved[trial_id] = trial
-        self._end_dropped()
         if study.odd and not self._has_warned:
             self._has_warned = True
             self._progress.hide()
@@ -364,6 +363,17 @@ class Driver:
             goes_on = decision == TrialScheduler.CONTINUE
             answer = current.trial_id, study.until(current) if goes_on else None
         self._calls[place.actor.advance.remote(*answer)] = place
+
+    def _told(self, trial: Trial, rows: list[Row]) -> Iterator[Row]:
+        """Yield reports. Callbacks hear of each before the next one is taken, so they see the trial as it was then."""
+        for row in rows:
+            is_amended = bool(trial.rows) and trial.rows[-1][:2] == row[:2]
+            yield row
+            if not is_amended:
+                self._tell("on_trial_result", trial, result=trial.last_result)
+            if row[4] is not None:
+                self._tell("on_trial_save", trial)
+                self._tell("on_checkpoint", trial, checkpoint=row[4])
 
     def _write_checkpoints(self) -> None:
         """Write those of trials that have ended, and remove others. The slots have work now, as this may take long."""
@@ -399,8 +409,7 @@ class Driver:
         """See to trials that ended while they were paused."""
         for trial in self._study.dropped:
             self._tell_end(trial)
-            self._record.keep_checkpoints(trial, last=True)
-            self._unsaved[trial.trial_id] = trial
+        self._finished += self._study.dropped
         self._study.dropped.clear()
 
     def _ended(self, place: Place, trial: Trial, end: str) -> None:

@@ -45,6 +45,7 @@ class Slot:
         folder: of the search.
         log_files: see LogFiles; () if trials have none.
         keeps: which checkpoints of a trial the search keeps; None: all.
+        stays: whether trials work in the directory of the program, and not in their own.
         renews: whether each trial gets a copy of the function, with the variables that it uses as they were at first.
             Then no trial begins beside a thread that an earlier one has left.
         replicas: how many hosts have a copy of each checkpoint.
@@ -63,6 +64,7 @@ class Slot:
         folder: str,
         log_files: tuple[str, ...] = (),
         keeps: CheckpointConfig | None = None,
+        stays: bool = False,
         renews: bool = False,
         replicas: int = 1,
     ) -> None:
@@ -70,6 +72,7 @@ class Slot:
         self._stop = stop
         self._host = socket.gethostname()
         self._is_alone = driver != (self._host, os.getpid())
+        self._changes_directory = self._is_alone and not stays
         self._original = api.put(self.function) if renews and self._is_alone else None
         self._scratch = os.path.join(folder, f".work-{self._host}-{os.getpid()}")
         self._log_files = LogFiles(*log_files) if log_files else None
@@ -78,6 +81,8 @@ class Slot:
         self._mark: int | None = None  # the file that says which of several trials runs
         if self._is_alone:  # trials change the directory, and may import modules afterwards
             sys.path[:] = [os.path.abspath(path) for path in sys.path]
+            with suppress(FileNotFoundError):  # the directory was deleted
+                os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
         self._others = set(threading.enumerate())  # threads that are not of trials
         self._signals: SimpleQueue[str] = SimpleQueue()
         self._ended: deque[tuple[Running, str]] = deque()  # trials whose end the driver does not know
@@ -180,7 +185,7 @@ class Slot:
                 enter(trial)
                 end = ENDED
                 try:
-                    if self._is_alone:
+                    if self._changes_directory:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
                         self._call(trial)

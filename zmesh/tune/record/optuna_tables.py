@@ -12,9 +12,9 @@ from urllib.parse import quote
 
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import lookup, score
+from zmesh.tune.experiment import ERROR, PENDING, RUNNING, Trial
 from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer, Normal
 from zmesh.tune.search.variants import is_grid, parts
-from zmesh.tune.study import ERROR, PENDING, RUNNING, Trial
 
 # Optuna counts trials by their numbers, and its rows need IDs of their own.
 TABLES = """

@@ -30,10 +30,10 @@ from zmesh.exceptions import ConfigError, ObjectLostError, TuneError
 from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name, rename
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runs.storage import Storage
+from zmesh.tune.experiment import RUNNING, Trial
 from zmesh.tune.record import optuna_tables
 from zmesh.tune.record.keepers import Keepers, Statement, snapshot
 from zmesh.tune.record.optuna_tables import text
-from zmesh.tune.study import ERROR, RUNNING, TERMINATED, Trial
 
 FILE = "study.db"
 LOCK = ".lock"
@@ -370,9 +370,9 @@ class Record:
         self._saved = {trial.number: len(trial.rows) for trial in trials}
         kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
         self._holders.update({str(one.location): one for one in kept})
-        for trial in trials if self._elsewhere else ():
-            if trial.status in (TERMINATED, ERROR) and any(one.is_shared for one, _ in trial.checkpoints()):
-                self.keep_checkpoints(trial, last=True)  # the folder that had them was lost with its host
+        for trial in trials:
+            if trial.is_finished() and not all(one.is_kept for one, _ in trial.checkpoints()):
+                self.keep_checkpoints(trial, last=True)  # the program was killed first, or its folder is lost
         return trials
 
 

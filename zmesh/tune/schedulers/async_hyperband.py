@@ -13,7 +13,8 @@ from zmesh.runs.metrics import lookup, percentile
 from zmesh.tune.schedulers.scheduler import TrialScheduler
 
 if TYPE_CHECKING:
-    from zmesh.tune.study import Study, Trial
+    from zmesh.tune.experiment import Trial
+    from zmesh.tune.study import Study
 
 
 class AsyncHyperBandScheduler(TrialScheduler):

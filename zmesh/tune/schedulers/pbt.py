@@ -14,7 +14,8 @@ from zmesh.tune.schedulers.scheduler import TrialScheduler
 from zmesh.tune.search.sample import Domain
 
 if TYPE_CHECKING:
-    from zmesh.tune.study import Study, Trial
+    from zmesh.tune.experiment import Trial
+    from zmesh.tune.study import Study
 
 
 class PopulationBasedTraining(TrialScheduler):

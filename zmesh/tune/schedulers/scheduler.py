@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 from zmesh.runs.metrics import lookup, score
 
 if TYPE_CHECKING:
-    from zmesh.tune.study import Study, Trial
+    from zmesh.tune.experiment import Trial
+    from zmesh.tune.study import Study
 
 
 class TrialScheduler:

@@ -256,6 +256,14 @@ class OptunaSearch(Searcher):
                     return made
         return None
 
+    def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
+        """Note the value in the user's storage, for its curves. Optuna has no such values for several goals."""
+        if self._place["storage"] is None or len(self._keys) != 1 or trial_id not in self._trials:
+            return
+        if (values := self._values(result)) is not None:
+            with warnings.catch_warnings(action="ignore"):  # of a step that is reported again after a failure
+                self._trials[trial_id].report(values[0], result["training_iteration"])
+
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         """Tell Optuna the last value; a trial without one has failed."""
         trial = self._trials.pop(trial_id, None)
