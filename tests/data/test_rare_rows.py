@@ -1,7 +1,10 @@
 """Datasets in the process of the test, with rows that are rare: none at all, without values, with odd arrays."""
 
+import contextlib
 import datetime
+import functools
 import pathlib
+import sqlite3
 import types
 from collections.abc import Iterator
 from typing import Any
@@ -521,3 +524,16 @@ def test_errors_of_expressions_and_of_iterators_say_where_they_are_from() -> Non
         data.from_items([{"year": "2026"}]).filter(expr=col("year") == 1).take_all()
     with pytest.raises(RuntimeError, match=r"(?s)StopIteration.*at row 0"):
         data.range(1).map(lambda row: next(iter(()))).take_all()
+
+
+def test_a_statement_gets_values_in_one_order_whatever_that_of_the_keys(tmp_path: pathlib.Path) -> None:
+    connect = functools.partial(sqlite3.connect, tmp_path / "a.db")
+    with contextlib.closing(connect()) as base:
+        base.execute("create table t (a int, b int)")
+        first, *others = (data.from_items([row]) for row in ({"a": 1, "b": 2}, {"b": 2, "a": 1}, {"b": 3}))
+        first.union(*others).write_sql("insert into t values (?, ?)", connect)
+        assert base.execute("select * from t order by b").fetchall() == [(1, 2), (1, 2), (None, 3)]
+
+
+def test_a_loop_may_unite_many_datasets() -> None:
+    assert functools.reduce(data.Dataset.union, 1100 * [data.range(1).materialize()]).count() == 1100

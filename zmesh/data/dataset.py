@@ -18,7 +18,7 @@ from zmesh.data.engine.run import Settings, blocks_of
 from zmesh.data.expressions import Expr, of_text
 from zmesh.data.grouped import GroupedData, aggregates_for
 from zmesh.data.iterator import DataIterator, check_format
-from zmesh.data.plan import Apply, Exchange, Held, Limit, Names, Node, Read, Union, lines, resources_for, rows_known
+from zmesh.data.plan import Apply, Exchange, Held, Limit, Names, Node, Read, lines, resources_for, rows_known
 from zmesh.remote_function import remote
 
 
@@ -180,7 +180,7 @@ class Dataset:
 
     def union(self, *other: "Dataset") -> "Dataset":
         """Append the rows of other datasets."""
-        return self._with(Union((self._node, *plan.nodes_of(other))))
+        return self._with(plan.united(self._node, *plan.nodes_of(other)))
 
     def zip(self, *other: "Dataset") -> "Dataset":
         """Put the columns of other datasets beside these. A name that is taken gets a number: `id_1`."""

@@ -343,6 +343,11 @@ def computed(node: Node, expressions: Mapping[str, Expr]) -> Apply:
     return Apply(node, step, names=after, reads=reads, sets=tuple(expressions))
 
 
+def united(*nodes: Node) -> Union:
+    """Return the union of operators. It has none in it, so that a loop may add any number, one by one."""
+    return Union(tuple(one for node in nodes for one in (node.inputs if isinstance(node, Union) else (node,))))
+
+
 def nodes_of(datasets: Iterable[Any]) -> list[Node]:
     """Return the operators of datasets.
 

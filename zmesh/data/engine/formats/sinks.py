@@ -5,7 +5,7 @@ import io
 import os
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -19,7 +19,8 @@ from zmesh.data.engine.chain import Task
 from zmesh.data.engine.formats.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import fs, pc, pq
-from zmesh.data.plan import Union
+from zmesh.data.engine.pieces import Block, Piece
+from zmesh.data.plan import Exchange
 from zmesh.exceptions import SchemaError
 
 LOOKED_AT = 1000  # values of a column, to see whether they repeat
@@ -275,11 +276,23 @@ def sql(statement: str, connection_factory: Callable[[], Any], table: Any, task:
     return table.slice(0, 0)
 
 
+def _in_one_order(source: Iterable[Block], settings: Any) -> Iterator[Piece]:
+    """Yield blocks with the columns of those before them, in that order: a statement knows values by their places."""
+    names: dict[str, None] = {}
+    for block in source:
+        names |= dict.fromkeys(block.schema.names if block.rows else ())
+        yield Piece(partial(_ordered, tuple(names)), (block,), block.rows, block.bytes)
+
+
+def _ordered(names: tuple[str, ...], table: Any) -> Iterator[Any]:
+    yield pa.table({name: table[name] if name in table.column_names else pa.nulls(len(table)) for name in names})
+
+
 def write_sql(dataset: Any, statement: str, connection_factory: Callable[[], Any], options: dict[str, Any]) -> None:
     """Run a dataset, and a statement for each row. No task runs twice: one that died may have committed its rows."""
     options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
     # Through the store, so that the tasks before may run again.
-    source = dataset._with(Union((dataset._node,)))
+    source = dataset._with(Exchange("columns in one order", (dataset._node,), _in_one_order, needs_rows=False))
     written = source._step("write_sql", partial(sql, statement, connection_factory), options, whole=True)
     try:
         for _ in written._noted(dataset):
