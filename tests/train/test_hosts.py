@@ -13,6 +13,7 @@ import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.tune.test_hosts import kept_by_others
 from tests.until import until
+from zmesh import lifecycle
 
 pytestmark = pytest.mark.slow
 
@@ -82,3 +83,31 @@ def test_the_host_of_the_program_dies_with_its_disk_and_another_goes_on(
     (tmp_path / "go-10").touch()
     output, _ = program(nodes.all[1].name).communicate()
     assert output == "10 True\n"
+
+
+def test_older_checkpoints_outlive_the_hosts_of_two_programs(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811
+    for _ in range(3):
+        nodes.start()
+    for node in nodes.all:
+        nodes.await_members(node, 3)
+    text = PROGRAM.replace('float("inf")', "0.1").replace("print(result.return_value,", "print(READ,")
+    read = '[one.to_dict()["step"] for one, _ in result.best_checkpoints] == list(range(20))'
+    (tmp_path / "program.py").write_text(text.replace("READ", read))
+
+    def program(node: str) -> "subprocess.Popen[str]":
+        command = [sys.executable, str(tmp_path / "program.py"), node, str(tmp_path / "go"), str(tmp_path / "results")]
+        return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+
+    for node, count in zip(nodes.all[:2], (5, 10), strict=True):
+        running = program(node.name)
+        with zmesh.init(nodes.all[2].name):
+            until(lambda count=count: is_kept(tmp_path, count))
+        os.kill(node.pid, signal.SIGKILL)
+        running.kill()
+        running.communicate()
+        nodes.await_members(nodes.all[2], 2)
+        shutil.rmtree(tmp_path / "results")
+        (tmp_path / f"go-{count}").touch()
+        nodes.start(join=[lifecycle.parse_address(nodes.all[2].address)])
+        nodes.await_members(nodes.all[2], 3)
+    assert program(nodes.all[2].name).communicate()[0] == "True True\n"

@@ -14,6 +14,7 @@ import zmesh.testing
 from zmesh import train, tune
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.runs import checkpoints
+from zmesh.runs.storage import Storage
 from zmesh.train import CheckpointConfig, DataParallelTrainer, RunConfig, ScalingConfig, context
 from zmesh.train.datasets import Datasets
 from zmesh.tune.integration.ray_train import TuneReportCallback
@@ -377,3 +378,17 @@ def test_a_score_that_reports_lack_is_mentioned() -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
     with pytest.warns(UserWarning, match="'los': this report has only 'loss'"):
         DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
+
+
+def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
+    written, write = [], Storage.write
+    monkeypatch.setattr(Storage, "write", lambda *given: (written.append(given[1]), write(*given)))
+    run = RunConfig(name="far", storage_path="memory://runs", checkpoint_config=CheckpointConfig(num_to_keep=2))
+    result = DataParallelTrainer(epochs, train_loop_config={"epochs": 5}, run_config=run).fit()
+    assert result.path == "memory://runs/far"
+    assert files.find("/runs/far/checkpoints") == [f"/runs/far/checkpoints/checkpoint_00000{n}/rank-0" for n in (4, 5)]
+    assert all(written.count(name) == 1 for name in written if name.endswith("rank-0"))
+    found = train.Result.from_path(result.path).checkpoint
+    assert found is not None
+    assert pathlib.Path(found.path, "rank-0").read_text() == "4"

@@ -81,7 +81,7 @@ def kept_by_others(run: pathlib.Path) -> list[Mapping[int, Any]]:
     """Return what each of the two other hosts keeps of a run: {trial: its checkpoints by step}, {} at first."""
     found: list[Mapping[int, Any]] = [{}, {}]
     for number in range(2):
-        with contextlib.suppress(zmesh.exceptions.ActorNotFoundError):
+        with contextlib.suppress(zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError):  # it is replaced
             content, checkpoints = zmesh.get(zmesh.get_actor(f"tune:{run}:{number}").read.remote())
             found[number] = checkpoints if content else {}
     return found
@@ -153,7 +153,9 @@ def test_keepers_get_the_rows_without_waiting_for_the_next_look_for_hosts(
 
         def has_rows() -> bool:
             record.tend()
-            with contextlib.suppress(zmesh.exceptions.ActorNotFoundError):
+            with contextlib.suppress(
+                zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError
+            ):  # it is replaced
                 return bool(zmesh.get(zmesh.get_actor(f"tune:{tmp_path}:0").read.remote())[0])
             return False
 

@@ -140,7 +140,7 @@ def test_a_full_disk_costs_the_record_and_not_the_results(
     )
     assert (len(results), results.num_errors) == (100, 0)
     (record,) = caplog.records
-    assert "the search goes on, but cannot be saved" in record.message
+    assert "the run goes on, but cannot be saved" in record.message
     assert "full" in record.message
 
 
@@ -542,3 +542,31 @@ def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) 
         stop={"training_iteration": 4}, checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=at_end),
     )  # fmt: skip
     assert [result.metrics["first"] for result in results] == [2, 2]
+
+
+def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathlib.Path) -> None:
+    pytest.importorskip("fsspec", reason="in the extra `libraries`")
+
+    def train(config: dict[str, Any]) -> None:
+        tune.report({"loss": config["x"]}, tune.Checkpoint.from_dict(config))
+
+    results = tune.minimize(train, {"x": 1}, name="both", storage_path="memory://read")
+    shutil.rmtree(tmp_path / "results")
+    tune.minimize(train, {"x": 2}, name="both")
+    found = tune.Result.from_path(results[0].path).checkpoint
+    assert found is not None
+    assert found.to_dict() == tune.ExperimentAnalysis(results.experiment_path).best_config == {"x": 1}
+    with pytest.raises(ConfigError, match="is in the way of the copy of memory://read/both"):
+        Tuner.restore(results.experiment_path, train)
+
+
+def test_a_search_in_a_filesystem_is_restored_from_it(tmp_path: pathlib.Path) -> None:
+    files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
+    tune.minimize(abs_of_x, GRID, name="given", storage_path="/in", storage_filesystem=files)
+    shutil.rmtree(tmp_path / "results")
+    assert Tuner.can_restore("/in/given", storage_filesystem=files)
+    assert len(Tuner.restore("/in/given", abs_of_x, storage_filesystem=files).get_results()) == 3
+
+
+def abs_of_x(config: dict[str, Any]) -> float:
+    return float(abs(config["x"]))

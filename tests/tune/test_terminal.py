@@ -55,3 +55,18 @@ def test_what_trials_and_callbacks_print_stands_above_the_line_of_the_search(tmp
     expected = [f"{word} {step}" for word in ("heard", "step") for step in range(3)]
     assert sorted(re.sub(r"^\(train\S* pid=\d+\) ", "", line) for line in printed) == expected
     assert re.fullmatch(r"1 of 1 trials, 0 running, \d+ s", last)
+
+
+@pytest.mark.slow
+def test_the_first_error_is_shown_while_the_search_runs(tmp_path: pathlib.Path) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(
+        PROGRAM.replace('print("step", step)', "1 / 0").replace(
+            "(train,", "(train, tune_config=tune.TuneConfig(num_samples=3),"
+        )
+    )
+    window = Window(sys.executable, str(script))
+    told = window.read_until(b"!").decode()
+    window.close()
+    assert told.count("has failed, and the search goes on") == 1
+    assert told.index("1 / 0") < told.index("3 of 3 trials")

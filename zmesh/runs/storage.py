@@ -1,5 +1,6 @@
 """Folders behind a URL, such as `s3://bucket/results`, by fsspec. Plain paths need none of this."""
 
+import contextlib
 import os
 import re
 from pathlib import Path
@@ -36,6 +37,7 @@ class Storage:
 
     def __init__(self, url: str, filesystem: Any = None) -> None:
         self.url, self._filesystem = url.rstrip("/"), filesystem
+        self._sent: dict[str, tuple[int, int, int]] = {}  # {name of a file: its inode, time and size when it was sent}
         try:
             import fsspec
 
@@ -89,12 +91,22 @@ class Storage:
         ]
 
     def send(self, folder: str, name: str) -> None:
-        """Have the folder `name` hold the files of a local folder, and no others."""
-        self.remove(name)
-        root = Path(folder)
-        for file in sorted(root.rglob("*")):
-            if file.is_file():
-                self.write(f"{name}/{file.relative_to(root)}", file.read_bytes())
+        """Have the folder `name` hold the files of a local folder, and no others. Use one thread for all calls.
+
+        Files go once, unless they change. The others are removed last, so that a whole checkpoint is always there.
+        """
+        files = {f"{name}/{one.relative_to(folder)}": one for one in sorted(Path(folder).rglob("*")) if one.is_file()}
+        for place, file in files.items():
+            with contextlib.suppress(FileNotFoundError):  # of a checkpoint that was removed meanwhile
+                told = file.stat()
+                if self._sent.get(place) != (mark := (told.st_ino, told.st_mtime_ns, told.st_size)):
+                    self.write(place, file.read_bytes())
+                    self._sent[place] = mark
+        wanted = {str(one) for place in map(Path, files) for one in (place, *place.parents)}
+        for path in self._files.find(self._at(name), withdirs=True):
+            if (place := os.path.relpath(path.strip("/"), self._root.strip("/"))) not in wanted:
+                self._sent.pop(place, None)
+                self.remove(place)
 
     def fetch(self, name: str, folder: str) -> None:
         """Copy the files of the folder `name` into a local folder, which is made. There may be none."""
@@ -109,7 +121,7 @@ class Storage:
         self._files.mv(self._root, f"{self._root}{ending}", recursive=True)
 
     def remove(self, name: str) -> None:
-        """Remove a folder, if it is there."""
+        """Remove a folder or a file, if it is there."""
         if self._files.exists(self._at(name)):
             self._files.rm(self._at(name), recursive=True)
 

@@ -50,6 +50,8 @@ class ScalingConfig:
         if not isinstance(given, Mapping):
             raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}, not {given!r}')
         for name, amount in given.items():
+            if name in ("cpu", "gpu", "cpus", "gpus"):
+                raise ConfigError(f"resources_per_worker has {name!r}: did you mean {name[:3].upper()!r}?")
             if isinstance(amount, bool) or not isinstance(amount, int | float) or amount < 0:
                 raise ConfigError(f"{name} in resources_per_worker must be a number from 0, not {amount!r}")
         if self.use_gpu and given.get("GPU") == 0:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from zmesh.exceptions import ConfigError, TuneError
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig
-from zmesh.runs.storage import plain_path
 from zmesh.tune.experiment import Trial
+from zmesh.tune.record.study_file import found_at
 from zmesh.tune.result_grid import ResultGrid, results_in
 from zmesh.tune.trainables import trainable_of, with_resources
 from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, split
@@ -21,7 +21,7 @@ class ExperimentAnalysis:
     """What `tune.run` returns: the results of a search as dicts, tables and trials.
 
     Args:
-        experiment_path: the folder of a search, also of an earlier program.
+        experiment_path: the folder or URL of a search, also of an earlier program.
         default_metric, default_mode: what is compared; by default the goal of the search.
 
     Attributes:
@@ -39,7 +39,8 @@ class ExperimentAnalysis:
         default_mode: str | None = None,
     ) -> None:
         if not isinstance(experiment_path, ResultGrid):
-            experiment_path = results_in(plain_path(experiment_path))
+            with found_at(experiment_path) as place:
+                experiment_path = results_in(*place)
         self._grid = experiment_path
         self._goal = default_metric, default_mode
         self.trials, self.experiment_path = self._grid.trials, self._grid.experiment_path

@@ -118,7 +118,7 @@ def _png(figure: "Figure") -> bytes:
 
 
 def _short(value: Any) -> str:
-    return f"{value:.3g}" if isinstance(value, float) else str(value)[:12]
+    return f"{value:.3g}" if isinstance(value, float) else str(value)[:12].replace("$", r"\$")  # or it is TeX
 
 
 def _colours(seen: Sequence[_Seen]) -> Any:

@@ -44,6 +44,7 @@ class Progress:
         self._shown: Any = None  # what a notebook shows, or True
         self._standing = ""  # the line that is renewed on a terminal
         self._is_hidden = False
+        self._has_told_error = False
 
     def show(self, study: Study, *, last: bool = False) -> None:
         """Write the line if it is time to, or at the end if there was one before."""
@@ -58,6 +59,8 @@ class Progress:
                 self._draw()
             return
         self._last = now
+        if not (last or self._has_told_error):
+            self._tell_error(study)
         line = self._line(study, now - self._begun)
         if self._notebook is not None:
             self._show_in_notebook(line)
@@ -70,6 +73,15 @@ class Progress:
         self.hide()
         self._standing = ""
         _write(f"{line}\n")
+
+    def _tell_error(self, study: Study) -> None:
+        """Say why the first trial has failed: the search may go on for hours."""
+        trial = next((one for one in study.trials if one.status == ERROR), None)
+        if trial is not None:
+            self._has_told_error = True
+            self.hide()
+            said = getattr(trial.error, "traceback_text", "") or repr(trial.error)
+            _write(f"{trial} has failed, and the search goes on:\n{said.strip()}\n")
 
     def _draw(self) -> None:
         """Leave the cursor before the line: the output of tasks erases what is behind the cursor."""

@@ -11,11 +11,11 @@ from zmesh.runs import results
 from zmesh.runs.metrics import flat, lookup, score
 from zmesh.runs.results import table
 from zmesh.runs.settings import CheckpointConfig
-from zmesh.runs.storage import Storage, plain_path
+from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.experiment import ERROR, PENDING, RUNNING, TERMINATED, Trial
 from zmesh.tune.plots import draw, draw_front
 from zmesh.tune.record.optuna_tables import load_study
-from zmesh.tune.record.study_file import Record, read, read_checkpoint_config
+from zmesh.tune.record.study_file import Record, found_at, read, read_checkpoint_config
 from zmesh.tune.search.searcher import goals_of
 
 if TYPE_CHECKING:
@@ -27,14 +27,16 @@ class Result(results.Result):
     """What came of one trial. For the attributes see `zmesh.runs.results.Result`."""
 
     @classmethod
-    def from_path(cls, path: str | os.PathLike[str]) -> "Result":
-        """Return the result of the trial that has this folder: `path` of a result, also of an earlier program.
+    def from_path(cls, path: str | os.PathLike[str], storage_filesystem: Any = None) -> "Result":
+        """Return the result of the trial with this folder or URL: `path` of a result, also of an earlier program.
 
         Raises:
             ConfigError: no trial has it.
         """
-        folder, name = os.path.split(plain_path(path))
-        grid = results_in(folder)
+        is_far = storage_filesystem is not None or is_url(path)
+        folder, name = os.path.split(os.fspath(path).rstrip("/") if is_far else plain_path(path))
+        with found_at(folder, storage_filesystem) as place:
+            grid = results_in(*place)
         for trial, result in zip(grid.trials, grid, strict=True):
             if trial.folder == name:
                 return result
@@ -273,8 +275,9 @@ def results_in(folder: str, storage: Storage | None = None, checkpoints: Checkpo
     Raises:
         ConfigError: there is none.
     """
+    place = folder if storage is None else storage.url
     if not Record.is_in(folder):
-        raise ConfigError(f"there is no search in {folder}: give the folder that has its study.db")
+        raise ConfigError(f"there is no search in {place}: give the folder that has its study.db")
     trials, goals = read(folder, storage)
     checkpoints = checkpoints or read_checkpoint_config(folder)
-    return ResultGrid(trials, goals, folder if storage is None else storage.url, folder, checkpoints=checkpoints)
+    return ResultGrid(trials, goals, place, folder, checkpoints=checkpoints)

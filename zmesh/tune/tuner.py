@@ -335,7 +335,8 @@ class Tuner:
         if "prefix" in facts:
             if facts["trainable"] != name:
                 raise ConfigError(
-                    f"the search in {record.folder} is of {facts['trainable']}, not of {name}: choose another name"
+                    f"the search in {record.folder} is of {facts['trainable']}, not of {name}: "
+                    "give that, or choose another name"
                 )
             before = facts.get("drawn", drawn)
             changed = ", ".join(sorted(key for key in before | drawn if before.get(key) != drawn.get(key)))
@@ -370,9 +371,9 @@ class Tuner:
         return study
 
     @classmethod
-    def can_restore(cls, path: str | os.PathLike[str]) -> bool:
+    def can_restore(cls, path: str | os.PathLike[str], storage_filesystem: Any = None) -> bool:
         """Return whether a folder, a URL, or another host under this name holds a search."""
-        return _find(path) is not None
+        return _find(path, storage_filesystem) is not None
 
     @classmethod
     def restore(
@@ -383,6 +384,7 @@ class Tuner:
         resume_errored: bool = False,
         restart_errored: bool = False,
         param_space: Mapping[str, Any] | None = None,
+        storage_filesystem: Any = None,
         num_samples: int | None = None,
     ) -> "Tuner":
         """Return a Tuner that goes on with a search whose program has ended; then call `fit`.
@@ -393,12 +395,13 @@ class Tuner:
             resume_unfinished: whether trials that had not ended go on, from their last checkpoint.
             resume_errored, restart_errored: whether trials that failed do, from there or from the beginning.
             param_space: the space, if it holds what cannot be pickled; by default that of the search.
+            storage_filesystem: as in RunConfig.
             num_samples: as in TuneConfig, with the trials that there are, so that a search that has ended gets more.
 
         Raises:
             ConfigError: the folder holds no search.
         """
-        found = _find(path)
+        found = _find(path, storage_filesystem)
         if found is None:
             raise ConfigError(f"there is no search in {path}: give the folder that has its study.db")
         folder, storage = found
@@ -439,10 +442,10 @@ class Tuner:
         return results_in(*self._ran_in, self._run.checkpoint_config)
 
 
-def _find(path: str | os.PathLike[str]) -> tuple[str, Storage | None] | None:
+def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage | None] | None:
     """Return the folder of a search, which may not be there yet, and its storage if that is a URL."""
-    if is_url(path):
-        storage = Storage(os.fspath(path))
+    if filesystem is not None or is_url(path):
+        storage = Storage(os.fspath(path), filesystem)
         return (RunConfig(name=storage.url.rpartition("/")[2]).folder(""), storage) if storage.read(FILE) else None
     folders = [plain_path(path)]
     if os.path.basename(path) == path:

@@ -8,10 +8,9 @@ from zmesh.exceptions import ConfigError
 from zmesh.runs import results
 from zmesh.runs.checkpoints import LENT, Checkpoint
 from zmesh.runs.settings import CheckpointConfig, RunConfig
-from zmesh.runs.storage import plain_path
 from zmesh.train.callback import TrainRunContext
 from zmesh.tune.experiment import ERROR, RUNNING, TERMINATED, Trial
-from zmesh.tune.record.study_file import Record, make_room, read, read_checkpoint_config
+from zmesh.tune.record.study_file import Record, found_at, make_room, read, read_checkpoint_config
 from zmesh.tune.reporting import get_checkpoint, get_context
 
 CHECKPOINTS = "checkpoints"  # the name of their folder
@@ -22,17 +21,18 @@ class Result(results.Result):
     """What came of a training run. For the attributes see `zmesh.runs.results.Result`."""
 
     @classmethod
-    def from_path(cls, path: str | os.PathLike[str]) -> "Result":
-        """Return the result of the run that has this folder: `path` of a result, also of an earlier program.
+    def from_path(cls, path: str | os.PathLike[str], storage_filesystem: Any = None) -> "Result":
+        """Return the result of the run that has this folder or URL: `path` of a result, also of an earlier program.
 
         Raises:
             ConfigError: there is no training run.
         """
-        folder = plain_path(path)
-        trials = read(folder)[0] if Record.is_in(folder) else []
-        if [trial.folder for trial in trials] != [CHECKPOINTS]:
-            raise ConfigError(f"there is no training run in {folder}")
-        return _result(trials[0], folder, read_checkpoint_config(folder))
+        with found_at(path, storage_filesystem) as (folder, storage):
+            place = folder if storage is None else storage.url
+            trials = read(folder, storage)[0] if Record.is_in(folder) else []
+            if [trial.folder for trial in trials] != [CHECKPOINTS]:
+                raise ConfigError(f"there is no training run in {place}")
+            return _result(trials[0], place, read_checkpoint_config(folder))
 
 
 def _result(trial: Trial, folder: str, checkpoints: CheckpointConfig, value: Any = None) -> Result:
@@ -120,4 +120,4 @@ class Run:
 
     def result(self, value: Any) -> Result:
         """Return what came of it; `value` is what rank 0 returned."""
-        return _result(self.trial, self.folder, self._context.run_config.checkpoint_config, value)
+        return _result(self.trial, self._record.place, self._context.run_config.checkpoint_config, value)

@@ -61,6 +61,8 @@ def resources_of(given: Any) -> Resources:
             continue
         if isinstance(amount, bool) or not isinstance(amount, int | float) or amount < 0:
             raise ConfigError(f"{name} must be a number of at least 0, not {amount!r}")
+        if name.lower().removeprefix("num_") in ("cpus", "gpus") and name.lower() not in NAMES:
+            raise ConfigError(f"the resources have {name!r}: did you mean {name[-4:-1].lower()!r}?")
         if name.lower() in NAMES:
             options[NAMES[name.lower()]] = amount
         else:

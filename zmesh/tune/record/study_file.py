@@ -16,7 +16,7 @@ import shutil
 import socket
 import sqlite3
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import chain, count
 from math import inf
@@ -26,10 +26,11 @@ from weakref import WeakValueDictionary
 
 import cloudpickle
 
-from zmesh.exceptions import ConfigError, ObjectLostError, TuneError
+from zmesh.exceptions import ConfigError, MeshError, ObjectLostError, TuneError
+from zmesh.runs import scratch
 from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name, rename
 from zmesh.runs.settings import CheckpointConfig
-from zmesh.runs.storage import Storage
+from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.experiment import RUNNING, Trial
 from zmesh.tune.record import optuna_tables
 from zmesh.tune.record.keepers import Keepers, Statement, snapshot
@@ -114,6 +115,9 @@ class Record:
         if self._storage is None:
             return
         origin = pathlib.Path(self.folder, ORIGIN)
+        if not origin.exists() and Record.is_in(self.folder) and self._storage.has(FILE):
+            self._lock.close()
+            raise ConfigError(f"{self.folder} is in the way of the copy of {self._storage.url}: rename that folder")
         if not origin.exists():
             origin.write_text(self._storage.url)
         elif (url := origin.read_text()) != self._storage.url:
@@ -312,7 +316,7 @@ class Record:
     def _warn(self, error: BaseException) -> None:
         if time.monotonic() - self._warned_at > WARN_S:
             self._warned_at = time.monotonic()
-            _log.warning("the search goes on, but cannot be saved in %s: %s", self.folder, error)
+            _log.warning("the run goes on, but cannot be saved in %s: %s", self.folder, error)
 
     def keep_checkpoints(self, trial: Trial, *, last: bool) -> None:
         """Write the checkpoints of a trial as folders: all that are kept if this is its end, else now and then one."""
@@ -371,9 +375,34 @@ class Record:
         kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
         self._holders.update({str(one.location): one for one in kept})
         for trial in trials:
-            if trial.is_finished() and not all(one.is_kept for one, _ in trial.checkpoints()):
+            was_shared = any((trial.number, trial.rows[at][0]) in self._elsewhere for at in trial.kept)
+            if (was_shared or trial.is_finished()) and not all(one.is_kept for one, _ in trial.checkpoints()):
                 self.keep_checkpoints(trial, last=True)  # the program was killed first, or its folder is lost
+            if was_shared:
+                self._share_again(trial)
         return trials
+
+    def _share_again(self, trial: Trial) -> None:
+        """Have two hosts keep the checkpoints of an earlier program: one of those that did may be gone."""
+        assert self._keepers is not None
+        kept = [(one, trial.rows[at][0]) for one, at in trial.checkpoints() if one.is_kept]
+        try:
+            self._keepers.write([], {trial.number: {at: one.shared(min(2, self.hosts)) for one, at in kept}})
+        except (OSError, MeshError) as error:
+            self._warn(error)
+
+
+@contextlib.contextmanager
+def found_at(path: str | os.PathLike[str], filesystem: Any = None) -> Iterator[tuple[str, Storage | None]]:
+    """Give (folder, storage) for `read`. Of a run behind a URL, the folder has a copy of the tables for that time."""
+    if filesystem is None and not is_url(path):
+        yield plain_path(path), None
+        return
+    storage = Storage(os.fspath(path), filesystem)
+    with scratch.folder() as folder:
+        if content := storage.read(FILE):
+            pathlib.Path(folder, FILE).write_bytes(content)
+        yield folder, storage
 
 
 def read(folder: str, storage: Storage | None = None) -> tuple[list[Trial], tuple[tuple[str, str], ...]]:

@@ -25,6 +25,9 @@ class Domain:
         rng = random.Random()
         return self.draw(rng) if size == 1 else [self.draw(rng) for _ in range(size)]
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in vars(self).items())})"
+
 
 class Float(Domain):
     """A number between two bounds.
