@@ -20,6 +20,8 @@ PROGRAM = pathlib.Path(__file__).with_name("tune_program.py")
 QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "random": ("1,000 random trials of a formula, s", "seconds", 1_000),
     "many": ("20,000 of them, s", "seconds", 20_000),
+    "fresh": ("one of them, by Ray with a process for each of 10, ms", "trial_ms", 1_000),
+    "late": ("the 2,000th trial by Optuna's TPE, in times the 200th", "growth", 2_000),
     "optuna": ("200 trials by Optuna's TPE, s", "seconds", 200),
     "asha": ("ASHA: 100 trials of up to 50 reports, s", "seconds", 100),
     "report": ("a report upon which nobody decides, us", "median_us", 2_000),
@@ -28,14 +30,18 @@ QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "values": ("the same with the states as values, by Ray as files, s", "seconds", 8),
     "population5": ("PBT with a checkpoint when trials are compared, at each fifth step, s", "seconds", 8),
     "values5": ("the same with the states as values, by Ray as files, s", "seconds", 8),
+    "driver": ("what the driver of that with files reads and writes, MB", "driver_megabytes", 8),
+    "restore": ("the driver is killed amid 100 trials of 0.2 s: from restore to the next trial, s", "seconds", 100),
+    "again": ("trials that had ended, and run again then", "again", 100),
 }
+SAME_AS = {"many": "random", "driver": "population5", "again": "restore"}  # {question: the search that answers it}
 ALONE = {"optuna": ["optuna"], "population": ["loop", "copy"], "values": ["loop", "copy"]}  # without a search
-ONLY_HERE = ("many",)  # Ray would take an hour
+ONLY_HERE = ("many", "late", "driver", "restore", "again")  # Ray would take an hour, or the goal is no ratio
 
 
 def measure(python: str, library: str, question: str, share: float) -> dict[str, float]:
     """Run one search in a fresh interpreter, and return its figures."""
-    what = "random" if question == "many" else question
+    what = SAME_AS.get(question, question)
     command = [python, str(PROGRAM), library, what, str(max(8, round(share * QUESTIONS[question][2])))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -66,7 +72,7 @@ def main() -> None:
             for one in pythons:
                 took = statistics.median(turn[one][figure] for turn in rounds)
                 size = statistics.median(turn[one].get("megabytes", 0) for turn in rounds)
-                ratio = statistics.median(turn[one][figure] / turn["zmesh"][figure] for turn in rounds)
+                ratio = statistics.median(turn[one][figure] / (turn["zmesh"][figure] or 1) for turn in rounds)
                 print(f"| {title} | {one} | {took:.3g} | {size:.1f} | {ratio:.2f} |", flush=True)
 
 

@@ -96,11 +96,14 @@ def search(what: str, trials: int, storage: str) -> dict[str, float]:
     settings: dict[str, Any] = {"metric": "loss", "mode": "min", "num_samples": trials, "reuse_actors": True}
     run: dict[str, Any] = {"storage_path": storage, "verbose": 0}
     function: Any = parabola
-    if what == "optuna":
+    if what == "fresh" and mesh.__name__ == "ray":
+        settings |= {"reuse_actors": False, "num_samples": min(trials, 10)}
+    elif what in ("optuna", "late"):
         import importlib
 
         searcher = importlib.import_module(f"{mesh.__name__}.tune.search.optuna").OptunaSearch(seed=1)
         settings |= {"search_alg": searcher, "max_concurrent_trials": 2}
+        function = parabola if what == "optuna" else lambda config: parabola(config) | {"at": time.time()}
     elif what == "asha":
         function, space = curve, {"x": tune.uniform(0, 1)}
         settings |= {"scheduler": ASHAScheduler(max_t=50)}
@@ -121,19 +124,63 @@ def search(what: str, trials: int, storage: str) -> dict[str, float]:
             "stop": {"training_iteration": POPULATION_STEPS},
             "checkpoint_config": tune.CheckpointConfig(num_to_keep=kept),
         }
-    started = time.perf_counter()
+    started, moved = time.perf_counter(), bytes_moved()
     tuner = tune.Tuner(
         function, param_space=space, tune_config=tune.TuneConfig(**settings), run_config=tune.RunConfig(**run)
     )
     results = tuner.fit()
-    seconds = time.perf_counter() - started
+    seconds, moved = time.perf_counter() - started, bytes_moved() - moved
     assert len(results) == settings["num_samples"], results
     assert not results.num_errors, results.errors[0]
     figures = {"seconds": seconds, "files": float(sum(len(files) for _, _, files in os.walk(storage)))}
     figures["megabytes"] = sum(file.stat().st_size for file in pathlib.Path(storage).rglob("*") if file.is_file()) / 1e6
+    figures |= {"trial_ms": 1e3 * seconds / len(results), "driver_megabytes": moved / 1e6}
     if what in ("report", "decided"):
         figures["median_us"] = results[0].metrics["median_us"]
+    if what == "late" and trials > 2:
+        gaps, tenth = numpy.diff(sorted(one.metrics["at"] for one in results)), max(2, trials // 10)
+        figures["growth"] = float(gaps[-tenth // 2 :].mean() / gaps[tenth // 2 : tenth].mean())
     return figures
+
+
+def bytes_moved() -> int:
+    """Return how many bytes this process has read and written."""
+    return sum(int(line.split()[1]) for line in pathlib.Path("/proc/self/io").read_text().splitlines()[:2])
+
+
+def noted(config: dict[str, Any]) -> None:
+    """Take 0.2 s, and note when it begins and ends."""
+    with open(config["log"], "a", buffering=1) as log:
+        print("begins", config["number"], time.time(), file=log)
+        time.sleep(0.2)
+        print("ends", config["number"], time.time(), file=log)
+
+
+def restore(trials: int, storage: str) -> dict[str, float]:
+    """Kill a search when half of its trials have begun, and go on with it."""
+    log = pathlib.Path(storage, "log")
+    log.touch()
+    space = {"number": tune.grid_search(list(range(trials))), "log": str(log)}
+
+    def begin() -> None:
+        mesh.init(address="local", num_cpus=2)
+        tune.Tuner(noted, param_space=space, run_config=tune.RunConfig("run", storage, verbose=0)).fit()
+
+    first = multiprocessing.get_context("fork").Process(target=begin)
+    first.start()
+    while log.read_text().count("begins") < trials // 2 and first.is_alive():
+        time.sleep(0.01)
+    time.sleep(random.SystemRandom().uniform(0, 0.2))
+    first.kill()
+    killed = time.time()
+    first.join()
+    mesh.init(address="local", num_cpus=2)
+    started = time.time()
+    assert tune.Tuner.restore(f"{storage}/run", noted).fit().num_terminated == trials
+    notes = [(word, number, float(at)) for word, number, at in map(str.split, log.read_text().splitlines())]
+    ended = {number for word, number, at in notes if word == "ends" and at < killed}
+    begun = {number: at for word, number, at in notes if word == "begins" and at > started}
+    return {"seconds": min(begun.values()) - started, "again": len(ended & begun.keys())}
 
 
 def optuna_alone(trials: int) -> dict[str, float]:
@@ -175,6 +222,10 @@ def main() -> None:
     if library in ("optuna", "loop", "copy"):
         figures = optuna_alone(trials) if library == "optuna" else loop_alone(what, trials, copies=library == "copy")
         print(json.dumps(figures))
+        return
+    if what == "restore":
+        with tempfile.TemporaryDirectory() as storage:
+            print(json.dumps(restore(trials, storage)))
         return
     quiet = {"include_dashboard": False, "log_to_driver": False, "logging_level": "ERROR"} if library == "ray" else {}
     mesh.init(address="local", num_cpus=2, **quiet)
