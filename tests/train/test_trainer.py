@@ -392,3 +392,8 @@ def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.
     found = train.Result.from_path(result.path).checkpoint
     assert found is not None
     assert pathlib.Path(found.path, "rank-0").read_text() == "4"
+
+
+def test_a_rank_that_reports_to_tune_is_told_so() -> None:
+    with pytest.raises(WorkerGroupError, match=r"it reports by train\.report"):
+        DataParallelTrainer(lambda: tune.report({"loss": 1})).fit()

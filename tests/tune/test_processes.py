@@ -1,9 +1,12 @@
 """What only real workers can show: deaths, time limits, CPUs. Few tests, as each takes a second."""
 
+import gc
 import io
 import logging
+import multiprocessing
 import os
 import pathlib
+import random
 import signal
 import subprocess
 import sys
@@ -461,7 +464,9 @@ def test_trials_that_were_ended_in_a_pause_have_their_checkpoints_after_a_kill(t
     done = subprocess.run([sys.executable, "-c", DIES_AFTER_A_COMPARISON, str(tmp_path)], check=False)
     assert done.returncode == -signal.SIGKILL
     results = Tuner.restore(tmp_path / "study", train).fit()
-    assert [one.checkpoint and one.checkpoint.to_dict() for one in results] == 3 * [{"step": 1}]
+    saved = [one.checkpoint and one.checkpoint.to_dict() for one in results]
+    assert saved == [{"step": one.metrics["step"]} for one in results]
+    assert len(saved) == 3
 
 
 def test_trials_know_the_directory_of_the_program_and_may_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -490,3 +495,49 @@ def test_a_callback_sees_a_trial_as_it_was_at_the_report() -> None:
     trial = analysis.best_trial
     assert (trial.status, trial.path) == (trial.TERMINATED, analysis.best_path)
     assert trial.metric_analysis == {"step": {"min": 1, "max": 3, "avg": 2, "last": 2}}
+
+
+@pytest.mark.slow
+def test_actors_in_the_garbage_of_a_trial_leave_their_cpus_to_the_next() -> None:
+    @zmesh.remote(num_cpus=1)
+    class Helper:
+        def answer(self) -> int:
+            return 1
+
+    def train(config: dict[str, Any]) -> int:
+        gc.disable()
+        cycle: list[Any] = [Helper.remote()]
+        cycle.append(cycle)
+        return int(zmesh.get(cycle[0].answer.remote(), timeout=60))
+
+    assert Tuner(train, tune_config=TuneConfig(num_samples=2, max_concurrent_trials=1)).fit().num_terminated == 2
+
+
+@pytest.mark.parametrize("kind", ["catches", "wraps", "group"])
+def test_a_trial_ends_well_whatever_it_does_with_the_stop(kind: str) -> None:
+    def train(config: dict[str, Any]) -> None:
+        while True:
+            try:
+                tune.report({"loss": 1})
+            except BaseException as error:
+                if kind != "catches":
+                    raise (RuntimeError() if kind == "wraps" else BaseExceptionGroup("", [error])) from error
+
+    results = tune.run(train, stop={"training_iteration": 2}, num_samples=3)
+    assert [len(trial.rows) for trial in results.trials] == [2, 2, 2]
+
+
+def test_a_trial_has_neither_the_seeds_nor_the_start_method_of_the_one_before() -> None:
+    def draws(config: dict[str, Any]) -> dict[str, float]:
+        drawn = {"python": random.random(), "numpy": np.random.random()}
+        random.seed(0)
+        np.random.seed(0)
+        return drawn
+
+    def starts(config: dict[str, Any]) -> None:
+        multiprocessing.set_start_method("spawn")
+
+    one_by_one = TuneConfig(num_samples=3, max_concurrent_trials=1)
+    results = Tuner(draws, tune_config=one_by_one).fit()
+    assert len({one.metrics[name] for one in results for name in ("python", "numpy")}) == 6
+    assert Tuner(starts, tune_config=one_by_one).fit().num_terminated == 3

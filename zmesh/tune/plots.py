@@ -58,7 +58,8 @@ def draw(trials: Sequence[Trial], metric: str, mode: str) -> "Figure":
     main.set_ylabel(called)
     if mode == "min" and _is_logarithmic([one.value for one in seen]):
         main.set_yscale("log")
-        main.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+        low, high = main.get_ylim()
+        main.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 1e4 * low else (1,)))
         main.yaxis.set_major_formatter("{x:g}")
         main.yaxis.set_minor_formatter(NullFormatter())
     else:
@@ -118,7 +119,9 @@ def _png(figure: "Figure") -> bytes:
 
 
 def _short(value: Any) -> str:
-    return f"{value:.3g}" if isinstance(value, float) else str(value)[:12].replace("$", r"\$")  # or it is TeX
+    if isinstance(value, float):
+        return f"{value:.3g}"
+    return str(getattr(value, "__name__", value))[:12].replace("$", r"\$")  # or it is TeX
 
 
 def _colours(seen: Sequence[_Seen]) -> Any:

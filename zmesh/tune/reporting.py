@@ -14,7 +14,7 @@ from math import inf
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from zmesh.exceptions import ArgumentError, StoreFullError
+from zmesh.exceptions import ArgumentError, ConfigError, StoreFullError
 from zmesh.runs.checkpoints import Checkpoint, folder_name
 from zmesh.runs.metrics import MISSING, PLAIN, keys, lookup, plain
 from zmesh.runs.settings import CheckpointConfig
@@ -24,8 +24,9 @@ from zmesh.util.placement_group import get_current_placement_group
 
 # What ends a stretch of work, as the thread of the function tells the thread of the slot.
 REPORTED, PAUSED, IDLE, SPENT = "reported", "paused", "idle", "spent"
+DEAF = "deaf"  # the trial catches TrialStopped again and again
 
-CAUGHT_MAX = 3  # reports of a trial that is to end, until it is warned; `finally` blocks may make some
+CAUGHT_MAX = 10  # reports of a trial that is to end, until its process is; `finally` blocks and threads may make some
 UNSAVED_S_MAX = 0.1  # after more work than this, `report` waits until the driver has the checkpoint
 
 Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]  # (iteration, time.time(), seconds in all, ...)
@@ -128,6 +129,8 @@ class Running:
             self.caught += 1
             if self.caught == CAUGHT_MAX:
                 warnings.warn("this trial is to end, but catches TrialStopped: write `except Exception`", stacklevel=4)
+                self.signals.put(DEAF)
+                threading.Event().wait()
             raise TrialStopped
         if self.last is None and self.checkpoint is not None and not self.has_asked:
             warnings.warn("this trial should go on from tune.get_checkpoint(), but has begun anew", stacklevel=4)
@@ -232,6 +235,7 @@ class Running:
 
 
 current: Running | None = None  # the trial that runs in this process
+thread = threading.local()  # `is_rank`: it runs the function of a training
 
 
 def enter(trial: Running | None) -> None:
@@ -253,12 +257,15 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
     Raises:
         TrialStopped: the trial ends here: `finally` blocks run, and code after this line does not.
         FileNotFoundError: the directory of the checkpoint is empty or missing.
+        ConfigError: a rank of a training has called it.
 
     Example:
         >>> zmesh.tune.report({"loss": 0.5})
     """
     if current is not None:
         current.report(metrics, checkpoint)
+    elif getattr(thread, "is_rank", False):
+        raise ConfigError("this is a rank of a training: it reports by train.report(), which all ranks must call")
 
 
 def amend(checkpoint: Checkpoint) -> None:

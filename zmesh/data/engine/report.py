@@ -4,6 +4,7 @@ import logging
 import shutil
 import sys
 import time
+import unicodedata
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -96,7 +97,8 @@ class Report:
         if self.has_line:
             parts = [str(one) for one in self.counts if one.running or one.wants]
             line = " | ".join([*filter(None, [self.name]), f"{now - self.began:.0f} s", *parts])
-            sys.stderr.write(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}\r")
+            wide = sum(unicodedata.east_asian_width(sign) in "WF" for sign in line)  # these take two columns
+            sys.stderr.write(f"\r\x1b[K{line[: max(0, shutil.get_terminal_size().columns - 1 - wide)]}\r")
             sys.stderr.flush()
             self._is_shown = True
 

@@ -19,6 +19,7 @@ from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train.context import Member, Place, enter, leave
 from zmesh.train.execution.gang import BROADCAST, RAISED
+from zmesh.tune import reporting
 
 # What a function does next: it calls what all ranks must call, returns, or raises (RAISED). BUSY: nothing yet.
 MEETS, RETURNED, BUSY, WAITING = "meets", "returned", "busy", "waiting"
@@ -106,6 +107,7 @@ class RankWorker:
         get_runtime_context().work_in_this_thread()
         member = self._member
         enter(member)
+        reporting.thread.is_rank = True
         try:
             if self.prepare is not None:
                 self.prepare()

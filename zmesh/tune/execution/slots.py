@@ -1,6 +1,8 @@
 """The actors in which trials run, one after the other: a trial costs a call, not a process."""
 
+import gc
 import os
+import random
 import socket
 import sys
 import threading
@@ -22,7 +24,7 @@ from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runs.settings import CheckpointConfig
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.log_files import LogFiles
-from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, SPENT, Given, Row, Running, TrialStopped, enter
+from zmesh.tune.reporting import DEAF, IDLE, PAUSED, REPORTED, SPENT, Given, Row, Running, TrialStopped, enter
 from zmesh.tune.trainables import call
 
 DELIVER_S = 0.1  # reports that need no decision wait so long for more of them
@@ -47,7 +49,7 @@ class Slot:
         keeps: which checkpoints of a trial the search keeps; None: all.
         stays: whether trials work in the directory of the program, and not in their own.
         renews: whether each trial gets a copy of the function, with the variables that it uses as they were at first.
-            Then no trial begins beside a thread that an earlier one has left.
+            Then no trial begins beside a thread that an earlier one has left, nor with its seeds.
         replicas: how many hosts have a copy of each checkpoint.
 
     Attributes:
@@ -88,6 +90,7 @@ class Slot:
         self._ended: deque[tuple[Running, str]] = deque()  # trials whose end the driver does not know
         self._trial: Running | None = None  # that runs, or waits for an answer
         self._errors: dict[str, BaseException] = {}
+        self._collect_at = inf  # when garbage is collected, by time.monotonic()
         self._ends_at = inf  # when the time of the search is over, by time.monotonic()
         self._deadline = 0.0  # the same by time.time(); no trial begins later
 
@@ -124,6 +127,12 @@ class Slot:
         if answered:
             self._answer(answered, until)
         state = self._wait()
+        if time.monotonic() >= self._collect_at:
+            self._collect_at = inf
+            gc.collect()  # handles in what ended trials have left keep actors alive, for whose CPUs others may wait
+        if state == DEAF and self._trial is not None:
+            self._ended.append((self._trial, ENDED if self._trial.over else STOPPED))
+            self._trial, state = None, SPENT
         events: list[Event] = []
         while self._ended:
             trial, end = self._ended.popleft()
@@ -189,19 +198,23 @@ class Slot:
                         trial.enter_directory(self._scratch)
                     with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
                         self._call(trial)
-                except TrialStopped:
-                    end = ENDED if trial.over else STOPPED
                 except BaseException as error:  # user code; `error` raises it
-                    if not is_good_exit(error):
+                    if _is_stop(error):
+                        end = ENDED if trial.over else STOPPED
+                    elif not is_good_exit(error):
                         self._errors[given.trial_id] = error
                         end = FAILED
                 enter(None)
                 trial.leave_directory()
                 self._trial = None  # first: what has been told to have ended is not told to run
                 self._ended.append((trial, end))
-                if self._original is not None and self._has_left_thread():
+                self._collect_at = min(self._collect_at, time.monotonic() + BEAT_S)
+                if self._original is None:
+                    continue
+                if self._has_left_thread() or _has_process_group():
                     state = SPENT
                     break
+                _renew()
         self._signals.put(state)
 
     def _has_left_thread(self) -> bool:
@@ -221,6 +234,30 @@ class Slot:
         if isinstance(error, SystemExit):
             raise TuneError(f"the trial called sys.exit({error.code!r})") from error
         raise error
+
+
+def _is_stop(error: BaseException) -> bool:
+    """Return whether an error is TrialStopped, or what a library has wrapped that in."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_stop, error.exceptions))
+    return isinstance(error, TrialStopped) or isinstance(error.__cause__, TrialStopped)
+
+
+def _has_process_group() -> bool:
+    """Return whether this process is in a group of torch, which it can enter only once."""
+    distributed = sys.modules.get("torch.distributed")
+    return distributed is not None and distributed.is_available() and distributed.is_initialized()
+
+
+def _renew() -> None:
+    """Have the next trial draw what a new process would, and choose how it starts others."""
+    if "multiprocessing" in sys.modules:
+        sys.modules["multiprocessing"].set_start_method(None, force=True)
+    random.seed()
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed(random.getrandbits(32))
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
 
 
 def _may_report(frame: FrameType) -> bool:
