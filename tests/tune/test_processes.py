@@ -541,3 +541,35 @@ def test_a_trial_has_neither_the_seeds_nor_the_start_method_of_the_one_before() 
     results = Tuner(draws, tune_config=one_by_one).fit()
     assert len({one.metrics[name] for one in results for name in ("python", "numpy")}) == 6
     assert Tuner(starts, tune_config=one_by_one).fit().num_terminated == 3
+
+
+def test_ctrl_c_waits_for_the_end_of_a_step_unless_it_comes_again() -> None:
+    class Presses(tune.Callback):
+        def __init__(self, times: int) -> None:
+            self.times, self.done = times, 0
+
+        def on_trial_start(self, **info: Any) -> None:
+            for _ in range(self.times):
+                signal.raise_signal(signal.SIGINT)
+                self.done += 1
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        for presses in (Presses(1), Presses(2)):
+            with pytest.raises(KeyboardInterrupt):
+                tune.run(lambda config: 1, callbacks=[presses])
+            assert presses.done == 1
+            assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.slow
+def test_the_ranks_of_a_trial_that_is_killed_leave_their_cpus() -> None:
+    class Kills(zmesh.train.UserCallback):
+        def after_report(self, run_context: Any, metrics: Any, checkpoint: Any) -> None:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    trainer = zmesh.train.DataParallelTrainer(lambda: zmesh.train.report({}), run_config=RunConfig(callbacks=[Kills()]))
+    assert Tuner(trainer).fit().num_errors == 1
+    until(lambda: zmesh.available_resources().get("CPU") == 2)

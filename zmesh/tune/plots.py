@@ -118,10 +118,16 @@ def _png(figure: "Figure") -> bytes:
     return buffer.getvalue()
 
 
+def _called(value: Any) -> str:
+    """Return a value as a text; a function or class by its name, if it has one."""
+    name = getattr(value, "__name__", "<lambda>")
+    return str(value if name == "<lambda>" else name)
+
+
 def _short(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.3g}"
-    return str(getattr(value, "__name__", value))[:12].replace("$", r"\$")  # or it is TeX
+    return _called(value)[:12].replace("$", r"\$")  # or it is TeX
 
 
 def _colours(seen: Sequence[_Seen]) -> Any:
@@ -178,13 +184,13 @@ def _draw_parameter(axes: "Axes", seen: list[_Seen], name: str) -> None:
     shown = [one for value, one in pairs if value is not MISSING]
     values: list[Any] = [value for value, _ in pairs if value is not MISSING]
     are_numbers = all(isinstance(value, int | float) and not isinstance(value, bool) for value in values)
-    kinds = sorted(dict.fromkeys(values)) if are_numbers else list(dict.fromkeys(map(str, values)))
+    kinds = sorted(dict.fromkeys(values)) if are_numbers else list(dict.fromkeys(map(_called, values)))
     if are_numbers and len(kinds) > min(VALUES_MAX, len(values) // 2):
         _draw_dots(axes, values, shown)
         if _is_logarithmic(values):
             axes.set_xscale("log")
     else:
-        places = [kinds.index(value if are_numbers else str(value)) for value in values]
+        places = [kinds.index(value if are_numbers else _called(value)) for value in values]
         spread = [place + 0.5 * (one.trial.number * 0.618 % 1 - 0.5) for place, one in zip(places, shown, strict=True)]
         _draw_dots(axes, spread, shown)
         axes.set_xticks(range(len(kinds)), [_short(kind) for kind in kinds])

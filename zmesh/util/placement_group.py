@@ -106,14 +106,16 @@ def placement_group(
     return PlacementGroup(made, specs)
 
 
-def own_group(bundles: Sequence[dict[str, float]], strategy: str) -> PlacementGroup:
-    """Make a group that has bundle 0 on the node of this process, and ends with the process at the latest.
+def own_group(bundles: Sequence[dict[str, float]], strategy: str, *, is_here: bool = False) -> PlacementGroup:
+    """Make a group that ends with this process at the latest. It is for libraries; see `placement_group`.
 
-    It is for libraries that keep actors on their own host. Arguments and errors are those of `placement_group`.
+    Args:
+        is_here: whether bundle 0 must be on the node of this process.
     """
     specs = checked_bundles(bundles, strategy)
     shapes = _shapes(specs)
-    shapes[0][f"{NODE}{runtime_context.get_runtime_context().get_node_id()}"] = 1
+    if is_here:
+        shapes[0][f"{NODE}{runtime_context.get_runtime_context().get_node_id()}"] = 1
     return PlacementGroup(api.auto_init().groups.create("", strategy, shapes, own=True), specs)
 
 

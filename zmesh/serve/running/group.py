@@ -327,7 +327,7 @@ class Group:
         if options.placement_group_bundles is None:
             return NodeAffinitySchedulingStrategy(self._site.host), None
         with home.may_wait():  # the node answers at once, before the bundles are reserved
-            made = own_group(options.placement_group_bundles, options.placement_group_strategy or "PACK")
+            made = own_group(options.placement_group_bundles, options.placement_group_strategy or "PACK", is_here=True)
         return PlacementGroupSchedulingStrategy(made, 0, placement_group_capture_child_tasks=True), made
 
     async def _place(self, kept: Kept) -> None:

@@ -20,7 +20,7 @@ from zmesh.train.execution.gang import BROADCAST, DIED, FAILED, FINISHED, LEFT, 
 from zmesh.train.execution.run import Run
 from zmesh.train.execution.worker import BUSY, MEETS, RETURNED, RankWorker
 from zmesh.train.scaling import ScalingConfig
-from zmesh.util.placement_group import PlacementGroup, placement_group, remove_placement_group
+from zmesh.util.placement_group import PlacementGroup, own_group, remove_placement_group
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 TICK_S = 0.25  # the longest sleep: then the gang looks at the clock
@@ -156,7 +156,7 @@ class Driver:
         room = _room(bundle, "total")
         while True:
             size = gang.size_for(room)
-            group = placement_group([bundle] * size, self._scaling.placement_strategy)
+            group = own_group([bundle] * size, self._scaling.placement_strategy)  # this may be a trial that is killed
             is_elastic = size > gang.rules.least
             try:
                 ready = group.ready()

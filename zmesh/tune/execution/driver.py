@@ -22,6 +22,7 @@ from zmesh.exceptions import (
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
 from zmesh.runs.checkpoints import Checkpoint
+from zmesh.runs.interrupt import HeldBack
 from zmesh.runs.spares import drop
 from zmesh.tune.callback import Callback
 from zmesh.tune.execution import resources
@@ -151,8 +152,16 @@ class Driver:
             PlacementGroupUnschedulableError: the mesh has no room for the ranks of a trainer.
             ActorDiedError: no process can begin to run trials.
         """
+        ctrl_c = HeldBack()
+        with ctrl_c.holding():
+            self._run(ctrl_c)
+        self._progress.show(self._study, last=True)
+        self._tell("on_experiment_end")
+
+    def _run(self, ctrl_c: HeldBack) -> None:
         try:
             while not self._study.over:
+                ctrl_c.release()
                 self._round += 1
                 self._tell("on_step_begin", iteration=self._round)
                 self._add_slots()
@@ -171,16 +180,13 @@ class Driver:
             self._stop()
             raise
         finally:
-            ends = TERMINATED, ERROR
-            self._finished += [trial for trial in self._study.trials if trial.kept and trial.status not in ends]
+            self._finished += [trial for trial in self._study.trials if trial.kept and not trial.is_finished()]
             self._write_checkpoints()
             self._searcher_at = -inf
             self._save()
             self._study.close()
             for place in {*self._calls.values(), *self._idle}:
                 place.end()
-        self._progress.show(self._study, last=True)
-        self._tell("on_experiment_end")
 
     def _stop(self) -> None:
         """End the trials that run, so that their `finally` blocks do; another Ctrl-C ends the wait."""
