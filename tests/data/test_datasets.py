@@ -411,7 +411,7 @@ def test_a_reader_waits_for_a_slow_one_and_says_so(
             await stream.aclose()
 
     asyncio.run(read())
-    assert "reader 1 of streaming_split waits for 0, for which too much is there" in caplog.messages
+    assert "reader 1 of streaming_split waits for 0: all must read at the same time" in caplog.messages
 
 
 def test_a_reader_that_dies_between_epochs_is_an_error_of_the_next_unless_another_process_goes_on(

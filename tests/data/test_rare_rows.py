@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import functools
+import gzip
 import pathlib
 import sqlite3
 import types
@@ -537,3 +538,33 @@ def test_a_statement_gets_values_in_one_order_whatever_that_of_the_keys(tmp_path
 
 def test_a_loop_may_unite_many_datasets() -> None:
     assert functools.reduce(data.Dataset.union, 1100 * [data.range(1).materialize()]).count() == 1100
+
+
+def test_a_union_has_its_columns_in_one_order() -> None:
+    both = data.from_items([{"a": 1, "b": 2}]).union(data.from_items([{"b": 20, "a": 10}]))
+    assert both.rename_columns(["x", "y"]).take_all() == [{"x": 1, "y": 2}, {"x": 10, "y": 20}]
+
+
+def test_ends_of_lines_in_quotes_are_not_skipped_over(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.csv").write_text("a,b\n" + 100_000 * "1,x\n" + '2,"' + 100_000 * "3,y\n" + '"\n')
+    with pytest.raises(ValueError, match="newlines_in_values=True"):
+        data.read_csv(tmp_path, on_error="skip", override_num_blocks=3).count()
+
+
+def test_a_value_has_one_directory_and_an_empty_path_none(tmp_path: pathlib.Path) -> None:
+    one, other = (data.from_items([{"k": k, "b": True, "v": 0}]) for k in (1, 1.0))
+    one.union(other).write_parquet(tmp_path, partition_cols=["k", "b"])
+    assert list(tmp_path.glob("k=*/*")) == [tmp_path / "k=1" / "b=true"]
+    with contextlib.chdir(tmp_path), pytest.raises(ValueError, match="is empty"):
+        one.write_parquet("", mode="overwrite")
+
+
+def test_packed_bytes_are_unpacked(tmp_path: pathlib.Path) -> None:
+    (tmp_path / "a.gz").write_bytes(gzip.compress(b"abc"))
+    assert data.read_binary_files(tmp_path).take_all() == [{"bytes": b"abc"}]
+
+
+def test_nan_among_texts_is_null_and_categories_fit_to_texts() -> None:
+    texts = data.from_items([{"s": "b"}, {"s": float("nan")}], override_num_blocks=1)
+    categories = data.from_arrow(pa.table({"s": pa.array(["a"]).dictionary_encode()}))
+    assert [row["s"] for row in texts.union(categories).sort("s").take_all()] == ["a", "b", None]

@@ -126,6 +126,11 @@ def select(names: Sequence[str], table: Any, task: Task) -> Any:
     return table.select(list(names))
 
 
+def in_order(names: Sequence[str], table: Any, task: Task) -> Any:
+    """Return the table with these columns in this order; those that it lacks are null."""
+    return pa.table({name: table[name] if name in table.column_names else pa.nulls(len(table)) for name in names})
+
+
 def drop(names: Sequence[str], table: Any, task: Task) -> Any:
     """Return the other columns."""
     blocks.check_columns(table, names)

@@ -48,7 +48,7 @@ class DataContext:
 
     Attributes:
         execution_options: see there.
-        target_max_block_size: bytes of a block at most, about.
+        target_max_block_size: bytes of a block at most, about; None: as the store allows.
         enable_progress_bars: on a terminal a line says how far a run is, and who waits for what.
         max_errored_blocks: so many tasks of a run may raise an error: what they should have made is left out, and
             `Dataset.errors()` says why. -1: any number.

@@ -238,8 +238,8 @@ class Dataset:
         """Sort by one or more columns. Missing values come last. Blocks begin at `boundaries` of the first key."""
         names = plan.names_in(self._node, key)
         falls = [descending] * len(names) if isinstance(descending, bool) else list(descending)
-        if len(falls) != len(names):
-            raise ValueError(f"descending has {len(falls)} values for {len(names)} columns")
+        if not names or len(falls) != len(names):
+            raise ValueError(f"descending has {len(falls)} values for {len(names)} columns; sort needs one at least")
         sort, there = partial(columns.sort, names, falls), plan.names_known(self._node)
         by_itself = self._step(f"sort({', '.join(names)})", sort, names=there, whole=True, takes_frames=True)
         return by_itself._exchange("merge", partial(exchange.sort, names, falls, boundaries))

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from zmesh.data.columns import Survey
+from zmesh.data.columns import Survey, in_order
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 from zmesh.data.engine.blocks import EACH, check_names
 from zmesh.data.engine.chain import Call, Step, is_class, skips
@@ -344,8 +344,18 @@ def computed(node: Node, expressions: Mapping[str, Expr]) -> Apply:
 
 
 def united(*nodes: Node) -> Union:
-    """Return the union of operators. It has none in it, so that a loop may add any number, one by one."""
-    return Union(tuple(one for node in nodes for one in (node.inputs if isinstance(node, Union) else (node,))))
+    """Return the union of operators. It has none in it, so that a loop may add any number, one by one.
+
+    Columns that are known get the order that they have in the first, as some steps know them by their places.
+    """
+    inputs: list[Node] = list(nodes[0].inputs) if isinstance(nodes[0], Union) else [nodes[0]]
+    first = names_known(inputs[0]) or ()
+    for one in (one for node in nodes[1:] for one in (node.inputs if isinstance(node, Union) else (node,))):
+        own = list(names_known(one) or ())
+        names = [*(name for name in first if name in own), *(name for name in own if name not in first)]
+        step = Step("columns in one order", partial(in_order, names), keeps_rows=True)
+        inputs.append(one if names == own else Apply(one, step, names=names))
+    return Union(tuple(inputs))
 
 
 def nodes_of(datasets: Iterable[Any]) -> list[Node]:

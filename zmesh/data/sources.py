@@ -96,7 +96,7 @@ def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None, *, a
         for table, share in zip(tables, shares, strict=True):
             start, size = 0, memory.size_of(table)
             if share is None and are_blocks and sizes.sees_blocks:
-                share = -(-size // MOST_BYTES)
+                share = -(-size // min(MOST_BYTES, 2 * sizes.most_bytes))  # a small store needs less
             for count in counts_for(len(table), size, share, sizes):
                 part = table.slice(start, count)
                 yield Piece(_Carried(part), (), count, size * count // max(1, len(table)))

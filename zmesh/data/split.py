@@ -103,7 +103,7 @@ class Splitter:
             self._epochs[number] = Epoch(*self._facts)
         epoch = self._epochs[number]
         try:
-            while await self._has_more(number, reader):
+            while await self._has_more(number, reader, stream):
                 self._taken.set()
                 yield epoch.shares[reader].popleft()
         except GeneratorExit:
@@ -136,6 +136,7 @@ class Splitter:
     async def leave(self, stream: str) -> None:
         """Hear that a reader needs no more of a stream. If one is closed before that, its reader has died."""
         self._leaving.add(stream)
+        self._taken.set()
 
     def _closed(self, stream: str, reader: int, number: int) -> None:
         """Hear that a stream was closed before its end; `number` is the epoch that is missing if its reader died."""
@@ -144,10 +145,13 @@ class Splitter:
             self._taken.set()
         self._leaving.discard(stream)
 
-    async def _has_more(self, number: int, reader: int) -> bool:
+    async def _has_more(self, number: int, reader: int, stream: str) -> bool:
         """Return whether there is a block for a reader. While one is made, all calls wait."""
         epoch = self._epochs[number]
         while epoch.error is None and not epoch.shares[reader]:
+            if stream in self._leaving:  # a stream is closed only where it yields
+                self._leaving.discard(stream)
+                return False
             self._check_readers(number)
             slow = self._slow(epoch.budget_bytes)
             if not slow:
@@ -164,7 +168,7 @@ class Splitter:
                 await asyncio.wait_for(self._taken.wait(), STALL_S)
             except TimeoutError:
                 self._check_readers(number, may_return=False)
-                _log.warning("reader %s of streaming_split waits for %s, for which too much is there", reader, slow)
+                _log.warning("reader %s of streaming_split waits for %s: all must read at the same time", reader, slow)
         self._check_readers(number)
         if epoch.error is not None:
             raise epoch.error

@@ -165,6 +165,8 @@ def column(values: Any, name: str, giver: str) -> Any:
         kinds = {type(value) for value in values if value is not None}
         if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
             return pa.array(values, pa.uint64())
+        if len(kinds) > 1 and _has_nan(values):  # among texts it is how pandas marks a missing one
+            return column([None if isinstance(one, float) and one != one else one for one in values], name, giver)
         if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{giver}: the column {name!r} cannot hold {names}: {error}") from None
@@ -434,6 +436,8 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
         return one
     if (one, other) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
         return pa.uint64()  # `column` takes it only in blocks whose numbers need it
+    if pa.types.is_dictionary(one) != pa.types.is_dictionary(other):  # categories become their words
+        return wider(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (one, other)))
     if all(pa.types.is_timestamp(kind) and kind.tz for kind in (one, other)) and one.tz != other.tz:
         return wider(name, pa.timestamp(one.unit, "UTC"), pa.timestamp(other.unit, "UTC"))
     if all(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in (one, other)):
@@ -511,15 +515,6 @@ def unlike(names: Iterable[str]) -> list[str]:
             free = f"{name}_{number}"
         found[free] = None
     return list(found)
-
-
-def is_valid(table: Any) -> bool:
-    """Return whether the arrays of a table are as long as they say."""
-    try:
-        table.validate()
-    except pa.ArrowInvalid:
-        return False
-    return True
 
 
 def check_columns(table: Any, names: Iterable[str]) -> None:

@@ -423,6 +423,7 @@ def beside(first: Blocks, *others_and_settings: Any) -> Iterator[Piece]:
         ValueError: they have unlike numbers of rows.
     """
     *others, settings = others_and_settings
+    settings.keeps_order = True  # the inputs have not begun yet
     found = [_held(one) for one in (first, *others)]
     counts = [sum(block.rows for block in one) for one in found]
     if len(set(counts)) > 1:

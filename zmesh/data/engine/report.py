@@ -121,7 +121,7 @@ class Report:
             first = next(iter(self.left_out.values()))
             where = f" of {first['file']}" if first["file"] else ""
             _log.warning(
-                "%s rows or files were left out, see errors(); the first%s: %s",
+                "%s rows, batches or parts of files were left out, see errors(); the first%s: %s",
                 f"at least {len(self.left_out)}" if len(self.left_out) >= TOLD_MAX else len(self.left_out),
                 where,
                 first["text"],

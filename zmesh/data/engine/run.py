@@ -44,6 +44,7 @@ class Settings:
 
     Attributes:
         cpus: of the mesh, or as many as the run may use.
+        ahead: tasks for each of these; where there are more CPUs, one that should wait would run.
         budget_bytes: for blocks that exist at once.
         block_bytes: of a block at most, about.
         part_bytes: what is larger is cut before it is sorted, grouped or joined.
@@ -68,10 +69,11 @@ class Settings:
         there = _resources(get_runtime_context().get_job_id(), int(time.monotonic()))
         limits = context.execution_options.resource_limits
         self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
+        self.ahead = AHEAD if self.cpus >= int(there.get("CPU", 1)) else 1
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
         self._store_bytes = store
         self.budget_bytes = int(limits.object_store_memory or STORE_SHARE * store)
-        self.block_bytes = max(1, min(context.target_max_block_size, self.budget_bytes // 2))
+        self.block_bytes = max(1, min(context.target_max_block_size or self.budget_bytes, self.budget_bytes // 2))
         self.part_bytes = max(1, min(PART_BYTES, self.budget_bytes // 2))
         self.keeps_order = context.execution_options.preserve_order
         self.has_cut = False
@@ -250,7 +252,7 @@ class _Tasks:
         options = dict(chain.resources.options) | settings.options
         decorator = (remote if options else _remote_again)(**{"name": chain.name, **options, "num_returns": 2})
         self._function = decorator(Work(chain.steps, rows_max, settings.modules))
-        self.slots = chain.resources.limit or AHEAD * chain.resources.places(settings.cpus)
+        self.slots = chain.resources.limit or settings.ahead * chain.resources.places(settings.cpus)
 
     def submit(self, parts: Any, task: chains.Task, refs: list[Any]) -> Any:
         """Start a task, and return the refs of its block and of its Made."""

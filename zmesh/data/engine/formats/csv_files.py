@@ -15,7 +15,7 @@ from zmesh.data.engine.chain import leave_out
 from zmesh.data.engine.formats.files import has_plain_lines, lines_of
 from zmesh.data.engine.formats.paths import File
 from zmesh.data.engine.imports.later import pc
-from zmesh.exceptions import SchemaError
+from zmesh.exceptions import ConfigError, SchemaError
 
 FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
 
@@ -37,7 +37,10 @@ def read(
     parsing = _parsing(options, file)
     reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
     if end is not None and end < file.size and _ends_in_quotes(text, parsing):
-        raise ValueError("a value holds an end of line: parse_options needs newlines_in_values=True")
+        raise ConfigError(
+            "a value holds an end of line: parse_options needs newlines_in_values=True, or quote_char=False if a quote "
+            "is never closed"
+        )
     reading.use_threads = False
     converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
     first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
@@ -173,6 +176,8 @@ def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
 
 def _left_out(file: File, start: int, row: Any) -> str:
     """Note a line of CSV with too many or too few values. Its number is known in the first part of a file."""
-    error = ValueError(f"{row.actual_columns} values, not {row.expected_columns}: {row.text}")
+    lines = row.text.count("\n") + 1
+    quoted = f" in {lines:,} lines that a quote holds together" if lines > 1 else ""
+    error = ValueError(f"{row.actual_columns} values{quoted}, not {row.expected_columns}: {row.text}")
     leave_out(file.path, None if start else row.number, error)
     return "skip"

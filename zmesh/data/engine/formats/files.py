@@ -21,6 +21,7 @@ from zmesh.data.engine.formats.paths import File
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import fs, pq
 from zmesh.data.engine.pieces import Piece, Sizes
+from zmesh.exceptions import ConfigError
 
 LEAST_BYTES = 1 << 20  # smaller files are read together
 PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
@@ -84,7 +85,7 @@ def _read_all(read: Reader, files: Sequence[File], first: int | None = 0) -> Ite
             for table in of_file(file.path, first, read(file)):
                 yield _with_extra(table, file)
         except (pa.ArrowException, ValueError, OSError) as error:
-            if file.skips:
+            if file.skips and not isinstance(error, ConfigError):  # then other parts are misread, too
                 leave_out(file.path, None, error)
                 continue
             if file.path not in str(error):
@@ -182,7 +183,7 @@ def json_(
         given = parsing.explicit_schema.names if parsing.explicit_schema else ()
         wanted = pa.schema([_as_text(one) if keeps_texts and one.name not in given else one for one in table.schema])
         # Arrow 26 loses nulls that begin a list before it knows the type of the others.
-        if not (wanted.equals(table.schema) and blocks.is_valid(table)):
+        if not (wanted.equals(table.schema) and _is_valid(table)):
             parsing.explicit_schema = wanted
             table = arrow_json.read_json(pa.BufferReader(text), **options | {"parse_options": parsing})
         yield table
@@ -192,6 +193,15 @@ def json_(
         except json.JSONDecodeError:
             rows = _good_rows(text, error, file, start)
         yield blocks.from_rows(rows, file.path)
+
+
+def _is_valid(table: Any) -> bool:
+    """Return whether the arrays of a table are as long as they say."""
+    try:
+        table.validate()
+    except pa.ArrowInvalid:
+        return False
+    return True
 
 
 def _good_rows(text: bytes, error: Exception, file: File, start: int) -> list[dict[str, Any]]:
@@ -267,8 +277,8 @@ def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int 
 
 
 def binary(file: File) -> Iterator[Any]:
-    """Read the bytes of a file, as one row."""
-    with file.filesystem.open_input_file(file.path) as stream:
+    """Read the bytes of a file, as one row. What is packed, as `.gz`, is unpacked."""
+    with file.filesystem.open_input_stream(file.path) as stream:
         yield pa.table({"bytes": without_pandas.array([bytes(stream.read())])})
 
 

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import numpy as np
 import pyarrow as pa
 
+from zmesh.data.columns import in_order
 from zmesh.data.engine import blocks, exchange, kernels
 from zmesh.data.engine.chain import Task
 from zmesh.data.engine.formats.paths import NO_VALUE, WAITING, Folder, finish_writes, place_of
@@ -154,6 +155,10 @@ class Sink:
 
 def _in_path(value: Any) -> str:
     """Return how a value stands in the name of a directory. NaN is missing, as numpy has no other mark for that."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float) and value.is_integer():  # numpy makes floats of whole numbers in blocks with a null
+        return str(int(value)) if abs(value) < 2**63 else str(value)
     return NO_VALUE if value is None or value != value else quote(str(value), safe="")
 
 
@@ -261,7 +266,9 @@ def images(column: str, kind: str, table: Any, stream: Any) -> None:
 
     blocks.check_columns(table, [column])
     buffer = io.BytesIO()
-    Image.fromarray(blocks.to_numpy(table[column])[0]).save(buffer, format=kind)
+    Image.fromarray(blocks.to_numpy(table[column])[0]).save(
+        buffer, format=Image.registered_extensions().get(f".{kind}", kind)
+    )
     stream.write(buffer.getvalue())
 
 
@@ -285,7 +292,7 @@ def _in_one_order(source: Iterable[Block], settings: Any) -> Iterator[Piece]:
 
 
 def _ordered(names: tuple[str, ...], table: Any) -> Iterator[Any]:
-    yield pa.table({name: table[name] if name in table.column_names else pa.nulls(len(table)) for name in names})
+    yield in_order(names, table, Task())
 
 
 def write_sql(dataset: Any, statement: str, connection_factory: Callable[[], Any], options: dict[str, Any]) -> None:
@@ -305,6 +312,8 @@ def write_sql(dataset: Any, statement: str, connection_factory: Callable[[], Any
 def folder_of(path: str | os.PathLike[str], filesystem: Any) -> str:
     """Return a path as text; one on this machine whole, as workers may be in another directory."""
     text = os.fspath(path)
+    if not text:
+        raise ValueError('the path to write to is empty: name a directory, "." for the current one')
     if filesystem is not None and not isinstance(filesystem, fs.LocalFileSystem):
         return place_of(text, filesystem)[1]
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
