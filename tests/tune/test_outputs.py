@@ -8,10 +8,12 @@ import os
 import pathlib
 import pickle
 import shutil
+import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
 import numpy
+import numpy as np
 import pytest
 
 import zmesh
@@ -570,3 +572,11 @@ def test_a_search_in_a_filesystem_is_restored_from_it(tmp_path: pathlib.Path) ->
 
 def abs_of_x(config: dict[str, Any]) -> float:
     return float(abs(config["x"]))
+
+
+def test_a_large_constant_is_mentioned_and_not_written_as_text(caplog: pytest.LogCaptureFixture) -> None:
+    results = tune.minimize(lambda config: 1, {"rows": np.random.default_rng(0).random(200_000)}, num_samples=2)
+    assert caplog.text.count("use tune.with_parameters") == 1
+    with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as base:
+        assert base.execute("select max(length(config)) from trial").fetchone()[0] < 1000
+    assert len(tune.Result.from_path(results[0].path).config["rows"]) == 200_000

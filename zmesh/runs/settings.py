@@ -83,7 +83,7 @@ class CheckpointConfig:
 
 
 class SyncConfig:
-    """Accepted for programs written for Ray: files are where they are needed without settings."""
+    """Accepted for programs written for Ray: checkpoints travel by themselves, and other files of trials never."""
 
     def __init__(self, **settings: Any) -> None:
         self.settings = settings

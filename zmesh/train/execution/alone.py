@@ -1,5 +1,6 @@
 """`num_workers=0`: the function runs in the process of `fit`, for a debugger. Under torchrun each rank calls `fit`."""
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +25,8 @@ class _Alone(Member):
             torch.distributed.barrier()
         if call != REPORT:
             return None
+        if self.place.rank == 1 and given[1] is not None:
+            warnings.warn("under torchrun only the checkpoint of rank 0 is kept: use num_workers=", stacklevel=3)
         self._on_report(*given)
         return given[1]
 

@@ -1,5 +1,6 @@
 """What stays of a training run: its folder, with reports and checkpoints, and what its callbacks hear."""
 
+import logging
 import os
 from dataclasses import asdict, replace
 from typing import Any
@@ -15,6 +16,8 @@ from zmesh.tune.reporting import get_checkpoint, get_context
 
 CHECKPOINTS = "checkpoints"  # the name of their folder
 KIND = "a training run"  # how the record tells it from a search
+
+_log = logging.getLogger("zmesh.train")
 
 
 class Result(results.Result):
@@ -77,6 +80,8 @@ class Run:
         trials = [] if given is not None else self._record.load()
         self.trial = trials[0] if trials else Trial(0, self.name, CHECKPOINTS, {}, repeats=True)
         self.trial.checkpoint = given or self.trial.checkpoint or first
+        if self.trial.kept:
+            _log.warning("going on with the training in %s, after report %d", self.folder, self.trial.reached[0])
         self._record.begin()
         self.trial.status, self.trial.error, self.trial.failures, self.trial.losses = RUNNING, None, 0, 0
 

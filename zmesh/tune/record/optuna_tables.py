@@ -4,6 +4,7 @@ What grows is a view of our own tables, so nothing is written twice. Source: the
 """
 
 import json
+import math
 from collections.abc import Iterator
 from copy import copy
 from math import inf
@@ -67,7 +68,15 @@ def _plain(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") and not isinstance(value, type) else str(value)
 
 
+def _brief(value: Any) -> Any:
+    """Return `_plain` of a value; of a large array its text, which has a few of its numbers."""
+    shape = getattr(value, "shape", ())
+    return str(value) if isinstance(shape, tuple) and math.prod(shape) > NUMBERS_MAX else _plain(value)
+
+
+NUMBERS_MAX = 10_000  # of an array in the JSON of a config, which is for Optuna; the pickle beside it has all
 text = json.JSONEncoder(default=_plain, skipkeys=True).encode
+config_text = json.JSONEncoder(default=_brief, skipkeys=True).encode
 
 
 def goal_rows(goals: tuple[tuple[str, str], ...]) -> list[tuple[Any, ...]]:

@@ -34,7 +34,7 @@ from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.experiment import RUNNING, Trial
 from zmesh.tune.record import optuna_tables
 from zmesh.tune.record.keepers import Keepers, Statement, snapshot
-from zmesh.tune.record.optuna_tables import text
+from zmesh.tune.record.optuna_tables import config_text, text
 
 FILE = "study.db"
 LOCK = ".lock"
@@ -42,6 +42,7 @@ ORIGIN = ".url"  # has that of the storage
 CHECKPOINT_S = 10.0  # a running trial's newest checkpoint is written this often, and all that are kept at its end
 TABLES_S = 0.5  # so long after a checkpoint the tables follow it to the storage, once for all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
+LARGE_CONFIG_BYTES = 1 << 20  # of the first trial: a warning says how to store large values once
 WARN_S = 60.0  # a disk that cannot be written is mentioned this often
 
 TABLES = """
@@ -105,7 +106,9 @@ class Record:
             self._lock.seek(0)
             owner = self._lock.read()
             self._lock.close()
-            raise ConfigError(f"another program runs this search now ({owner}): {self.folder}") from None
+            raise ConfigError(
+                f"another program runs this search now ({owner}): {self.folder}. tune.ExperimentAnalysis reads it"
+            ) from None
         self._lock.truncate(0)
         self._lock.write(f"process {os.getpid()} on {socket.gethostname()}")
         self._lock.flush()
@@ -289,7 +292,9 @@ class Record:
         key = trial.config, trial.where, trial.failures, trial.losses, trial.begun, trial.pruned, trial.error
         known = self._states.pop(trial.number, None)
         is_known = known is not None and all(map(is_, known[0], key))
-        made = known[1] if known is not None and is_known else (text(trial.config), _state(trial))
+        made = known[1] if known is not None and is_known else (config_text(trial.config), _state(trial))
+        if trial.number == 0 and known is None and len(made[1]) > LARGE_CONFIG_BYTES:
+            _log.warning("each trial gets and stores %d MB in its config: use tune.with_parameters", len(made[1]) >> 20)
         if trial.status == RUNNING:
             self._states[trial.number] = key, made
         return made

@@ -127,7 +127,7 @@ def _values(name: str, given: Any) -> list[Any]:
     """Return values that a user has listed."""
     if isinstance(given, str | bytes) or not isinstance(given, Iterable) or not (values := list(given)):
         raise ConfigError(f"{name}() takes a list of at least one value, e.g. {name}([1, 2, 3]), not {given!r}")
-    return values
+    return sorted(values, key=repr) if isinstance(given, set | frozenset) else values  # the same in each program
 
 
 def _bounds(lower: float, upper: float, *, log: bool, q: float | None) -> tuple[float, float, bool, float | None]:
