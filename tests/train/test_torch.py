@@ -110,11 +110,14 @@ from zmesh import train
 from zmesh.train.torch import TorchTrainer
 
 def loop():
+    assert train.get_checkpoint().to_dict() == {"rank": 0}
     train.report({"sum": train.collective.broadcast_from_rank_zero(7) + train.get_context().get_world_rank()})
     return torch.distributed.get_world_size()
 
 run = train.RunConfig(name="same")
-result = TorchTrainer(loop, scaling_config=train.ScalingConfig(num_workers=0), run_config=run).fit()
+first = train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()})
+here = train.ScalingConfig(num_workers=0)
+result = TorchTrainer(loop, scaling_config=here, run_config=run, resume_from_checkpoint=first).fit()
 print(result.return_value, result.metrics)
 """
 

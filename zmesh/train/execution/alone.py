@@ -1,5 +1,6 @@
 """`num_workers=0`: the function runs in the process of `fit`, for a debugger. Under torchrun each rank calls `fit`."""
 
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Any
@@ -49,6 +50,9 @@ def run_alone(
 ) -> Any:
     """Call the function here, and return what it returns."""
     member = _Alone(on_report, Place.here(), name, checkpoint, 1, "", shards)
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_initialized():  # only rank 0 has the record
+        member.checkpoint = member.broadcast(checkpoint)
     enter(member)
     try:
         return function(*arguments)
