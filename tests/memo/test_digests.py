@@ -11,6 +11,8 @@ pytest.importorskip("joblib")
 
 from zmesh.memo.digests import digest
 
+pytestmark = pytest.mark.slow  # CI installs the extras for slow tests
+
 PROGRAM = """
 import functools, threading
 LOCK, RATE, TABLE = threading.Lock(), 1, {"a": [2]}

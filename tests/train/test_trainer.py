@@ -380,6 +380,7 @@ def test_a_score_that_reports_lack_is_mentioned() -> None:
         DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
     files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
     written, write = [], Storage.write

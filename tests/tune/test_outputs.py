@@ -49,6 +49,7 @@ def search(space: dict[str, Any], **run: Any) -> tune.ResultGrid:
 GRID = {"x": tune.grid_search([3, 1, 2])}
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_several_goals_have_a_front_and_no_best() -> None:
     def train(config: dict[str, Any]) -> dict[str, float]:
         x = config["x"]
@@ -102,6 +103,7 @@ def test_a_logger_of_ones_own_writes_into_the_folder_of_each_trial() -> None:
         assert pathlib.Path(result.path, "notes").read_text() == f"curve {result.config['x']}"
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_results_are_read_by_their_folder_also_if_it_has_moved(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("pandas", reason="tables need pandas")
 
@@ -213,6 +215,7 @@ def test_an_interrupted_trial_goes_on_from_its_last_checkpoint() -> None:
     assert [report["training_iteration"] for report in result.reports] == [1, 2, 3, 4]
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("fsspec", reason='needs fsspec: pip install "zmesh[tune]"')
     broken = [True]
@@ -429,6 +432,7 @@ def test_a_search_without_results_says_why() -> None:
         tune.minimize(lambda config: config["x"], GRID).get_best_result("loss", "min")
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_the_picture_shows_none_as_a_value_of_a_parameter() -> None:
     pytest.importorskip("matplotlib")
     results = tune.minimize(lambda config: config["depth"] or 0, {"depth": tune.grid_search([None, 5])})
@@ -464,6 +468,7 @@ def test_a_metric_too_large_for_a_float_fails_its_trial() -> None:
     assert tune.Result.from_path(results[0].path).error is not None
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_searches_of_one_name_at_two_urls_are_not_mixed() -> None:
     pytest.importorskip("fsspec", reason="in the extra `libraries`")
     tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://one")
@@ -546,6 +551,7 @@ def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) 
     assert [result.metrics["first"] for result in results] == [2, 2]
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("fsspec", reason="in the extra `libraries`")
 
@@ -562,6 +568,7 @@ def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathli
         Tuner.restore(results.experiment_path, train)
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_a_search_in_a_filesystem_is_restored_from_it(tmp_path: pathlib.Path) -> None:
     files = pytest.importorskip("fsspec", reason="in the extra `libraries`").filesystem("memory")
     tune.minimize(abs_of_x, GRID, name="given", storage_path="/in", storage_filesystem=files)

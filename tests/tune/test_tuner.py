@@ -77,6 +77,7 @@ def test_a_result_has_what_programs_for_ray_read() -> None:
     assert [report["loss"] for report in best.reports] == [1.25, 0.75, 0.25 + 1 / 3]
 
 
+@pytest.mark.slow  # CI installs the extras for slow tests
 def test_tables_have_a_column_for_each_parameter() -> None:
     pytest.importorskip("pandas", reason="get_dataframe needs pandas")
     results = Tuner(curve, param_space={"x": tune.grid_search([1, 2]), "steps": 2}).fit()
