@@ -117,7 +117,7 @@ class Trial:
             "time_this_iter_s": seconds - last,
             "timestamp": int(timestamp),
             "date": _date(int(timestamp)),
-            "done": self.status in (TERMINATED, ERROR) and at == len(self.rows) - 1,
+            "done": self.is_finished() and at == len(self.rows) - 1,
             "trial_id": self.trial_id,
             "config": next((config for until, config in self.former if iteration <= until), self.config),
             "iterations_since_restore": iteration - began,

@@ -15,7 +15,7 @@ from zmesh.runs.metrics import flat, plain
 from zmesh.runs.settings import RunConfig
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.execution.driver import Driver
-from zmesh.tune.experiment import ERROR, TERMINATED, Trial
+from zmesh.tune.experiment import Trial
 from zmesh.tune.progress import Progress
 from zmesh.tune.record.keepers import has_keepers
 from zmesh.tune.record.study_file import FILE, Record, make_room
@@ -352,10 +352,10 @@ class Tuner:
             own = with_own_state(searcher)
             if own is not None and "searcher" in facts:
                 restore_state(own, facts["searcher"])
-            unfinished = [trial for trial in trials if trial.status not in (TERMINATED, ERROR)]
+            unfinished = [trial for trial in trials if not trial.is_finished()]
             study.resume(trials, **vars(self._resumes or ResumeConfig()))
             for trial in unfinished:
-                if trial.status in (TERMINATED, ERROR):  # it is not to go on
+                if trial.is_finished():  # it is not to go on
                     record.keep_checkpoints(trial, last=True)
             _log.warning("going on with the search in %s: %d trials have ended", record.folder, study.ended_count)
             return study

@@ -350,10 +350,10 @@ class Driver:
                 self._ended(place, trial, end)
                 self._is_urgent = True
                 decision, current = TrialScheduler.CONTINUE, None
-            if trial.status in (TERMINATED, ERROR) and trial.kept:
+            if trial.is_finished() and trial.kept:
                 self._finished.append(trial)
                 continue
-            self._record.keep_checkpoints(trial, last=trial.status in (TERMINATED, ERROR))
+            self._record.keep_checkpoints(trial, last=trial.is_finished())
             self._unsaved[trial_id] = trial
         if study.odd and not self._has_warned:
             self._has_warned = True
@@ -485,7 +485,7 @@ class Driver:
             else:
                 self._study.failed(trial, error)
             self._tell_end(trial)
-        self._finished += [trial for trial in trials if trial.kept and trial.status in (TERMINATED, ERROR)]
+        self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
         self._record.save(trials, self._study.goals)
 
     def _keep_time(self) -> None:
