@@ -174,7 +174,7 @@ HOMES = {  # {foreign module: the files that know it}
         "zmesh.tune.search.basic_variant",
         "zmesh.data.engine.kernels",
         *(f"zmesh.data.{name}" for name in ("columns", "iterator", "sources")),
-        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "formats.files", "formats.sinks", "ids")),
+        *(f"zmesh.data.engine.{name}" for name in ("blocks", "exchange", "formats.files", "formats.sinks", "joins")),
         "zmesh.data.engine.imports.without_pandas",
         *(f"zmesh.rl.{name}" for name in ("algorithm", "envs", "module", "runner", "runners", "show", "state")),
         *(
@@ -197,7 +197,7 @@ HOMES = {  # {foreign module: the files that know it}
         *(f"zmesh.rl.pytorch.{name}" for name in ("actor_critic", "modules")),
         *(f"zmesh.rl.vector.{name}" for name in ("sb3", "vec")),
     ),
-    "polars": (),  # zmesh.data.engine.kernels knows it, and has it imported when it is first used
+    "polars": (),  # zmesh.data.engine.kernels and .joins know it, and have it imported when it is first used
     "subprocess": ("zmesh.runtime.host.processes", "zmesh.runtime.host.ssh", "zmesh.runtime.worker.environments"),
     "msgpack": (
         "zmesh.wire.codec",

@@ -18,8 +18,7 @@ pl = pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data
 import pyarrow as pa  # noqa: E402
 
 from zmesh.data import plan  # noqa: E402
-from zmesh.data.engine import blocks, kernels  # noqa: E402
-from zmesh.data.engine.ids import Ids  # noqa: E402
+from zmesh.data.engine import blocks, joins, kernels  # noqa: E402
 from zmesh.data.engine.imports import memory, without_pandas  # noqa: E402
 
 LISTS: list[list[Any]] = [
@@ -69,23 +68,23 @@ def test_a_join_by_ids_gives_what_polars_does(
     keys = [least + 8, None, least + 1, least, ends.min, ends.max, least + 8, 77, least + 5]
     left = pa.table({"key": pa.array(keys, dtype), "id": range(9)})
     right = pa.table({"id": pa.array([least + 5, least, least + 8], dtype), "name": ["a", None, "c"]})
-    join = kernels.Join(how, ["key"], ["id"], (None, None), 1 << 20)
-    monkeypatch.setattr(kernels, "STREAMED_ROWS", 4)
+    join = joins.Join(how, ["key"], ["id"], (None, None), 1 << 20)
+    monkeypatch.setattr(joins, "STREAMED_ROWS", 4)
 
     def joined() -> list[Any]:
         sides = [(one, other) for one in (left, left[:0]) for other in (right, right.select(["id"]))]
         return [blocks.unite([*map(kernels.as_table, join.of(*pair))]) for pair in sides]
 
     with monkeypatch.context() as patch:
-        patch.delattr(kernels, "_joining")
+        patch.delattr(joins, "_joining")
         by_ids = joined()
-    monkeypatch.setattr(Ids, "of", lambda *_: None)
+    monkeypatch.setattr(joins.Ids, "of", lambda *_: None)
     assert by_ids == joined()
 
 
 @pytest.mark.parametrize("keys", [[1, 2, 2], [1, None], [0, 1000], [1.0, 2.0], ["1"], []])
 def test_keys_are_no_ids_if_they_repeat_or_are_far_apart_or_no_whole_numbers(keys: list[Any]) -> None:
-    assert Ids.of(pl.DataFrame({"key": keys}), "key") is None
+    assert joins.Ids.of(pl.DataFrame({"key": keys}), "key") is None
 
 
 class Model:

@@ -21,7 +21,7 @@ import pyarrow as pa
 from zmesh import api
 from zmesh.data.context import RandomSeedConfig
 from zmesh.data.engine import blocks as tables_
-from zmesh.data.engine import kernels
+from zmesh.data.engine import joins, kernels
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.pieces import SLACK, Block, Piece, as_they_are, needs_of, views
 from zmesh.remote_function import remote
@@ -335,7 +335,7 @@ def join(
 ) -> Iterator[Piece]:
     """Join two inputs. If one is small, the blocks of the other are joined with all of it, and nothing is cut."""
     ones, others = _fitting(left), _fitting(right)
-    joining = kernels.Join(how, on, right_on, suffixes, settings.block_bytes)
+    joining = joins.Join(how, on, right_on, suffixes, settings.block_bytes)
     found = _uncut(joining, ones, others, settings.part_bytes, settings)
     if found:
         yield from _given_out(found)
@@ -350,7 +350,7 @@ def join(
         yield from found or _crowded(joining, here, there, settings)
 
 
-def _uncut(joining: kernels.Join, ones: list[Block], others: list[Block], most: int, settings: Any) -> list[Piece]:
+def _uncut(joining: joins.Join, ones: list[Block], others: list[Block], most: int, settings: Any) -> list[Piece]:
     """Return the pieces of a join of which one side has `most` bytes at most; none if it is not that simple."""
     if _size(ones) + _size(others) <= most:
         return [_pair(joining.of, ones, others)]
@@ -361,14 +361,14 @@ def _uncut(joining: kernels.Join, ones: list[Block], others: list[Block], most: 
     return []
 
 
-def _crowded(joining: kernels.Join, ones: list[Block], others: list[Block], settings: Any) -> Iterator[Piece]:
+def _crowded(joining: joins.Join, ones: list[Block], others: list[Block], settings: Any) -> Iterator[Piece]:
     """Join a partition that is too large, as very many rows share a key: each part of one side with each of the other.
 
     Which rows have no partner is told by the unlike keys of the other side, which are few.
     """
 
     def keys_of(found: list[Block], keys: Sequence[str]) -> list[Block]:
-        return [*next(_cut([*found], lambda table, _: [kernels.distinct(table, keys)], 1, settings, "join: keys"))]
+        return [*next(_cut([*found], lambda table, _: [joins.distinct(table, keys)], 1, settings, "join: keys"))]
 
     lefts, rights = list(_together(ones, settings)), list(_together(others, settings))
     side, _, kind = joining.how.partition("_")
@@ -383,7 +383,7 @@ def _crowded(joining: kernels.Join, ones: list[Block], others: list[Block], sett
         yield from (_pair(partial(_alone, joining, "right", ones[0].schema), keys, some) for some in rights)
 
 
-def _alone(joining: kernels.Join, side: str, columns: Any, left: Any, right: Any) -> Iterator[Any]:
+def _alone(joining: joins.Join, side: str, columns: Any, left: Any, right: Any) -> Iterator[Any]:
     """Yield what a join makes of the rows of one side, but for pairs. The other has only keys, of all its `columns`."""
     if not joining.how.endswith("outer"):
         yield from joining.of(left, right)

@@ -1,4 +1,4 @@
-"""Sort, group, join and cut one table. With `ids.py` the only place that knows polars.
+"""Sort, group and cut one table. With `joins.py` the only place that knows polars.
 
 Texts are copied on the way between Arrow and polars. So what polars has read or made stays its frame until something
 else than these functions needs it; `as_table` makes a table of it.
@@ -9,23 +9,20 @@ import functools
 import itertools
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks
-from zmesh.data.engine.ids import Ids
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc, pl
-from zmesh.data.engine.pieces import SLACK, Later
 
 Key = tuple[Any, ...]  # the values of the key columns of a row
 
 
-def _frame(table: Any) -> Any:
+def as_frame(table: Any) -> Any:
     """Return a table as a frame of polars. Tensors go as their storage, as it does not know them."""
     if not isinstance(table, pa.Table):
         return table
@@ -49,8 +46,10 @@ def _has_offset(kind: Any) -> bool:
     return bool(pa.types.is_timestamp(kind) and (kind.tz or "").startswith(("+", "-")))
 
 
-def _table(frame: Any, kinds: dict[str, Any] | None = None) -> Any:
-    """Return a frame as a table; `kinds` has those types of its columns that polars does not keep."""
+def as_table(frame: Any, kinds: dict[str, Any] | None = None) -> Any:
+    """Return a frame as a table; a table as it is. `kinds` has those types of its columns that polars does not keep."""
+    if isinstance(frame, pa.Table):
+        return frame
     table = blocks.plain(frame.to_arrow())
     for name, kind in (kinds or {}).items():
         if name in table.column_names:
@@ -61,7 +60,7 @@ def _table(frame: Any, kinds: dict[str, Any] | None = None) -> Any:
     return table
 
 
-def _kinds(*tables: Any) -> dict[str, Any]:
+def foreign_types(*tables: Any) -> dict[str, Any]:
     """Return {column: type} of tensors and others that polars does not keep. A frame has none."""
     known = [field for table in tables if isinstance(table, pa.Table) for field in table.schema]
     return {field.name: field.type for field in known if _is_foreign(field.type)}
@@ -73,14 +72,9 @@ def _is_foreign(kind: Any) -> bool:
 
 def _check_values(table: Any, names: Sequence[str]) -> None:
     """Raise a TypeError if one of these columns has objects: polars sees only their pickles."""
-    for name, kind in _kinds(table).items():
+    for name, kind in foreign_types(table).items():
         if name in names and isinstance(kind, blocks.Objects):
             raise TypeError(f"the column {name!r} has Python objects: make numbers or texts of them in a map before")
-
-
-def as_table(table: Any) -> Any:
-    """Return a frame as a table; a table as it is."""
-    return table if isinstance(table, pa.Table) else _table(table)
 
 
 def unite(tables: Sequence[Any], places: Sequence[str] | None = None) -> Any:
@@ -93,7 +87,7 @@ def unite(tables: Sequence[Any], places: Sequence[str] | None = None) -> Any:
 def column(table: Any, name: str) -> Any:
     """Return a column as Arrow has it."""
     blocks.check_columns(table, [name])
-    return table[name] if isinstance(table, pa.Table) else _table(table.select([name]))[name]
+    return table[name] if isinstance(table, pa.Table) else as_table(table.select([name]))[name]
 
 
 def keep(table: Any, wanted: Any) -> Any:
@@ -135,10 +129,10 @@ def sort(table: Any, keys: Sequence[str], descending: Sequence[bool]) -> Any:
         return table
     blocks.check_columns(table, keys)
     _check_values(table, keys)
-    by_arrow = _kinds(table)  # it keeps these types, and moves large cells once
+    by_arrow = foreign_types(table)  # it keeps these types, and moves large cells once
     # Rows of many chunks are moved in twice the time.
-    frame = _frame(table.select(list(dict.fromkeys(keys))) if by_arrow else table).rechunk()
-    with_nan = _with_nan(frame.select(list({key for key, falls in zip(keys, descending, strict=True) if falls})))
+    frame = as_frame(table.select(list(dict.fromkeys(keys))) if by_arrow else table).rechunk()
+    with_nan = columns_with_nan(frame.select(list({key for key, falls in zip(keys, descending, strict=True) if falls})))
     by = [-pl.col(key) if key in with_nan else key for key in keys]  # for polars NaN is the greatest number
     falling = [falls and key not in with_nan for key, falls in zip(keys, descending, strict=True)]
     how = {"descending": falling, "nulls_last": True, "maintain_order": True}
@@ -149,9 +143,9 @@ def sort(table: Any, keys: Sequence[str], descending: Sequence[bool]) -> Any:
 
 def sort_lists(cells: Any, order: str = "ascending", null_placement: str = "at_end") -> Any:
     """Return a column of lists, each of them sorted."""
-    frame = _frame(pa.table({"cells": cells}))
+    frame = as_frame(pa.table({"cells": cells}))
     how = {"descending": order == "descending", "nulls_last": null_placement == "at_end"}
-    return _table(frame.select(pl.col("cells").list.sort(**how)))["cells"]
+    return as_table(frame.select(pl.col("cells").list.sort(**how)))["cells"]
 
 
 def sample(table: Any, keys: Sequence[str], number: int, count: int, begin: float) -> list[Key]:
@@ -218,7 +212,7 @@ def cut_by_hash(table: Any, keys: Sequence[str], parts: int) -> list[Any]:
     if not len(table):
         return [table] * parts
     blocks.check_columns(table, keys)
-    frame = _frame(table.select(list(dict.fromkeys(keys))))
+    frame = as_frame(table.select(list(dict.fromkeys(keys))))
     numeric = [pl.col(name).cast(pl.Float64) + 0.0 for name, kind in frame.schema.items() if kind.is_numeric()]
     place = (frame.with_columns(numeric).hash_rows(seed=0) % parts).to_numpy()
     return blocks.cut_by_place(table, place, parts)
@@ -253,7 +247,7 @@ NUMERIC = ("sum", "mean", "std", "abs_max", "quantile")
 PLACE = "zmesh.place"  # a column with the numbers of rows or groups; no key has this name
 
 
-def _with_nan(frame: Any) -> set[str]:
+def columns_with_nan(frame: Any) -> set[str]:
     """Return the columns that may have NaN: their sum is NaN. That is found in a quarter of the time of a query."""
     return {one.name for one in frame.get_columns() if one.dtype.is_float() and math.isnan(one.sum())}
 
@@ -282,8 +276,8 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     _check_values(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
     if not (len(table) or keys):
         return pa.table({})
-    frame = _frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
-    wanted, with_nan = [], _with_nan(frame)
+    frame = as_frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
+    wanted, with_nan = [], columns_with_nan(frame)
     for number, one in enumerate(aggregates):
         told = {"count": pl.len()}
         if one.on is not None and (one.kind != "count" or one.ignore_nulls):
@@ -296,7 +290,7 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
             if one.kind == "mean" and column.dtype.is_temporal():
                 told["like"] = value.first()  # the mean is a time, too
         wanted += [told_value.alias(f"{number}.{what}") for what, told_value in told.items()]
-    return _table(_grouped(frame, keys, wanted) if keys else frame.select(wanted))
+    return as_table(_grouped(frame, keys, wanted) if keys else frame.select(wanted))
 
 
 def _counted(table: Any) -> Any:
@@ -314,7 +308,7 @@ def merged(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     """Return the results of all groups, in the order of the keys, from what `partial` gave for all blocks."""
     if not table.num_columns:
         return table
-    wanted, frame, names = [], _frame(table), set(table.column_names)
+    wanted, frame, names = [], as_frame(table), set(table.column_names)
     for number, one in enumerate(aggregates):
 
         def part(what: str, number: int = number) -> Any:
@@ -327,7 +321,7 @@ def merged(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
             is_known = part("count").sum() > 0
             result = pl.when(is_known if one.ignore_nulls else is_known & (part("nulls").sum() == 0)).then(result)
         wanted.append(result.alias(one.name))
-    return _table(_in_order(_grouped(frame, keys, wanted), keys))
+    return as_table(_in_order(_grouped(frame, keys, wanted), keys))
 
 
 def _spread(part: Callable[[str], Any], ddof: int) -> Any:
@@ -350,16 +344,16 @@ def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     ours = [one for one in aggregates if one.kind in WHOLE]
     _check_values(table, [*keys, *(one.on for one in ours)])
     mergeable = [one for one in aggregates if one.kind in PARTIAL]
-    frame = _frame(table)
-    with_nan = _with_nan(frame)
+    frame = as_frame(table)
+    with_nan = columns_with_nan(frame)
     columns = [_grouped(frame, keys, [_of_all(one, frame, with_nan).alias(one.name) for one in ours])]
     if mergeable:
-        results = _frame(_unordered(table, keys, mergeable))
+        results = as_frame(_unordered(table, keys, mergeable))
         columns.append(results.drop(list(keys)))
     own = [one for one in aggregates if one.kind == "python"]
     columns += [pl.DataFrame({one.name: _folded(table, keys, one)}, strict=False) for one in own]
     together = pl.concat([one for one in columns if one.width], how="horizontal")
-    return _table(_in_order(together.select([*keys, *(one.name for one in aggregates)]), keys))
+    return as_table(_in_order(together.select([*keys, *(one.name for one in aggregates)]), keys))
 
 
 def _unordered(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
@@ -395,7 +389,7 @@ def groups(table: Any, keys: Sequence[str], *, in_order: bool = True) -> list[An
     if not keys or not len(table):
         return [table] if len(table) else []
     blocks.check_columns(table, keys)
-    frame = _frame(table.select(list(dict.fromkeys(keys)))).with_row_index(PLACE)
+    frame = as_frame(table.select(list(dict.fromkeys(keys)))).with_row_index(PLACE)
     found = frame.group_by(list(keys), maintain_order=True).agg(pl.col(PLACE))
     if in_order:
         found = found.sort(list(keys), nulls_last=True)
@@ -403,182 +397,3 @@ def groups(table: Any, keys: Sequence[str], *, in_order: bool = True) -> list[An
     moved = table.take(found[PLACE].explode().to_arrow())
     ends = found[PLACE].list.len().cum_sum().to_list()
     return [moved.slice(start, end - start) for start, end in itertools.pairwise([0, *ends])]
-
-
-# Join
-
-HOW = {
-    "inner": "inner",
-    "left_outer": "left",
-    "right_outer": "right",
-    "full_outer": "full",
-    "left_semi": "semi",
-    "left_anti": "anti",
-    "right_semi": "semi",
-    "right_anti": "anti",
-}
-STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
-
-
-def _plain_type(kind: Any) -> Any:
-    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-    return blocks.USUAL.get(kind, kind)
-
-
-def _cast(table: Any, name: str, kind: Any) -> Any:
-    if table[name].type == kind:
-        return table
-    return table.set_column(table.column_names.index(name), name, table[name].cast(kind))
-
-
-def _without_nan(frame: Any, names: Sequence[str]) -> Any:
-    """Return a frame with null for NaN in some columns."""
-    found = _with_nan(frame.select(list({*names})))
-    return frame.with_columns(pl.col(found).fill_nan(None)) if found else frame
-
-
-def distinct(table: Any, keys: Sequence[str]) -> Any:
-    """Return the columns of the keys, with a row for each key."""
-    blocks.check_columns(table, keys)
-    table = table.select(list(dict.fromkeys(keys)))
-    return _table(_frame(table).unique(maintain_order=True), _kinds(table))
-
-
-@dataclass(frozen=True)
-class Join:
-    """Joins two tables where their keys are equal; null and NaN are equal to nothing.
-
-    Attributes:
-        how: one of HOW.
-        suffixes: of the other columns that both sides have.
-        block_bytes: what is much larger than this is made in parts.
-    """
-
-    how: str
-    on: Sequence[str]
-    right_on: Sequence[str]
-    suffixes: tuple[str | None, str | None]
-    block_bytes: int
-
-    def of(self, left: Any, right: Any, *, only_pairs: bool = False) -> Iterator[Any]:
-        """Yield the rows, as tables, frames or `Later`.
-
-        Args:
-            only_pairs: leave out rows without a partner, also in an outer join: other tables may have one.
-
-        Raises:
-            ValueError: other columns have the same name, and there is no suffix.
-            SchemaError: the types of two keys do not fit together.
-        """
-        left, right = blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)
-        blocks.check_columns(left, self.on)
-        blocks.check_columns(right, self.right_on)
-        for here, there in zip(self.on, self.right_on, strict=True):
-            types = _plain_type(left[here].type), _plain_type(right[there].type)
-            kind = blocks.wider(here, *types, ("the left side of the join", "the right"))
-            left, right = _cast(left, here, kind), _cast(right, there, kind)
-        one, other = _without_nan(_frame(left), self.on), _without_nan(_frame(right), self.right_on)
-        how = HOW[self.how]
-        if how in ("semi", "anti"):
-            if self.how.startswith("right_"):
-                yield _table(_joined(other, one, self.right_on, self.on, how), _kinds(right))
-            else:
-                yield _typed(_joined(one, other, self.on, self.right_on, how), _kinds(left))
-            return
-        equal = [name for name in left.column_names if name in right.column_names and name not in self.right_on]
-        if equal and self.suffixes == (None, None):
-            raise ValueError(f"both sides of the join have {', '.join(equal)}: give left_suffix= or right_suffix=")
-        one = one.rename({name: f"{name}{self.suffixes[0] or ''}" for name in equal if name not in self.on})
-        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal})
-        kinds = _kinds(left.rename_columns(one.columns), right.rename_columns(other.columns))
-        if only_pairs:
-            one = _joined(one, other, self.on, self.right_on, "semi")
-            other = _joined(other, one, self.right_on, self.on, "semi")
-        has_twice = {*one.columns} & {*other.columns} - {*self.right_on}  # polars gives these names a suffix
-        is_plain = how in ("inner", "left") and len(self.on) == 1 and not has_twice
-        ids = Ids.of(other, self.right_on[0]) if is_plain else None
-        if not self._is_small(one, other, has_ids=ids is not None):
-            yield from self._in_parts(one, other, kinds)
-        elif ids is None:
-            for some in _streamed(_joining(one, other, self.on, self.right_on, how)):
-                yield _typed(some, kinds)
-        else:
-            for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
-                yield _typed(ids.joined(some, self.on[0], is_outer=how == "left"), kinds)
-
-    def _is_small(self, one: Any, other: Any, *, has_ids: bool) -> bool:
-        """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
-        widths = [_widths(side).max() or 0 for side in (one, other)]
-        most = SLACK * self.block_bytes
-        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * sum(widths) <= most:
-            return True
-        keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
-        rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
-
-    def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
-        """Yield the result for some rows of the left side after the other, and then what only the right side has."""
-        how, names = HOW[self.how], [str(number) for number in range(len(self.on))]
-
-        def keys(side: Any, own: Sequence[str]) -> Any:
-            return side.select(pl.col(key).alias(name) for key, name in zip(own, names, strict=True))
-
-        def made(some: Any, others: Any, is_paired: bool) -> Any:
-            if is_paired and how in ("right", "full"):
-                others = _joined(others, some, self.right_on, self.on, "semi")
-            return _table(_joined(some, others, self.on, self.right_on, how), kinds)
-
-        own, others = _widths(one), _widths(other)
-        told = keys(other, self.right_on).with_columns(size=others).group_by(names).agg(pl.len(), pl.sum("size"))
-        found = _joined(keys(one, self.on), told, names, names, "left")
-        rows = found["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
-        sizes = rows * own + found["size"].fill_null(rows * (others.min() or 0))
-        del told, found
-        for start, count in self._spans(sizes):
-            yield Later(rows.slice(start, count).sum(), functools.partial(made, one.slice(start, count), other, True))
-        if how in ("right", "full"):
-            alone = _joined(other, one, self.right_on, self.on, "anti")
-            for start, count in self._spans(_widths(alone) + (own.min() or 0)):
-                yield Later(count, functools.partial(made, one.clear(), alone.slice(start, count), False))
-
-    def _spans(self, sizes: Any) -> Iterator[tuple[int, int]]:
-        """Yield (first row, rows) of parts with half a block each, from the bytes of all rows; one at least."""
-        shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
-        for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
-            yield start, end - start
-
-
-def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
-    return _joining(one, other, on, right_on, how).collect()  # lazy, it takes half the time of DataFrame.join
-
-
-def _joining(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
-    """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
-    is_filter = how in ("semi", "anti")
-    facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
-    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts)
-
-
-def _streamed(query: Any) -> Iterator[Any]:
-    """Yield the rows of a lazy frame in parts, one at least: steps that keep little of them never hold them all."""
-    some = None
-    for some in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
-        yield some
-    if some is None:  # no rows, or a version of polars as `read_parquet` describes
-        yield query.collect()
-
-
-def _typed(frame: Any, kinds: dict[str, Any]) -> Any:
-    """Return a frame as it is, or as a table if it has types that polars does not keep."""
-    return _table(frame, kinds) if kinds else frame
-
-
-def _widths(frame: Any) -> Any:
-    """Return the bytes of each row, about: texts and bytes as long as they are, lists as they are on average."""
-    texts = [name for name, kind in frame.schema.items() if kind in (pl.String, pl.Binary)]
-    usual = frame.drop(texts).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
-    widths = pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True)
-    for name in texts:
-        cells = frame[name]
-        widths += (cells.str.len_bytes() if cells.dtype == pl.String else cells.bin.size()).fill_null(0)
-    return widths

@@ -1,0 +1,236 @@
+"""Join two tables: with polars, or by an array if the keys of one are ids. A large result is made in parts."""
+
+import functools
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data.engine import blocks
+from zmesh.data.engine.imports.later import pl
+from zmesh.data.engine.kernels import as_frame, as_table, columns_with_nan, foreign_types
+from zmesh.data.engine.pieces import SLACK, Later
+
+HOW = {
+    "inner": "inner",
+    "left_outer": "left",
+    "right_outer": "right",
+    "full_outer": "full",
+    "left_semi": "semi",
+    "left_anti": "anti",
+    "right_semi": "semi",
+    "right_anti": "anti",
+}
+STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
+SPREAD_MAX = 8  # numbers between the least and the greatest id, for each row: the array has a place for each
+
+
+def _plain_type(kind: Any) -> Any:
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return blocks.USUAL.get(kind, kind)
+
+
+def _cast(table: Any, name: str, kind: Any) -> Any:
+    if table[name].type == kind:
+        return table
+    return table.set_column(table.column_names.index(name), name, table[name].cast(kind))
+
+
+def _without_nan(frame: Any, names: Sequence[str]) -> Any:
+    """Return a frame with null for NaN in some columns."""
+    found = columns_with_nan(frame.select(list({*names})))
+    return frame.with_columns(pl.col(found).fill_nan(None)) if found else frame
+
+
+def distinct(table: Any, keys: Sequence[str]) -> Any:
+    """Return the columns of the keys, with a row for each key."""
+    blocks.check_columns(table, keys)
+    table = table.select(list(dict.fromkeys(keys)))
+    return as_table(as_frame(table).unique(maintain_order=True), foreign_types(table))
+
+
+@dataclass(frozen=True)
+class Ids:
+    """A frame whose keys are ids: whole numbers that lie close together, each once.
+
+    An array says in which row each id is. The hash table of polars would take ten times its room, in each task that
+    joins with the frame. Source: the perfect hash join of DuckDB.
+
+    Attributes:
+        others: its columns, but for the key; each is one chunk, or polars would make it one for each look.
+        least: of the ids.
+        rows: (greatest - least + 1,) int32: the row of each id; -1 if there is none.
+    """
+
+    others: Any
+    least: int
+    rows: Any
+
+    @classmethod
+    def of(cls, frame: Any, key: str) -> "Ids | None":
+        """Return the ids of a frame; None if its keys are none."""
+        keys = frame[key]
+        if keys.dtype not in (pl.Int32, pl.Int64) or keys.null_count() or not 0 < len(keys) < 2**31:
+            return None
+        least, most = keys.min(), keys.max()
+        if most - least >= SPREAD_MAX * len(keys):
+            return None
+        rows = np.full(most - least + 1, -1, "int32")
+        rows[np.subtract(keys.to_numpy(), least, dtype="int64")] = np.arange(len(keys), dtype="int32")
+        if np.count_nonzero(rows >= 0) < len(keys):
+            return None
+        return cls(frame.drop(key).rechunk(), least, rows)
+
+    def joined(self, left: Any, key: str, *, is_outer: bool) -> Any:
+        """Return the rows of a frame with the columns of their partners. `is_outer`: also those that have none."""
+        keys = left[key]
+        ids = keys.fill_null(self.least).to_numpy().astype("int64", copy=False)
+        is_near = (ids >= self.least) & (ids <= self.least + len(self.rows) - 1) & keys.is_not_null().to_numpy()
+        found = np.where(is_near, self.rows.take(ids - self.least, mode="clip"), -1)
+        places = pl.Series(found).cast(pl.UInt32, strict=False)  # null for -1
+        if places.null_count() and not is_outer:
+            left, places = left.filter(places.is_not_null()), places.drop_nulls()
+        return left.hstack([one.gather(places) for one in self.others.get_columns()])
+
+
+@dataclass(frozen=True)
+class Join:
+    """Joins two tables where their keys are equal; null and NaN are equal to nothing.
+
+    Attributes:
+        how: one of HOW.
+        suffixes: of the other columns that both sides have.
+        block_bytes: what is much larger than this is made in parts.
+    """
+
+    how: str
+    on: Sequence[str]
+    right_on: Sequence[str]
+    suffixes: tuple[str | None, str | None]
+    block_bytes: int
+
+    def of(self, left: Any, right: Any, *, only_pairs: bool = False) -> Iterator[Any]:
+        """Yield the rows, as tables, frames or `Later`.
+
+        Args:
+            only_pairs: leave out rows without a partner, also in an outer join: other tables may have one.
+
+        Raises:
+            ValueError: other columns have the same name, and there is no suffix.
+            SchemaError: the types of two keys do not fit together.
+        """
+        left, right = blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)
+        blocks.check_columns(left, self.on)
+        blocks.check_columns(right, self.right_on)
+        for here, there in zip(self.on, self.right_on, strict=True):
+            types = _plain_type(left[here].type), _plain_type(right[there].type)
+            kind = blocks.wider(here, *types, ("the left side of the join", "the right"))
+            left, right = _cast(left, here, kind), _cast(right, there, kind)
+        one, other = _without_nan(as_frame(left), self.on), _without_nan(as_frame(right), self.right_on)
+        how = HOW[self.how]
+        if how in ("semi", "anti"):
+            if self.how.startswith("right_"):
+                yield as_table(_joined(other, one, self.right_on, self.on, how), foreign_types(right))
+            else:
+                yield _typed(_joined(one, other, self.on, self.right_on, how), foreign_types(left))
+            return
+        equal = [name for name in left.column_names if name in right.column_names and name not in self.right_on]
+        if equal and self.suffixes == (None, None):
+            raise ValueError(f"both sides of the join have {', '.join(equal)}: give left_suffix= or right_suffix=")
+        one = one.rename({name: f"{name}{self.suffixes[0] or ''}" for name in equal if name not in self.on})
+        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal})
+        kinds = foreign_types(left.rename_columns(one.columns), right.rename_columns(other.columns))
+        if only_pairs:
+            one = _joined(one, other, self.on, self.right_on, "semi")
+            other = _joined(other, one, self.right_on, self.on, "semi")
+        has_twice = {*one.columns} & {*other.columns} - {*self.right_on}  # polars gives these names a suffix
+        is_plain = how in ("inner", "left") and len(self.on) == 1 and not has_twice
+        ids = Ids.of(other, self.right_on[0]) if is_plain else None
+        if not self._is_small(one, other, has_ids=ids is not None):
+            yield from self._in_parts(one, other, kinds)
+        elif ids is None:
+            for some in _streamed(_joining(one, other, self.on, self.right_on, how)):
+                yield _typed(some, kinds)
+        else:
+            for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
+                yield _typed(ids.joined(some, self.on[0], is_outer=how == "left"), kinds)
+
+    def _is_small(self, one: Any, other: Any, *, has_ids: bool) -> bool:
+        """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
+        widths = [_widths(side).max() or 0 for side in (one, other)]
+        most = SLACK * self.block_bytes
+        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * sum(widths) <= most:
+            return True
+        keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
+        rows = len(one) + len(other) if HOW[self.how] != "inner" else max(len(one), len(other))
+        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
+
+    def _in_parts(self, one: Any, other: Any, kinds: dict[str, Any]) -> Iterator[Later]:
+        """Yield the result for some rows of the left side after the other, and then what only the right side has."""
+        how, names = HOW[self.how], [str(number) for number in range(len(self.on))]
+
+        def keys(side: Any, own: Sequence[str]) -> Any:
+            return side.select(pl.col(key).alias(name) for key, name in zip(own, names, strict=True))
+
+        def made(some: Any, others: Any, is_paired: bool) -> Any:
+            if is_paired and how in ("right", "full"):
+                others = _joined(others, some, self.right_on, self.on, "semi")
+            return as_table(_joined(some, others, self.on, self.right_on, how), kinds)
+
+        own, others = _widths(one), _widths(other)
+        told = keys(other, self.right_on).with_columns(size=others).group_by(names).agg(pl.len(), pl.sum("size"))
+        found = _joined(keys(one, self.on), told, names, names, "left")
+        rows = found["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
+        sizes = rows * own + found["size"].fill_null(rows * (others.min() or 0))
+        del told, found
+        for start, count in self._spans(sizes):
+            yield Later(rows.slice(start, count).sum(), functools.partial(made, one.slice(start, count), other, True))
+        if how in ("right", "full"):
+            alone = _joined(other, one, self.right_on, self.on, "anti")
+            for start, count in self._spans(_widths(alone) + (own.min() or 0)):
+                yield Later(count, functools.partial(made, one.clear(), alone.slice(start, count), False))
+
+    def _spans(self, sizes: Any) -> Iterator[tuple[int, int]]:
+        """Yield (first row, rows) of parts with half a block each, from the bytes of all rows; one at least."""
+        shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
+        for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
+            yield start, end - start
+
+
+def _joined(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+    return _joining(one, other, on, right_on, how).collect()  # lazy, it takes half the time of DataFrame.join
+
+
+def _joining(one: Any, other: Any, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+    """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
+    is_filter = how in ("semi", "anti")
+    facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
+    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts)
+
+
+def _streamed(query: Any) -> Iterator[Any]:
+    """Yield the rows of a lazy frame in parts, one at least: steps that keep little of them never hold them all."""
+    some = None
+    for some in query.collect_batches(chunk_size=STREAMED_ROWS) if hasattr(query, "collect_batches") else ():
+        yield some
+    if some is None:  # no rows, or a version of polars as `read_parquet` describes
+        yield query.collect()
+
+
+def _typed(frame: Any, kinds: dict[str, Any]) -> Any:
+    """Return a frame as it is, or as a table if it has types that polars does not keep."""
+    return as_table(frame, kinds) if kinds else frame
+
+
+def _widths(frame: Any) -> Any:
+    """Return the bytes of each row, about: texts and bytes as long as they are, lists as they are on average."""
+    texts = [name for name, kind in frame.schema.items() if kind in (pl.String, pl.Binary)]
+    usual = frame.drop(texts).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
+    widths = pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True)
+    for name in texts:
+        cells = frame[name]
+        widths += (cells.str.len_bytes() if cells.dtype == pl.String else cells.bin.size()).fill_null(0)
+    return widths
