@@ -107,6 +107,26 @@ def test_a_column_with_a_suffix_keeps_its_arrays_and_objects() -> None:
         side.join(data.from_items([{"id": "1"}]), "inner").count()
 
 
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [("right_outer", {"q_l": "left", "k_r": "right", "q": 1}), ("left_outer", {"k": 1, "q": "left", "k_r": "right"})],
+)
+def test_a_column_with_the_name_of_the_other_side_s_key_gets_no_suffix_but_those_given(how: str, expected: Any) -> None:
+    left, right = data.from_items([{"k": 1, "q": "left"}]), data.from_items([{"k": "right", "q": 1}])
+    assert left.join(right, how, on="k", right_on="q", left_suffix="_l", right_suffix="_r").take_all() == [expected]
+
+
+@pytest.mark.parametrize(("late", "expected"), [("007", "007"), ("0.5", 0.5), ("70", 70)])
+def test_codes_keep_their_zeros_in_a_column_of_csv_that_begins_empty(
+    tmp_path: pathlib.Path, late: str, expected: Any
+) -> None:
+    (tmp_path / "a.csv").write_text("id,code\n" + "1,\n" * 200_000 + f"2,{late}\n3\n")
+    read = data.read_csv(tmp_path, override_num_blocks=2, on_error="skip")
+    assert read.unique("code") == [expected, None]
+    assert read.count() == 200_001
+    assert len(read.errors()) == 1
+
+
 def test_concurrency_is_least_most_and_first_number_of_actors(capsys: pytest.CaptureFixture[str]) -> None:
     class Same:
         def __call__(self, row: object) -> object:

@@ -137,11 +137,12 @@ class Join:
             else:
                 yield _typed(_joined(one, other, self.on, self.right_on, how), foreign_types(left))
             return
-        equal = [name for name in left.column_names if name in right.column_names and name not in self.right_on]
+        gone = {*self.right_on} & {*self.on} if how == "right" else self.right_on  # a right join keeps the right keys
+        equal = [name for name in left.column_names if name in right.column_names and name not in gone]
         if equal and self.suffixes == (None, None):
             raise ValueError(f"both sides of the join have {', '.join(equal)}: give left_suffix= or right_suffix=")
         one = one.rename({name: f"{name}{self.suffixes[0] or ''}" for name in equal if name not in self.on})
-        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal})
+        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal if name not in self.right_on})
         kinds = foreign_types(left.rename_columns(one.columns), right.rename_columns(other.columns))
         if only_pairs:
             one = _joined(one, other, self.on, self.right_on, "semi")
@@ -160,7 +161,7 @@ class Join:
 
     def _is_small(self, one: Any, other: Any, *, has_ids: bool) -> bool:
         """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
-        widths = [_widths(side).max() or 0 for side in (one, other)]
+        widths = [_widest(side) for side in (one, other)]
         most = SLACK * self.block_bytes
         if (len(one) + 1) * (1 if has_ids else len(other) + 1) * sum(widths) <= most:
             return True
@@ -225,12 +226,20 @@ def _typed(frame: Any, kinds: dict[str, Any]) -> Any:
     return as_table(frame, kinds) if kinds else frame
 
 
+def _lengths(frame: Any) -> tuple[int, list[Any]]:
+    """Return the bytes that each row has, with lists as they are on average, and those of its texts and bytes."""
+    texts = [one for one in frame.get_columns() if one.dtype in (pl.String, pl.Binary)]
+    usual = frame.drop([one.name for one in texts]).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
+    return usual, [one.str.len_bytes() if one.dtype == pl.String else one.bin.size() for one in texts]
+
+
 def _widths(frame: Any) -> Any:
-    """Return the bytes of each row, about: texts and bytes as long as they are, lists as they are on average."""
-    texts = [name for name, kind in frame.schema.items() if kind in (pl.String, pl.Binary)]
-    usual = frame.drop(texts).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
-    widths = pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True)
-    for name in texts:
-        cells = frame[name]
-        widths += (cells.str.len_bytes() if cells.dtype == pl.String else cells.bin.size()).fill_null(0)
-    return widths
+    """Return the bytes of each row, about."""
+    usual, lengths = _lengths(frame)
+    return sum((one.fill_null(0) for one in lengths), pl.repeat(usual, len(frame), dtype=pl.Int64, eager=True))
+
+
+def _widest(frame: Any) -> int:
+    """Return the bytes that no row exceeds, about."""
+    usual, lengths = _lengths(frame)
+    return usual + sum(one.max() or 0 for one in lengths)

@@ -52,6 +52,9 @@ def read(
 
     def parsed(text: bytes, converting: Any = converting) -> Any:
         table = _table(text, start, reading, parsing, converting)
+        late = [one.name for one in table.schema if kinds.get(one.name) == pa.null() and _is_number(one.type)]
+        if late:
+            table = _with_codes(table, late, partial(_table, text, start, reading), parsing, converting)
         return _as_at_first(table.rename_columns(blocks.unlike(table.column_names)), kinds, converting, file)
 
     table = None
@@ -147,6 +150,22 @@ def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any
     given, converting.column_types = converting.column_types, {}  # a value that is not of its type is found later
     found = _table(lines_of(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
     return pa.schema([(one.name, given.get(one.name, one.type)) for one in found])
+
+
+def _is_number(kind: Any) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind))
+
+
+def _with_codes(table: Any, late: list[str], parse: Callable[[Any, Any], Any], parsing: Any, converting: Any) -> Any:
+    """Return a part with texts in place of numbers such as 007, in columns of which the first rows tell no type."""
+    parsing, converting = copy.copy(parsing), copy.copy(converting)
+    parsing.invalid_row_handler = lambda row: "skip"  # these were noted
+    converting.column_types = converting.column_types | dict.fromkeys(late, pa.string())
+    texts = parse(parsing, converting)
+    for place, name in enumerate(texts.column_names):
+        if name in late and pc.any(pc.match_substring_regex(texts[place], r"^0\d")).as_py():
+            table = table.set_column(place, name, texts[place])
+    return table
 
 
 def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File) -> Any:
