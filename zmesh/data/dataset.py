@@ -238,8 +238,10 @@ class Dataset:
         """Sort by one or more columns. Missing values come last. Blocks begin at `boundaries` of the first key."""
         names = plan.names_in(self._node, key)
         falls = [descending] * len(names) if isinstance(descending, bool) else list(descending)
-        if not names or len(falls) != len(names):
-            raise ValueError(f"descending has {len(falls)} values for {len(names)} columns; sort needs one at least")
+        if not names:
+            raise ValueError("sort needs the name of one column at least")
+        if len(falls) != len(names):
+            raise ValueError(f"descending has {len(falls)} values for {len(names)} columns")
         sort, there = partial(columns.sort, names, falls), plan.names_known(self._node)
         by_itself = self._step(f"sort({', '.join(names)})", sort, names=there, whole=True, takes_frames=True)
         return by_itself._exchange("merge", partial(exchange.sort, names, falls, boundaries))
@@ -326,7 +328,7 @@ class Dataset:
         if known is not None:
             return known
         source = self._with(plan.narrowed(self._node, ()))
-        counted = source._step("count", columns.count, takes_frames=True)._noted(self)
+        counted = source._step("count", columns.count, takes_frames=True, reduces=True)._noted(self)
         return sum(sum(block.table()["rows"].to_pylist()) for block in counted if block.rows)
 
     # Take

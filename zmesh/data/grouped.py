@@ -42,7 +42,8 @@ class GroupedData:
         if not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows
             source = source._with(plan.narrowed(source._node, [*self._keys, *reads]))
         if is_partial:  # each block tells little, and only that is moved
-            source = source._step("aggregate", partial(columns.partial_aggregates, self._keys, aggs), takes_frames=True)
+            tell = partial(columns.partial_aggregates, self._keys, aggs)
+            source = source._step("aggregate", tell, takes_frames=True, reduces=not self._keys)
         make = partial(exchange.aggregated, self._keys, aggs, is_partial)
         return source._exchange("groupby", partial(exchange.by_hash, self._keys, self._parts, make), names=names)
 

@@ -224,8 +224,8 @@ def _of_shapes(values: Iterable[Any], kind: RaggedTensor) -> Any:
 
 def plain(table: Any) -> Any:
     """Return a table with Arrow's usual types in place of those that other engines prefer."""
-    schema = plain_schema(table.schema)
-    return table if table.schema.equals(schema) else table.cast(schema)
+    is_plain = all(_usual(kind) == kind for kind in table.schema.types)
+    return table if is_plain else table.cast(plain_schema(table.schema))
 
 
 def plain_schema(schema: Any) -> Any:
@@ -234,6 +234,8 @@ def plain_schema(schema: Any) -> Any:
 
 
 def _usual(kind: Any) -> Any:
+    if kind.id in without_pandas.DTYPES:  # the hash of a type is that of its text, which takes long to make
+        return kind
     if pa.types.is_struct(kind):
         return pa.struct([pa.field(field.name, _usual(field.type)) for field in kind])
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
@@ -580,6 +582,7 @@ def in_sizes(
 
 def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
     """Return `parts` tables; `place` is an array with the number of the table for each row."""
+    place = place.astype(np.min_scalar_type(parts))  # up to 16 bits numpy sorts by radix
     order = np.argsort(place, kind="stable")
     ends = np.searchsorted(place[order], np.arange(parts + 1))
     moved = table.take(without_pandas.array(order))

@@ -48,7 +48,7 @@ class Task:
         reads: the piece comes from a source, and may become several blocks.
         is_shifted: earlier steps have left out or added rows, so that the number of a row is not that in the file.
         first: rows of the input of the chain that come before the piece; None if that is not known.
-        is_once: no other task can go on with the piece; see Piece.
+        is_once, has_batches: see Piece.
         block_bytes: with so many the block is complete, and another task does the rest.
         most_bytes: what is larger than this is cut to `block_bytes`.
         share: of a step that wants all rows at once: how often it was called before, as they were too many.
@@ -62,6 +62,7 @@ class Task:
     is_shifted: bool = False
     first: int | None = None
     is_once: bool = False
+    has_batches: bool = False
     block_bytes: int = 1
     most_bytes: int = 1
     share: int = 0
@@ -94,6 +95,7 @@ class Step:
         whole: it gets all rows of a block in one table.
         keeps_rows: it gives as many rows as it gets.
         takes_frames: it takes what `kernels` return, too.
+        reduces: it gives a few numbers for each table.
     """
 
     name: str
@@ -101,6 +103,7 @@ class Step:
     whole: bool = False
     keeps_rows: bool = False
     takes_frames: bool = False
+    reduces: bool = False
 
     def apply(self, tables: Iterable[Any], task: Task) -> Iterator[Any]:
         """Yield what the step makes of the tables."""
@@ -447,7 +450,10 @@ def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | 
     for before, step in zip([None, *steps], steps, strict=False):
         # A key that only some rows of a function have is a column of their block, but not of each share.
         is_uneven = isinstance(before, Rows) and before.kind != FILTER and not step.is_users and rows_max is None
-        stream = source.gathered(stream) if step.gathers or is_uneven else stream
+        if before is None and task.has_batches:
+            stream = (batch for table in source for batch in source.gathered([table]))
+        elif step.gathers or is_uneven:
+            stream = source.gathered(stream)
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
         task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, stream)

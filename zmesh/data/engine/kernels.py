@@ -276,6 +276,8 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     _check_values(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
     if not (len(table) or keys):
         return pa.table({})
+    if not keys and (sums := _sums(table, aggregates)):
+        return pa.table(sums)
     frame = as_frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
     wanted, with_nan = [], columns_with_nan(frame)
     for number, one in enumerate(aggregates):
@@ -291,6 +293,29 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
                 told["like"] = value.first()  # the mean is a time, too
         wanted += [told_value.alias(f"{number}.{what}") for what, told_value in told.items()]
     return as_table(_grouped(frame, keys, wanted) if keys else frame.select(wanted))
+
+
+def _sums(table: Any, aggregates: Sequence[Any]) -> dict[str, Any] | None:
+    """Return the columns of `partial` for sums and means of all rows of a table; None if it is not that simple.
+
+    numpy needs a quarter of the time that the way to polars, its query and the way back take.
+    """
+    found: dict[str, Any] = {}
+    for number, one in enumerate(aggregates):
+        if not isinstance(table, pa.Table) or one.kind not in ("sum", "mean") or not one.ignore_nulls:
+            return None
+        cells = table[one.on]
+        own = without_pandas.DTYPES.get(cells.type.id)
+        if own is None or own.kind == "u" or cells.null_count:
+            return None
+        dtype = "int64" if one.kind == "sum" and own.kind == "i" else "float64"
+        with np.errstate(all="ignore"):
+            each = [without_pandas.to_numpy(chunk).sum(dtype=dtype) for chunk in cells.chunks if len(chunk)]
+            total = np.sum(each, keepdims=True)
+        if np.isnan(total[0]):
+            return None
+        found |= {f"{number}.count": np.array([len(table)], "uint32"), f"{number}.sum": total}
+    return {name: without_pandas.array(values) for name, values in found.items()}
 
 
 def _counted(table: Any) -> Any:

@@ -66,6 +66,7 @@ class Piece:
         bytes: about as many as it will yield; 0 if that is not known.
         where: the file or whatever else it is, for errors.
         is_once: called again, `make` may yield the rows in another order: one task must take all.
+        has_batches: the first function gets each table that it yields by itself; see `Sizes.batches_bytes`.
     """
 
     make: Callable[..., Iterable[Any]]
@@ -74,6 +75,7 @@ class Piece:
     bytes: int = 0
     where: str = ""
     is_once: bool = False
+    has_batches: bool = False
 
     @classmethod
     def of(cls, block: Block) -> "Piece":
@@ -103,6 +105,8 @@ class Sizes:
         batch: rows that the first function of the user gets at once.
         places: there should be so many pieces at least, as a function may take long for each row.
         sees_blocks: it shows where blocks end, as to a function that gets all of one.
+        batches_bytes: in place of `usual_bytes`, for a source whose tables are large enough to be a batch each, which
+            spares the copy that puts them together. 0: the first step is no function that takes batches as they come.
     """
 
     cpus: int
@@ -111,6 +115,7 @@ class Sizes:
     batch: int
     places: int
     sees_blocks: bool
+    batches_bytes: int
 
 
 def fitting(blocks: Iterator[Block]) -> Iterator[Block]:

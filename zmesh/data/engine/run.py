@@ -34,6 +34,7 @@ NEEDED = (*FOR_KERNELS, "pandas", "pyarrow.pandas_compat")
 AHEAD = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
 RETRIES = 3  # of a call whose actor died, as of a task: there may be a batch at which each actor dies
 PIECE_BYTES = 8 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
+REDUCED_PIECE_BYTES = 32 << 20  # if a task needs several times a batch only, and keeps next to nothing of it
 LARGE_PIECE_BYTES = 64 << 20  # for what becomes files, or is cut into parts: of both there should be few
 PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
 STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
@@ -168,7 +169,12 @@ def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
     are_large = any(step.whole for step in steps) or (may_be_few and not steps)
     batch = next((chain.least_rows for chain in line if chain.least_rows), 1)
     are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
-    return Sizes(settings.cpus, most if are_large else min(PIECE_BYTES, most), most, batch, places, are_seen)
+    usual = most if are_large else min(PIECE_BYTES, most)
+    first, *others = line[0].steps or (None,)
+    batches = usual if first is not None and first.is_users and first.gathers else 0
+    if batches and others and others[-1].reduces and not any(step.is_users for step in others):
+        batches = max(usual, min(REDUCED_PIECE_BYTES, most))
+    return Sizes(settings.cpus, usual, most, batch, places, are_seen, batches)
 
 
 def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
@@ -413,7 +419,7 @@ class _Run:
             parts, refs = parts_of(items)
             task = chains.Task(
                 start.number, start.part, start.row, items[0].where, not refs, first=start.first,
-                is_once=items[0].is_once, block_bytes=self._settings.block_bytes,
+                is_once=items[0].is_once, has_batches=items[0].has_batches, block_bytes=self._settings.block_bytes,
                 most_bytes=self._settings.most_bytes(sum(item.bytes for item in items)),
             )  # fmt: skip
             block, made = self._workers[start.stage].submit(parts, task, refs)

@@ -5,6 +5,7 @@ A large file is cut into pieces: parquet by its row groups, texts at the ends of
 
 import copy
 import io
+import itertools
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -310,6 +311,7 @@ class Parquet:
         keep: an expression: row groups in which it is true for no row, as their footer says, are left out.
         wanted: how many pieces; 0: as their size asks for.
         fits: the schema that the rows of all files get; None: each file has its own.
+        by_group: each row group is a table by itself.
         names: of the columns, filled in when the footers of all files have been read.
     """
 
@@ -318,6 +320,7 @@ class Parquet:
     keep: Any = None
     wanted: int = 0
     fits: Any = None
+    by_group: bool = False
     names: list[str] = field(default_factory=list, init=False)
 
     def count(self) -> int:
@@ -343,8 +346,11 @@ class Parquet:
             own = [
                 (file, pa.schema([]) if footer is None else footer.schema.to_arrow_schema()) for file, footer in footers
             ]
-            schemas = [_extended(blocks.plain_schema(schema), file) for file, schema in own]
-            merged = blocks.union(schemas, [file.path for file in self.files])
+            # Most files are like the one before them.
+            runs = itertools.groupby(own, lambda one: (one[1], one[0].extra))
+            unlike = [next(run) for _, run in runs]
+            schemas = [_extended(blocks.plain_schema(schema), file) for file, schema in unlike]
+            merged = blocks.union(schemas, [file.path for file, _ in unlike])
         if self.columns is not None:
             merged = pa.schema([merged.field(name) for name in self._names(merged.names)])
         if len(self.files) <= FOOTERS_MAX:
@@ -364,7 +370,9 @@ class Parquet:
             return pieces(source.read_file, "parquet", self.files, self.wanted, sizes)
         footers = [(file, _footer(file)) for file in self.files]
         groups = [(file, *group) for file, footer in footers for group in self._groups(footer)]
-        each = _piece_bytes(sum(group[3] for group in groups), self.wanted, sizes)
+        total = sum(group[3] for group in groups)
+        by_group = bool(sizes.batches_bytes) and not self.wanted and total >= LEAST_BYTES * len(groups)
+        each = _piece_bytes(total, self.wanted, replace(sizes, usual_bytes=sizes.batches_bytes) if by_group else sizes)
         together: list[list[Any]] = []
         full = 0.0
         for group in groups:
@@ -373,23 +381,25 @@ class Parquet:
                 full = 0.0
             together[-1].append(group)
             full += group[3]
-        source = replace(self, files=(), fits=self._schema(footers))
+        source = replace(self, files=(), fits=self._schema(footers), by_group=by_group)
         return [source._piece(some) for some in together]
 
     def _groups(self, footer: Any) -> list[tuple[int, int, int, int]]:
         """Return (number, rows, bytes in memory, number of the first row) of each row group."""
         found_ = []
         end = 0
+        paths = [] if footer is None else [one.path for one in footer.schema]
+        wanted = [n for n, path in enumerate(paths) if self.columns is None or path.partition(".")[0] in self.columns]
         for number in range(footer.num_row_groups if footer is not None else 0):
             group = footer.row_group(number)
             first, end = end, end + group.num_rows
-            columns = [group.column(index) for index in range(group.num_columns)]
-            if self.keep is not None and not self.keep.may_hold({one.path_in_schema: _bounds(one) for one in columns}):
+            if self.keep is not None and not self.keep.may_hold(
+                {path: _bounds(group.column(n)) for n, path in enumerate(paths)}
+            ):
                 continue
             sizes = [
                 max(one.total_uncompressed_size, one.num_values * WIDTHS.get(one.physical_type, 8))
-                for one in columns
-                if self.columns is None or one.path_in_schema.partition(".")[0] in self.columns
+                for one in map(group.column, wanted)
             ]
             found_.append((number, group.num_rows, sum(sizes), first))
         if not found_:  # a file without rows has a schema; of a broken one a task notes the error
@@ -402,7 +412,8 @@ class Parquet:
             by_file.setdefault(file.path, (file, first, []))[2].append(number)
         files = tuple((file, first, tuple(numbers)) for file, first, numbers in by_file.values())
         rows, size = (sum(group[index] for group in groups) for index in (2, 3))
-        return Piece(partial(self.read, files), (), rows, size, _named([file for file, _, _ in files]))
+        where = _named([file for file, _, _ in files])
+        return Piece(partial(self.read, files), (), rows, size, where, has_batches=self.by_group)
 
     def read(self, files: Sequence[tuple[File, int, Sequence[int] | None]]) -> Iterator[Any]:
         """Yield the tables of row groups: (file, number of their first row, numbers of the groups; None: all) each."""
@@ -422,23 +433,31 @@ class Parquet:
     def _read(self, numbers: Sequence[int] | None, file: File) -> Iterator[Any]:
         with file.filesystem.open_input_file(file.path) as stream:
             reader = pq.ParquetFile(stream)
-            there = reader.schema_arrow.names
-            columns = None if self.columns is None else [one for one in self.columns if one in there]
-            groups = [group[0] for group in self._groups(reader.metadata)] if numbers is None else numbers
+            schema, footer = reader.schema_arrow, reader.metadata
+            columns = None if self.columns is None else [one for one in self.columns if one in schema.names]
+            groups = [group[0] for group in self._groups(footer)] if numbers is None else numbers
             wanted = [number for number in groups if number != NO_GROUP]
+            lengths = [footer.row_group(number).num_rows for number in range(max(wanted, default=-1) + 1)]
             table = None
             if isinstance(file.filesystem, fs.LocalFileSystem) and wanted and columns != []:
-                table = _by_polars(file.path, reader, wanted, columns)
+                table = _by_polars(file.path, schema, lengths, wanted, columns)
             if table is None:
                 try:
                     table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
                 except (pa.ArrowException, OSError):
                     table = _whole_groups(file, reader, wanted, columns)
-            elif file.extra or not pa.schema([reader.schema_arrow.field(one) for one in table.columns]).equals(
-                self.fits
-            ):
+            elif file.extra or not pa.schema([schema.field(one) for one in table.columns]).equals(self.fits):
                 table = kernels.as_table(table)
-            yield table
+        yield from _cut(table, [lengths[number] for number in wanted]) if self.by_group else (table,)
+
+
+def _cut(table: Any, lengths: Sequence[int]) -> Iterator[Any]:
+    """Yield the row groups of a table, which have so many rows; all of it if a broken one was left out."""
+    if sum(lengths) != len(table):
+        yield table
+        return
+    for end, rows in zip(itertools.accumulate(lengths), lengths, strict=True):
+        yield table.slice(end - rows, rows)
 
 
 def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
@@ -455,12 +474,15 @@ def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Seque
     return blocks.unite(tables)
 
 
-def _by_polars(path: str, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
-    """Return a frame of row groups, which polars reads in half the time. None if it might give other types."""
-    kinds = [one.type for one in reader.schema_arrow if columns is None or one.name in columns]
+def _by_polars(path: str, schema: Any, rows: list[int], groups: Sequence[int], columns: Sequence[str] | None) -> Any:
+    """Return a frame of row groups, which polars reads in half the time. None if it might give other types.
+
+    Args:
+        rows: of each group of the file, up to the last that is wanted.
+    """
+    kinds = [one.type for one in schema if columns is None or one.name in columns]
     if not all(kind in AS_IN_POLARS for kind in kinds) or groups[-1] - groups[0] != len(groups) - 1:
         return None
-    rows = [reader.metadata.row_group(number).num_rows for number in range(groups[-1] + 1)]
     return kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]))
 
 

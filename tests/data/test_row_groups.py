@@ -1,0 +1,76 @@
+"""A function without `batch_size` gets large row groups of parquet one by one, whatever follows it."""
+
+import pathlib
+from typing import Any
+
+import numpy as np
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
+pa = pytest.importorskip("pyarrow", reason='needs pyarrow: pip install "zmesh[data]"')
+pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+
+from pyarrow import parquet  # noqa: E402
+
+from zmesh import data  # noqa: E402
+
+FILES = 12
+LENGTHS = [200_000, 200_000, 20_000]  # of the row groups of a file
+ROWS = sum(LENGTHS)
+
+
+@pytest.fixture(scope="module", params=["int64", "duration[s]"], ids=["by polars", "by Arrow"])
+def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> pathlib.Path:
+    made = tmp_path_factory.mktemp("groups")
+    for number in range(FILES):
+        ids = pa.array(np.arange(ROWS) + number * ROWS).cast(request.param)
+        parquet.write_table(pa.table({"id": ids}), made / f"{number:02}.parquet", row_group_size=LENGTHS[0])
+    return made
+
+
+def told(batch: Any) -> Any:
+    return {"rows": [len(batch["id"])], "first": batch["id"][:1].astype("int64")}
+
+
+def test_the_batches_are_the_same_for_take_count_sum_and_write(folder: pathlib.Path, tmp_path: pathlib.Path) -> None:
+    seen = data.read_parquet(folder).map_batches(told)
+    lengths = LENGTHS * FILES
+    firsts = np.cumsum([0, *lengths[:-1]]).tolist()
+    expected = [{"rows": rows, "first": first} for rows, first in zip(lengths, firsts, strict=True)]
+    assert seen.take_all() == expected
+    assert seen.count() == len(expected)
+    assert seen.sum("first") == sum(firsts)
+    seen.write_parquet(tmp_path)
+    assert data.read_parquet(tmp_path).take_all() == expected
+
+
+def test_batch_size_and_override_num_blocks_go_before_row_groups(folder: pathlib.Path) -> None:
+    file = folder / "00.parquet"
+    assert data.read_parquet(file, override_num_blocks=1).map_batches(told).unique("rows") == [ROWS]
+    assert data.read_parquet(file).map_batches(told, batch_size=ROWS).unique("rows") == [ROWS]
+
+
+def test_small_row_groups_are_put_together(tmp_path: pathlib.Path) -> None:
+    parquet.write_table(pa.table({"id": range(1000)}), tmp_path / "a.parquet", row_group_size=10)
+    assert data.read_parquet(tmp_path).map_batches(told).take_all() == [{"rows": 1000, "first": 0}]
+
+
+def test_an_error_names_the_file_and_the_first_row_of_the_group(folder: pathlib.Path) -> None:
+    def failing(batch: Any) -> Any:
+        if told(batch)["first"] == 7 * ROWS + LENGTHS[0]:
+            raise ValueError("odd")
+        return batch
+
+    with pytest.raises(ValueError, match=r"from row 200,000 of .*07\.parquet"):
+        data.read_parquet(folder).map_batches(failing).count()
+    assert data.read_parquet(folder).map_batches(failing, on_error="skip").count() == FILES * ROWS - LENGTHS[1]
+
+
+def test_a_task_whose_block_is_full_stops_between_two_groups(
+    folder: pathlib.Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 8 << 20)
+    wide = data.read_parquet(folder).map_batches(lambda batch: dict.fromkeys("abcdef", batch["id"].astype("int64")))
+    found = [batch["f"].copy() for batch in wide.iter_batches(batch_size=None)]
+    assert max(map(len, found)) < 2 * LENGTHS[0]
+    assert np.array_equal(np.concatenate(found), np.arange(FILES * ROWS))
