@@ -439,6 +439,20 @@ def test_the_picture_shows_none_as_a_value_of_a_parameter() -> None:
     assert {label.get_text() for label in results.plot().axes[1].get_xticklabels()} == {"None", "5"}
 
 
+@pytest.mark.slow  # as above
+def test_the_picture_tells_closures_of_one_name_apart() -> None:
+    pytest.importorskip("matplotlib")
+
+    def made(factor: int) -> Any:
+        def times(value: int) -> int:
+            return factor * value
+
+        return times
+
+    results = tune.minimize(lambda config: config["f"](1), {"f": tune.grid_search([made(2), made(3), abs])})
+    assert {label.get_text() for label in results.plot().axes[1].get_xticklabels()} == {"times(2)", "times(3)", "abs"}
+
+
 def test_a_result_from_a_path_has_the_best_checkpoints_that_fit_gave() -> None:
     def train(config: dict[str, Any]) -> None:
         for loss in (2, 1, 3, 4):

@@ -119,9 +119,12 @@ def _png(figure: "Figure") -> bytes:
 
 
 def _called(value: Any) -> str:
-    """Return a value as a text; a function or class by its name, if it has one."""
+    """Return a value as a text; a function or class by its name if it has one, a closure with what it holds."""
     name = getattr(value, "__name__", "<lambda>")
-    return str(value if name == "<lambda>" else name)
+    if name == "<lambda>":
+        return str(value)
+    cells = getattr(value, "__closure__", None) if "<locals>" in getattr(value, "__qualname__", "") else None
+    return f"{name}({', '.join(str(cell.cell_contents) for cell in cells)})" if cells else str(name)
 
 
 def _short(value: Any) -> str:
