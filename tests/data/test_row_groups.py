@@ -44,6 +44,25 @@ def test_the_batches_are_the_same_for_take_count_sum_and_write(folder: pathlib.P
     assert data.read_parquet(tmp_path).take_all() == expected
 
 
+class Told:
+    def __call__(self, batch: Any) -> Any:
+        return told(batch)
+
+
+@pytest.mark.parametrize("way", ["a class", "a second function", "small groups"])
+def test_batches_that_are_put_together_are_the_same_for_take_count_and_write(tmp_path: pathlib.Path, way: str) -> None:
+    rows = 20_000 if way == "small groups" else 200_000
+    wide = pa.table(dict.fromkeys(["id", *"abcdefg"], np.zeros(2_400_000, "int64")))
+    parquet.write_table(wide, tmp_path / "a.parquet", row_group_size=rows // 4)
+    source = data.read_parquet(tmp_path / "a.parquet")
+    source = source.map_batches(lambda batch: batch) if way == "a second function" else source
+    seen = source.map_batches(Told, concurrency=1) if way == "a class" else source.map_batches(told)
+    seen.write_parquet(tmp_path / "out")
+    found = seen.take_all()
+    assert data.read_parquet(tmp_path / "out").take_all() == found
+    assert seen.count() == len(found)
+
+
 def test_batch_size_and_override_num_blocks_go_before_row_groups(folder: pathlib.Path) -> None:
     file = folder / "00.parquet"
     assert data.read_parquet(file, override_num_blocks=1).map_batches(told).unique("rows") == [ROWS]

@@ -169,11 +169,14 @@ def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
     are_large = any(step.whole for step in steps) or (may_be_few and not steps)
     batch = next((chain.least_rows for chain in line if chain.least_rows), 1)
     are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
-    usual = most if are_large else min(PIECE_BYTES, most)
-    first, *others = line[0].steps or (None,)
-    batches = usual if first is not None and first.is_users and first.gathers else 0
-    if batches and others and others[-1].reduces and not any(step.is_users for step in others):
-        batches = max(usual, min(REDUCED_PIECE_BYTES, most))
+    # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.
+    takers = [step for step in steps if step.is_users and step.gathers]
+    usual = most if are_large and not takers else min(PIECE_BYTES, most)
+    batches = usual if takers and line[0].steps and takers[0] is steps[0] else 0
+    if batches and len(takers) == 1 and are_large:
+        batches = most
+    elif batches and steps[-1].reduces and not any(step.is_users for step in steps[1:]):
+        batches = min(REDUCED_PIECE_BYTES, most)
     return Sizes(settings.cpus, usual, most, batch, places, are_seen, batches)
 
 
