@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import decimal
 import functools
 import gzip
 import pathlib
@@ -125,6 +126,34 @@ def test_codes_keep_their_zeros_in_a_column_of_csv_that_begins_empty(
     assert read.unique("code") == [expected, None]
     assert read.count() == 200_001
     assert len(read.errors()) == 1
+
+
+@pytest.mark.parametrize(("mark", "kept"), [("", "NA"), ("NA", "null")])
+def test_only_what_stands_for_nothing_in_the_first_rows_of_csv_does_so_later(
+    tmp_path: pathlib.Path, mark: str, kept: str
+) -> None:
+    (tmp_path / "a.csv").write_text("id,land\n" + f"1,{mark}\n" * 200_000 + f"2,land\n3,{kept}\n4,{mark}\n")
+    late = data.read_csv(tmp_path, override_num_blocks=2).filter(expr=col("id") > 1)
+    assert [row["land"] for row in late.take_all()] == ["land", kept, None]
+
+
+@pytest.mark.parametrize(("batch_format", "name"), [("pandas", "dict"), ("pandas", "list"), ("numpy", "dict")])
+def test_large_numbers_beside_nulls_in_dicts_and_lists_keep_their_digits(batch_format: str, name: str) -> None:
+    large = 2**60 + 1
+    rows = [{name: cell} for cell in ([{"a": large}, {"a": None}] if name == "dict" else [[large, None], [1]])]
+    source = data.from_items(rows, override_num_blocks=1)
+    assert source.map_batches(lambda batch: batch, batch_format=batch_format).take_all() == rows
+
+
+def test_decimals_of_unlike_scales_are_summed() -> None:
+    source = data.range(2, override_num_blocks=2).map(lambda row: {"v": decimal.Decimal(["1.5", "2.25"][row["id"]])})
+    assert source.sum("v") == decimal.Decimal("3.75")
+
+
+def test_a_number_that_no_float_holds_is_an_error_that_names_its_column() -> None:
+    source = data.from_items([{"v": 2**60 + 1}]).union(data.from_items([{"v": 0.5}]))
+    with pytest.raises(SchemaError, match="the column 'v' is double in other rows"):
+        source.take_batch()
 
 
 def test_concurrency_is_least_most_and_first_number_of_actors(capsys: pytest.CaptureFixture[str]) -> None:

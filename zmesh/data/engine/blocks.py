@@ -261,6 +261,9 @@ def to_batch(table: Any, batch_format: str | None, *, writable: bool = False) ->
         tensors = {
             name: list(to_numpy(one)) for name, one in columns.items() if is_ours(one.type) or _is_nested(one.type)
         }
+        for name, one in columns.items():
+            if name not in tensors and pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
+                tensors[name] = _one(one).to_pandas(integer_object_nulls=True).tolist()
         frame = table.drop_columns(list(tensors)).to_pandas(split_blocks=writable)
         for name, one in columns.items():
             if one.null_count and pa.types.is_integer(one.type):  # as floats, large ones would change
@@ -287,6 +290,8 @@ def to_numpy(chunks: Any) -> Any:
         for place, cell in enumerate(read(chunks)):
             cells[place] = cell
         return cells
+    if pa.types.is_struct(kind) and any(pa.types.is_integer(one.type) and one.null_count for one in chunks.flatten()):
+        return np.fromiter(chunks.to_pylist(), object, len(chunks))  # Arrow would make floats of all
     values = without_pandas.to_numpy(_one(chunks))
     if values.dtype == object and _is_nested(kind):
         for place, cell in enumerate(values):
@@ -475,7 +480,10 @@ def conform(table: Any, schema: Any) -> Any:
         elif is_ours(field.type) and table[field.name].type != field.type:
             columns.append(_widened(table[field.name], field.type))
         else:
-            columns.append(table[field.name].cast(field.type))
+            try:
+                columns.append(table[field.name].cast(field.type))
+            except pa.ArrowInvalid as error:
+                raise SchemaError(f"the column {field.name!r} is {field.type} in other rows: {error}") from None
     return pa.table(columns, schema=schema)
 
 
@@ -578,15 +586,6 @@ def in_sizes(
         count %= size
     if kept and (count or size is None) and not drop_last:
         yield unite(kept, places)
-
-
-def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
-    """Return `parts` tables; `place` is an array with the number of the table for each row."""
-    place = place.astype(np.min_scalar_type(parts))  # up to 16 bits numpy sorts by radix
-    order = np.argsort(place, kind="stable")
-    ends = np.searchsorted(place[order], np.arange(parts + 1))
-    moved = table.take(without_pandas.array(order))
-    return [moved.slice(start, end - start) for start, end in itertools.pairwise(ends)]
 
 
 def shown(row: Any) -> str:

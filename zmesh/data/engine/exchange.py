@@ -201,7 +201,7 @@ def _number(seed: Seed) -> int:
 
 def _dealt(seed: int, parts: int, table: Any, number: int) -> list[Any]:
     rng = np.random.default_rng((seed, number, 1))
-    return tables_.cut_by_place(table, rng.integers(0, parts, len(table)), parts)
+    return kernels.cut_by_place(table, rng.integers(0, parts, len(table)), parts)
 
 
 def _permuted(seed: tuple[int, ...], *tables: Any) -> Iterator[Any]:

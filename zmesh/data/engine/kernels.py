@@ -19,6 +19,8 @@ from zmesh.data.engine import blocks
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc, pl
 
+DIGITS_MAX = 38  # of a decimal in polars
+
 Key = tuple[Any, ...]  # the values of the key columns of a row
 
 
@@ -32,6 +34,8 @@ def as_frame(table: Any) -> Any:
             one = pa.chunked_array([chunk.storage for chunk in one.chunks], one.type.storage_type)
         elif pa.types.is_dictionary(one.type):  # in each block the numbers mean other words
             one = one.cast(one.type.value_type)
+        elif pa.types.is_decimal256(one.type):  # as blocks with unlike scales become
+            one = one.cast(pa.decimal128(DIGITS_MAX, one.type.scale))
         elif _has_offset(one.type):
             one = one.cast(pa.timestamp(one.type.unit, "UTC"))
         columns.append(one)
@@ -207,6 +211,15 @@ def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequ
 # Cut
 
 
+def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
+    """Return `parts` tables; `place` is an array with the number of the table for each row."""
+    place = place.astype(np.min_scalar_type(parts))  # up to 16 bits numpy sorts by radix
+    order = np.argsort(place, kind="stable")
+    ends = np.searchsorted(place[order], np.arange(parts + 1))
+    moved = table.take(without_pandas.array(order))
+    return [moved.slice(start, end - start) for start, end in itertools.pairwise(ends)]
+
+
 def cut_by_hash(table: Any, keys: Sequence[str], parts: int) -> list[Any]:
     """Return `parts` tables; equal keys are in the same one, whatever their numeric type."""
     if not len(table):
@@ -215,7 +228,7 @@ def cut_by_hash(table: Any, keys: Sequence[str], parts: int) -> list[Any]:
     frame = as_frame(table.select(list(dict.fromkeys(keys))))
     numeric = [pl.col(name).cast(pl.Float64) + 0.0 for name, kind in frame.schema.items() if kind.is_numeric()]
     place = (frame.with_columns(numeric).hash_rows(seed=0) % parts).to_numpy()
-    return blocks.cut_by_place(table, place, parts)
+    return cut_by_place(table, place, parts)
 
 
 # Group

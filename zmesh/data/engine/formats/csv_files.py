@@ -46,16 +46,24 @@ def read(
     first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
     texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
     converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
+    at_first = copy.copy(reading)
     if start:
         reading.column_names, reading.autogenerate_column_names = first.names, False
     kinds = dict(zip(blocks.unlike(first.names), first.types, strict=True))
 
     def parsed(text: bytes, converting: Any = converting) -> Any:
         table = _table(text, start, reading, parsing, converting)
-        late = [one.name for one in table.schema if kinds.get(one.name) == pa.null() and _is_number(one.type)]
+        late = [one.name for one in table.schema if kinds.get(one.name) == pa.null() and one.type != pa.null()]
         if late:
-            table = _with_codes(table, late, partial(_table, text, start, reading), parsing, converting)
-        return _as_at_first(table.rename_columns(blocks.unlike(table.column_names)), kinds, converting, file)
+            written = partial(_as_written, late, parsing, converting)
+            marks = written(lines_of(file, 0, FIRST_BYTES), 0, at_first)
+            table = _with_texts(table, late, partial(written, text, start, reading), marks)
+        table = table.rename_columns(blocks.unlike(table.column_names))
+        for one in table.schema:
+            blocks.wider(
+                one.name, kinds.get(one.name, one.type), one.type, (f"the first rows of {file.path}", "later ones")
+            )
+        return table
 
     table = None
     if file.skips:
@@ -152,34 +160,32 @@ def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any
     return pa.schema([(one.name, given.get(one.name, one.type)) for one in found])
 
 
-def _is_number(kind: Any) -> bool:
-    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind))
-
-
-def _with_codes(table: Any, late: list[str], parse: Callable[[Any, Any], Any], parsing: Any, converting: Any) -> Any:
-    """Return a part with texts in place of numbers such as 007, in columns of which the first rows tell no type."""
+def _as_written(names: list[str], parsing: Any, converting: Any, text: bytes, start: int, reading: Any) -> Any:
+    """Return `_table` with some columns as texts."""
     parsing, converting = copy.copy(parsing), copy.copy(converting)
     parsing.invalid_row_handler = lambda row: "skip"  # these were noted
-    converting.column_types = converting.column_types | dict.fromkeys(late, pa.string())
-    texts = parse(parsing, converting)
-    for place, name in enumerate(texts.column_names):
-        if name in late and pc.any(pc.match_substring_regex(texts[place], r"^0\d")).as_py():
-            table = table.set_column(place, name, texts[place])
-    return table
+    converting.column_types = converting.column_types | dict.fromkeys(names, pa.string())
+    return _table(text, start, reading, parsing, converting)
 
 
-def _as_at_first(table: Any, first: dict[str, Any], converting: Any, file: File) -> Any:
-    """Return a part of a file of CSV, whose first rows have these types.
+def _with_texts(table: Any, late: list[str], texts: Callable[[], Any], first: Any) -> Any:
+    """Return a part of a file whose first rows tell no type of some columns, as they have no values there.
 
-    Raises:
-        SchemaError: it has others that do not fit.
+    Numbers such as 007 stay texts. Among texts, what stands for no value in the first rows is null, as it is there.
+
+    Args:
+        texts: returns the part with these columns as they are written.
+        first: the first rows, likewise.
     """
-    for place, one in enumerate(table.schema):
-        if first.get(one.name) == pa.null() and one.type == pa.string():  # parts without a text have nulls there
-            is_null = pc.is_in(table[place], pa.array(converting.null_values))
-            table = table.set_column(place, one, pc.if_else(is_null, None, table[place]))
-        elif one.name in first:
-            blocks.wider(one.name, first[one.name], one.type, (f"the first rows of {file.path}", "later ones"))
+    has_numbers = any(one.name in late and one.type in (pa.int64(), pa.float64()) for one in table.schema)
+    written = texts() if has_numbers else table
+    for place, name in enumerate(table.column_names):
+        cells = written[place]
+        if name not in late or cells.type != pa.string():
+            continue
+        if table[place].type == pa.string() or pc.any(pc.match_substring_regex(cells, r"^0\d")).as_py():
+            is_null = pc.is_in(cells, first[place].unique())
+            table = table.set_column(place, name, pc.if_else(is_null, None, cells))
     return table
 
 
