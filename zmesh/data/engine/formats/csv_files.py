@@ -59,10 +59,9 @@ def read(
             marks = written(lines_of(file, 0, FIRST_BYTES), 0, at_first)
             table = _with_texts(table, late, partial(written, text, start, reading), marks)
         table = table.rename_columns(blocks.unlike(table.column_names))
-        for one in table.schema:
-            blocks.wider(
-                one.name, kinds.get(one.name, one.type), one.type, (f"the first rows of {file.path}", "later ones")
-            )
+        places = f"the first rows of {file.path}", "later ones"
+        for one in table.schema:  # a SchemaError if the types do not fit
+            blocks.wider(one.name, kinds.get(one.name, one.type), one.type, places)
         return table
 
     table = None

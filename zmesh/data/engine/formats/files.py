@@ -434,7 +434,8 @@ class Parquet:
         with file.filesystem.open_input_file(file.path) as stream:
             reader = pq.ParquetFile(stream)
             schema, footer = reader.schema_arrow, reader.metadata
-            columns = None if self.columns is None else [one for one in self.columns if one in schema.names]
+            there = schema.names
+            columns = None if self.columns is None else [one for one in self.columns if one in there]
             groups = [group[0] for group in self._groups(footer)] if numbers is None else numbers
             wanted = [number for number in groups if number != NO_GROUP]
             lengths = [footer.row_group(number).num_rows for number in range(max(wanted, default=-1) + 1)]
