@@ -258,11 +258,11 @@ def to_batch(table: Any, batch_format: str | None, *, writable: bool = False) ->
         import pandas
 
         columns = {name: table[name] for name in table.column_names}
-        tensors = {
-            name: list(to_numpy(one)) for name, one in columns.items() if is_ours(one.type) or _is_nested(one.type)
-        }
+        tensors = {}
         for name, one in columns.items():
-            if name not in tensors and pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
+            if is_ours(one.type) or _is_nested(one.type):
+                tensors[name] = list(to_numpy(one))
+            elif pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
                 tensors[name] = _one(one).to_pandas(integer_object_nulls=True).tolist()
         frame = table.drop_columns(list(tensors)).to_pandas(split_blocks=writable)
         for name, one in columns.items():

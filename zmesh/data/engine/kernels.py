@@ -9,7 +9,7 @@ import functools
 import itertools
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -205,10 +205,15 @@ def cut_at(table: Any, keys: Sequence[str], descending: Sequence[bool], at: Sequ
             low, high = (middle + 1, high) if is_before else (low, middle)
         places.append(low)
     places.append(len(table))
-    return [table.slice(start, end - start) for start, end in itertools.pairwise(places)]
+    return slices(table, places)
 
 
 # Cut
+
+
+def slices(table: Any, places: Iterable[int]) -> list[Any]:
+    """Return the rows from each place to the next, without a copy."""
+    return [table.slice(start, end - start) for start, end in itertools.pairwise(places)]
 
 
 def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
@@ -217,7 +222,7 @@ def cut_by_place(table: Any, place: Any, parts: int) -> list[Any]:
     order = np.argsort(place, kind="stable")
     ends = np.searchsorted(place[order], np.arange(parts + 1))
     moved = table.take(without_pandas.array(order))
-    return [moved.slice(start, end - start) for start, end in itertools.pairwise(ends)]
+    return slices(moved, ends)
 
 
 def cut_by_hash(table: Any, keys: Sequence[str], parts: int) -> list[Any]:
@@ -289,7 +294,7 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     _check_values(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
     if not (len(table) or keys):
         return pa.table({})
-    if not keys and (sums := _sums(table, aggregates)):
+    if not keys and isinstance(table, pa.Table) and (sums := _sums(table, aggregates)):
         return pa.table(sums)
     frame = as_frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
     wanted, with_nan = [], columns_with_nan(frame)
@@ -315,7 +320,7 @@ def _sums(table: Any, aggregates: Sequence[Any]) -> dict[str, Any] | None:
     """
     found: dict[str, Any] = {}
     for number, one in enumerate(aggregates):
-        if not isinstance(table, pa.Table) or one.kind not in ("sum", "mean") or not one.ignore_nulls:
+        if one.kind not in ("sum", "mean") or not one.ignore_nulls:
             return None
         cells = table[one.on]
         own = without_pandas.DTYPES.get(cells.type.id)
@@ -434,4 +439,4 @@ def groups(table: Any, keys: Sequence[str], *, in_order: bool = True) -> list[An
     # Moved once: a take for each group would put the chunks of texts together each time.
     moved = table.take(found[PLACE].explode().to_arrow())
     ends = found[PLACE].list.len().cum_sum().to_list()
-    return [moved.slice(start, end - start) for start, end in itertools.pairwise([0, *ends])]
+    return slices(moved, [0, *ends])

@@ -43,7 +43,8 @@ def read(
         )
     reading.use_threads = False
     converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
-    first = _first_types(file, reading, parsing, converting) if _is_part(file, start, end) else pa.schema([])
+    head = lines_of(file, 0, FIRST_BYTES) if _is_part(file, start, end) else b""
+    first = _first_types(head, reading, parsing, converting) if head else pa.schema([])
     texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
     converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
     at_first = copy.copy(reading)
@@ -56,7 +57,7 @@ def read(
         late = [one.name for one in table.schema if kinds.get(one.name) == pa.null() and one.type != pa.null()]
         if late:
             written = partial(_as_written, late, parsing, converting)
-            marks = written(lines_of(file, 0, FIRST_BYTES), 0, at_first)
+            marks = written(head, 0, at_first)
             table = _with_texts(table, late, partial(written, text, start, reading), marks)
         table = table.rename_columns(blocks.unlike(table.column_names))
         places = f"the first rows of {file.path}", "later ones"
@@ -150,12 +151,12 @@ def _table(text: bytes, start: int, reading: Any, parsing: Any, converting: Any)
         raise pa.ArrowInvalid(re.sub(r"Row #\d+", f"a row after byte {start:,}", str(error), count=1)) from None
 
 
-def _first_types(file: File, reading: Any, parsing: Any, converting: Any) -> Any:
+def _first_types(head: bytes, reading: Any, parsing: Any, converting: Any) -> Any:
     """Return the schema of all columns of the first rows of a file of CSV."""
     parsing, converting = copy.copy(parsing), copy.copy(converting)
     parsing.invalid_row_handler, converting.include_columns = lambda row: "skip", []
     given, converting.column_types = converting.column_types, {}  # a value that is not of its type is found later
-    found = _table(lines_of(file, 0, FIRST_BYTES), 0, reading, parsing, converting).schema
+    found = _table(head, 0, reading, parsing, converting).schema
     return pa.schema([(one.name, given.get(one.name, one.type)) for one in found])
 
 

@@ -449,16 +449,9 @@ class Parquet:
                     table = _whole_groups(file, reader, wanted, columns)
             elif file.extra or not pa.schema([schema.field(one) for one in table.columns]).equals(self.fits):
                 table = kernels.as_table(table)
-        yield from _cut(table, [lengths[number] for number in wanted]) if self.by_group else (table,)
-
-
-def _cut(table: Any, lengths: Sequence[int]) -> Iterator[Any]:
-    """Yield the row groups of a table, which have so many rows; all of it if a broken one was left out."""
-    if sum(lengths) != len(table):
-        yield table
-        return
-    for end, rows in zip(itertools.accumulate(lengths), lengths, strict=True):
-        yield table.slice(end - rows, rows)
+        places = [0, *itertools.accumulate(lengths[number] for number in wanted)]
+        is_complete = places[-1] == len(table)  # else a broken group was left out
+        yield from kernels.slices(table, places) if self.by_group and is_complete else (table,)
 
 
 def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
