@@ -1,8 +1,12 @@
 """runtime/worker/blackbox.py: what the node reads is what the worker wrote, of one task, at any moment."""
 
 import os
+from types import SimpleNamespace
+
+import pytest
 
 from tests.until import until
+from zmesh.runtime.worker import blackbox
 from zmesh.runtime.worker.blackbox import LABEL_BYTES, BlackBoxes
 
 OWNER = b"o" * 16
@@ -98,6 +102,17 @@ def test_a_reader_never_sees_a_mix_of_two_tasks() -> None:
     finally:
         os.kill(pid, 9)
         os.waitpid(pid, 0)
+
+
+def test_a_box_names_no_task_when_the_writing_of_the_next_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The C library may clear the end of a box first, and the worker may lose its CPU just then."""
+    boxes = BlackBoxes(1)
+    boxes.entering(0)(OWNER, 1, 0, JOB, 0.0)
+    seen = []
+    box = SimpleNamespace(unpack_from=blackbox._BOX.unpack_from, pack_into=lambda *_: seen.append(boxes.read(0)))
+    monkeypatch.setattr(blackbox, "_BOX", box)
+    boxes.entering(0)(OWNER, 2, 0, JOB, 0.0)
+    assert seen == [None]
 
 
 def test_an_actor_also_names_the_last_call_that_began() -> None:

@@ -63,6 +63,7 @@ class BlackBoxes:
         def enter(owner: PeerID, seq: int, attempt: int, job: PeerID, start_s: float) -> None:
             nonlocal generation
             generation = (generation + 4) & 0xFFFFFFFC
+            memory[at] = 0  # no state: `pack` clears the box first, and may begin at its end
             pack(memory, at, generation, attempt, seq, owner, job, start_s)
             mark(memory, at, generation | _EXECUTING)
 
