@@ -21,8 +21,8 @@ def mesh() -> Iterator[None]:
 @zmesh.remote(num_cpus=0)
 def after(path: pathlib.Path, value: int) -> int:
     """Return the value once there is a file."""
-    path.with_suffix(".began").touch()
     try:
+        path.with_suffix(".began").touch()  # from here on it may be cancelled
         until(path.exists)
     finally:
         path.with_suffix(".ended").touch()
@@ -76,9 +76,10 @@ def test_a_wait_that_is_cancelled_ends_the_task(tmp_path: pathlib.Path) -> None:
         assert not (tmp_path / "a.ended").exists()
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(ref, 0.01)
+        # Before the loop ends: that cancels the shielded wait, too, and a second cancel interrupts a `finally`.
+        await asyncio.to_thread(until, (tmp_path / "a.ended").exists)
 
     asyncio.run(main())
-    until((tmp_path / "a.ended").exists)
 
 
 def test_items_of_a_stream_come_one_by_one() -> None:
