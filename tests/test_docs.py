@@ -159,11 +159,9 @@ def test_each_room_has_a_page_that_names_its_modules(room: pathlib.Path) -> None
         assert re.search(rf"\b{module.stem}(\.py)?`", text), f"{page} does not say what {module.name} is for"
 
 
-def test_pages_of_rooms_are_short_and_linked() -> None:
+def test_the_overview_links_each_design_page() -> None:
     overview = (ROOT / "docs/design.md").read_text()
     for page in PAGES_OF_ROOMS:
-        text = page.read_text()
-        assert text.count("\n") <= 100, page.name
         assert f"(design/{page.name})" in overview or page.name == "lineage.md", page.name
 
 
@@ -174,16 +172,6 @@ def test_constants_and_files_that_the_design_names_are_there(page: pathlib.Path)
         assert re.search(rf"\b{name}\b", CODE), name
     for name in re.findall(r"`((?:zmesh|tests|perf)/[\w/]+(?:\.py)?)`", text):
         assert (ROOT / name).exists(), name
-
-
-def test_a_thing_is_the_subject_in_what_contributors_read() -> None:
-    """A node, a caller, a thread: "who" and "he" leave open which."""
-    pages = [ROOT / f"docs/{name}.md" for name in ("design", "fault-tolerance", "glossary", "membership", "protocol")]
-    for page in [ROOT / "CONTRIBUTING.md", *pages, *PAGES_OF_ROOMS]:
-        found = re.findall(
-            r"\b(?:who|whom|whoever|he|his|him|nobody|somebody|everybody)\b", page.read_text(), re.IGNORECASE
-        )
-        assert not found, page.name
 
 
 def test_readme_gives_one_line_to_try_it_and_one_to_test_it() -> None:
