@@ -55,18 +55,20 @@ def dumps(
     buffer_callback: Any = None,
     known: Mapping[str, Any] | None = None,
     excerpt: Excerpt | None = None,
+    reducer: Callable[[Any], Any] | None = None,
 ) -> bytes:
     """Pickle a value. Functions and classes that cannot be imported are pickled by value. Any thread; runs user code.
 
     Args:
         known: {name: function or class of `__main__`} that the reader has already under this name.
         excerpt: is filled with the globals of the script that are pickled with the value.
+        reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
     """
     pickler = _pickler()
     if len(modules.unimportable()) > len(_sent_modules):
         _send_modules()
     with io.BytesIO() as file:
-        pickler(file, buffer_callback, {} if known is None else known, excerpt).dump(value)
+        pickler(file, buffer_callback, {} if known is None else known, excerpt, reducer).dump(value)
         if excerpt is not None:
             excerpt.complete()
         return file.getvalue()
@@ -95,13 +97,15 @@ def _pickler() -> Any:
         return (make, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
     def reducer_override(self: Any, value: Any) -> Any:
+        if self.reducer is not None and (reduced := self.reducer(value)) is not NotImplemented:
+            return reduced
         cls = type(value)
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             return reduce_error(value)
         name = getattr(value, "__qualname__", "")
         if self.known.get(name) is value or _is_everywhere(value, name):
             return NotImplemented  # pickle refers to it by name
-        if self.excerpt is None and not (self.shares and cls is types.FunctionType):
+        if self.excerpt is None and self.reducer is None and not (self.shares and cls is types.FunctionType):
             capsule = _wrapped(value, name)
             if capsule is not None:
                 return _open, capsule
@@ -132,13 +136,13 @@ def _pickler() -> Any:
             return make, given, (setter, state), None, None, _define
         return reduced
 
-    def start(self: Any, file: Any, buffer_callback: Any, known: Any, excerpt: Any) -> None:
+    def start(self: Any, file: Any, buffer_callback: Any, known: Any, excerpt: Any, reducer: Any) -> None:
         # A plain dict, as pickle looks up each object, which takes 8 us in the ChainMap of cloudpickle.
         self.dispatch_table = copyreg.dispatch_table | reducers
         tempfile = sys.modules.get("tempfile")
         if tempfile is not None:
             self.dispatch_table[tempfile._TemporaryFileWrapper] = _reduce_temporary
-        self.known, self.excerpt = known, excerpt
+        self.known, self.excerpt, self.reducer = known, excerpt, reducer
         self.shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
         cloudpickle.Pickler.__init__(self, file, 5, buffer_callback=buffer_callback)
 
