@@ -33,7 +33,7 @@ def shorten(error: BaseException) -> None:
     trace = error.__traceback__
     while trace is not None and _is_ours(trace.tb_frame):  # what is left are frames of the user's code that we called
         trace = trace.tb_next
-    error.__traceback__ = trace
+    BaseException.with_traceback(error, trace)  # a frozen dataclass refuses assignment
 
 
 def shortened(function: Callable[P, R]) -> Callable[P, R]:

@@ -3,8 +3,8 @@
     MeshError
       you     ConfigError > ArgumentError, AlreadyRunningError, NotRunningError, LocalProtocolError,
               SerializationError, TaskUnschedulableError, PlacementGroupUnschedulableError
-      they    TaskError (also an instance of the user's own class), TaskCancelledError, TaskTimeoutError,
-              WorkerDiedError > OutOfMemoryError, NodeDiedError, GetTimeoutError,
+      they    TaskError (also an instance of the user's own class), TaskCancelledError > TaskInterruptedError,
+              TaskTimeoutError, WorkerDiedError > OutOfMemoryError, NodeDiedError, GetTimeoutError,
               ObjectLostError > OwnerDiedError, StoreFullError > SpillError,
               RemoteProtocolError > UnknownWordError,
               StreamReplayError, TaskPlacementGroupRemovedError, RuntimeEnvError,
@@ -119,6 +119,10 @@ class RemoteTraceback(MeshError):
 
 class TaskCancelledError(MeshError):
     """The task was cancelled before it had a result."""
+
+
+class TaskInterruptedError(TaskCancelledError, TaskError):
+    """The task was cancelled while it ran. As in Ray, this is both a TaskCancelledError and a TaskError."""
 
 
 class TaskPlacementGroupRemovedError(MeshError):

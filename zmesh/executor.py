@@ -517,5 +517,5 @@ def _with_traceback(raised: BaseException, told: BaseException) -> BaseException
     from concurrent.futures import process
 
     make: Any = process._RemoteTraceback
-    raised.__cause__ = make(f'\n"""{told.__cause__}"""')
+    object.__setattr__(raised, "__cause__", make(f'\n"""{told.__cause__}"""'))  # it may be a frozen dataclass
     return raised

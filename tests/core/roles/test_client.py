@@ -760,7 +760,7 @@ def test_a_cancelled_task_is_dropped_interrupted_or_unknown(worker: Worker) -> N
     worker.core.next(0.0)
     worker.hear(D, m.Cancel(2, 0, False))
     (done,) = worker.said()
-    assert done.results == [(2, 0, m.CANCELLED, None)]
+    assert done.results == [(2, 0, m.ERROR, ("TaskCancelledError", "it was cancelled before it started", {}))]
     worker.hear(D, m.Cancel(1, 0, True))
     assert worker.did(Interrupt) == [Interrupt(D, 1, 0)]
     worker.hear(D, m.Cancel(77, 0, True))

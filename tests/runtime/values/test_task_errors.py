@@ -135,7 +135,7 @@ COMBINED = [
     DetailedError(3, "x"),
     KeyedError("k"),
     StopEverything("all"),
-    StopIteration(5),
+    FinalError("its __init_subclass__ refuses subclasses"),
     ImportError("no module", name="x", path="/x"),
     SyntaxError("bad", ("file.py", 3, 4, "x = = 1")),
     os_error(),
@@ -189,7 +189,6 @@ def test_attributes_of_the_users_error_are_there() -> None:
     decode = travelled(decode_error())
     assert (decode.object, decode.start, decode.end, decode.encoding) == (b"a\xff", 1, 2, "utf-8")
     assert travelled(slotted_error(5)).detail == 5
-    assert travelled(StopIteration(5)).value == 5
     assert [str(error) for error in travelled(ExceptionGroup("g", [KeyError(2)])).exceptions] == ["2"]
 
 
@@ -248,7 +247,6 @@ PLAIN = {
     "exits": (SystemExit(3), "SystemExit: 3"),
     "interrupts": (KeyboardInterrupt(), "KeyboardInterrupt"),
     "closes a generator": (GeneratorExit("x"), "GeneratorExit: x"),
-    "cannot be subclassed": (FinalError("final"), "tests.runtime.values.test_task_errors.FinalError: final"),
     "cannot be pickled": (ValueError(threading.Lock()), "ValueError: <unlocked _thread.lock"),
     "ends who pickles it": (DeadlyError(), "DeadlyError: <no text: its __str__ raised SystemExit>"),
     "ends who unpickles it": (DeadlyToLoadError("x"), "DeadlyToLoadError: x"),
@@ -470,3 +468,41 @@ def test_arguments_of_a_function_that_fails_are_told_by_type_and_size() -> None:
     assert given(np.zeros((2, 3))) == "rows: ndarray (2, 3), secret: str of 8, scale: float"
     assert given({"a": 1}) == "rows: dict of 1, secret: str of 8, scale: float"
     assert given(UnfairList()) == ""
+
+
+class ExhaustedError(StopIteration):
+    pass
+
+
+@pytest.mark.parametrize("error", [StopIteration(5), StopAsyncIteration(5), ExhaustedError(5)], ids=repr)
+def test_the_end_of_an_iterator_becomes_a_runtime_error_that_names_it(error):
+    result = travelled(error)
+    for one in (result, pickle.loads(pickle.dumps(result)), travelled(result)):
+        assert isinstance(one, RuntimeError)
+        assert isinstance(one, TaskError)
+        assert not isinstance(one, StopIteration | StopAsyncIteration)
+        assert str(one) == f"work raised {type(error).__name__}: 5"
+        assert (type(one.cause), one.cause.args) == (type(error), (5,))
+
+
+def test_an_error_whose_class_cannot_be_subclassed_is_raised_as_itself():
+    pydantic = pytest.importorskip("pydantic")
+    with pytest.raises(pydantic.ValidationError) as caught:
+        pydantic.TypeAdapter(int).validate_python("many")
+    result = travelled(caught.value)
+    assert type(result) is pydantic.ValidationError
+    assert result.errors() == caught.value.errors()
+    assert "in raised" in str(result.__cause__)
+
+
+class ImmutableError(Exception):
+    def __setattr__(self, name, value):
+        raise AttributeError("immutable")
+
+
+def test_an_immutable_error_takes_notes_and_stays_immutable():
+    result = travelled(ImmutableError())
+    result.add_note("a note")
+    assert result.__notes__ == ["a note"]
+    with pytest.raises(AttributeError, match="immutable"):
+        result.code = 1

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 from zmesh.core.effects import Effect, Interrupt
 from zmesh.core.records import Handles
 from zmesh.core.store.pulls import Pulls
-from zmesh.core.tasks.execution import Arguments, Running, WorkSpec
+from zmesh.core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
 from zmesh.core.tasks.outbox import STALL_S, Outbox
 from zmesh.wire.ids import NODE_ID_BYTES, PeerID
 from zmesh.wire.messages import CANCELLED, ERROR, ITEM, LOST, Cancel
@@ -149,7 +149,7 @@ class ActorServer:
                 if entry[0] == peer and entry[1][0] == message.seq:
                     group.queue.remove(entry)
                     self._arguments.forget(peer, [entry[1]])
-                    self._add(peer, (message.seq, message.attempt, CANCELLED, None), 0, now)
+                    self._add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                     self.flush()
                     return True
         return False

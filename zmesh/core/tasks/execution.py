@@ -14,6 +14,8 @@ from zmesh.wire.ids import PeerID, object_id
 from zmesh.wire.messages import ABANDONED, END, ERROR, PENDING, STORED
 
 RUN_DECAY = 0.9  # of a function's longest run, per run
+# The ERROR of a task that was cancelled in a worker's queue. The status CANCELLED is for tasks that had started.
+NOT_STARTED: tuple[str, str, dict[str, Any]] = ("TaskCancelledError", "it was cancelled before it started", {})
 
 
 class WorkSpec:

@@ -229,7 +229,7 @@ class OwnedTasks:
         elif status == END:
             self._end(task, value)
         elif task.cancelled or status == CANCELLED:
-            self._cancelled(task)
+            self._cancelled(task, started=status != ERROR)
         elif status == RETRYABLE and self._may_retry(task):
             self._retry(task, now)
             return
@@ -472,8 +472,9 @@ class OwnedTasks:
         self._cancelled(task)
         self.announce(task, now)
 
-    def _cancelled(self, task: Task) -> None:
-        self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {}))
+    def _cancelled(self, task: Task, *, started: bool = False) -> None:
+        attributes = {"function": task.spec.name} if started else {}
+        self.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", attributes))
 
     def cancel_children(self, parent: Any, now: float) -> None:
         """Cancel all that the task `parent` submitted from this process."""

@@ -11,11 +11,12 @@ from typing import Any, ClassVar
 from zmesh.core.effects import Connect, Disconnect, Effect, Interrupt, Send
 from zmesh.core.records import Handles
 from zmesh.core.store.pulls import Pulls
-from zmesh.core.tasks.execution import Arguments, Running, WorkSpec
+from zmesh.core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
 from zmesh.core.tasks.outbox import STALL_S, Outbox
 from zmesh.wire.ids import NODE_ID_BYTES, PeerID
 from zmesh.wire.messages import (
     CANCELLED,
+    ERROR,
     ITEM,
     LOST,
     Attach,
@@ -187,7 +188,7 @@ class ThiefHalf:
             if record[0] == message.seq:
                 self._queue.remove(record)
                 self._arguments.forget(peer, [record])
-                self._outbox.add(peer, (message.seq, message.attempt, CANCELLED, None), 0, now)
+                self._outbox.add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
                 self.flush()
                 break
         return False

@@ -83,7 +83,10 @@ def _run_all(actions: "SimpleQueue[Callable[[], None] | None]") -> None:
 def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any]) -> None:
     """Give a future what `action` returns or raises."""
     try:
-        value = action()
+        try:
+            value = action()
+        except StopIteration as error:  # an asyncio future refuses it, and would never be done
+            raise RuntimeError("unpickling the value raised StopIteration") from error
     except BaseException as error:
         shorten(error)
         if not future.cancelled():

@@ -14,7 +14,7 @@ from zmesh._log import Log
 from zmesh.core import effects as fx
 from zmesh.core.records import Entry, Task
 from zmesh.core.roles.client import ClientCore
-from zmesh.exceptions import GetTimeoutError, LocalProtocolError, MeshError, NotRunningError
+from zmesh.exceptions import GetTimeoutError, LocalProtocolError, NotRunningError
 from zmesh.object_ref import ObjectRef
 from zmesh.options.actors import DEFAULT_NAMESPACE
 from zmesh.runtime.output.unseen_errors import UnseenReport
@@ -165,7 +165,7 @@ class Session:
             if len(entries) == 1 or not self._task_thread:
                 return [value(entry) for entry in entries]
             return when_full(lambda: [value(entry) for entry in entries])
-        except MeshError:
+        except Exception:
             self._looked_at(entries)
             raise
 

@@ -16,6 +16,8 @@ def build_error(failure: Any) -> exceptions.MeshError:
     """Return the exception for an ERROR value: (name of a class in zmesh.exceptions, text, attributes)."""
     name, text, attributes = failure
     cls = getattr(exceptions, name, exceptions.MeshError)
+    if cls is exceptions.TaskCancelledError and "function" in attributes:  # it had started
+        cls, attributes = exceptions.TaskInterruptedError, attributes | {"cause": cls(text)}
     error = exceptions.bare(cls)
     error.args = (text,)
     error.__dict__.update(attributes)

@@ -48,9 +48,11 @@ def unpack_error(blob: bytes) -> BaseException:
 
     Returns:
         A MeshError as it was. For other errors an instance of TaskError and of the error's class, such as
-        `TaskError(ValueError)`, with the same attributes and text. If no class can combine the two, a plain TaskError
-        that names the class. An error that passed through several tasks has the function and pid of the first.
-        `__cause__` has the traceback of the task.
+        `TaskError(ValueError)`, with the same attributes and text. An exception whose class cannot be subclassed is
+        returned as it was. StopIteration and StopAsyncIteration become a `TaskError(RuntimeError)` whose `cause` is
+        the original. What cannot be unpickled, or would end the caller, becomes a plain TaskError that names the class.
+        An error that passed through several tasks has the function and pid of the first. `__cause__` has the traceback
+        of the task.
     """
     try:
         name, text, function, pid, traceback_text, _, pickled = msgpack.unpackb(blob)
@@ -80,16 +82,22 @@ def _with_source(frame: re.Match[str]) -> str:
 
 def _task_error(
     cause: BaseException | None, name: str, text: str, function: str, pid: int, traceback_text: str
-) -> TaskError:
+) -> BaseException:
     facts = {"cause": cause, "function": function, "traceback_text": traceback_text, "pid": pid}
     error = None
+    if isinstance(cause, StopIteration | StopAsyncIteration):
+        # It would silently end any iterator that calls `get`, and asyncio futures cannot carry it. See PEP 479.
+        detail = text_of(cause)
+        text = f"{function} raised {type(cause).__name__}{detail and ': '}{clip(detail, ERROR_TEXT_BYTES_MAX)}"
+        cause = RuntimeError(text)
     # If `get` raised one of these classes, it would end the caller instead of reporting the error.
     if cause is not None and not isinstance(cause, SystemExit | KeyboardInterrupt | GeneratorExit):
         try:
             error = _combined(cause)
             error.__dict__["_zmesh_text"] = text
         except Exception:  # the class may refuse to be subclassed, made or copied
-            error = None
+            if isinstance(cause, Exception):
+                return cause
     if error is None:
         error = TaskError(f"{name}: {text}" if text else name)
     error.__dict__.update(facts)
@@ -102,6 +110,20 @@ def _combined(cause: BaseException) -> TaskError:
     error: TaskError = bare(combined, arguments(cause))
     restore(error, kept(cause))
     return error
+
+
+class _Combined(TaskError):
+    """The first base of `TaskError(cls)`. It overrides the hooks of `cls` that would get in the way."""
+
+    def __init_subclass__(cls) -> None:
+        """Skip the hook of the user's class, which may require keywords, register subclasses or refuse them."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # add_note() and contextlib assign `__notes__` and `__traceback__`, which a frozen class may refuse.
+        if name.startswith("__"):
+            object.__setattr__(self, name, value)
+        else:
+            super().__setattr__(name, value)
 
 
 _classes: dict[type[BaseException], type[TaskError]] = {}  # {class of the user: subclass of it and of TaskError}
@@ -118,7 +140,7 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__str__": lambda self: self.__dict__.get("_zmesh_text", ""),
             "__reduce_ex__": _reduce_task_error,
         }
-        combined = types.new_class(name, (TaskError, cls), {}, lambda namespace: namespace.update(body))
+        combined = types.new_class(name, (_Combined, cls), {}, lambda namespace: namespace.update(body))
         if len(_classes) >= ERROR_CLASSES_MAX:
             _classes.clear()
         _classes[cls] = combined

@@ -29,7 +29,6 @@ from zmesh.runtime.worker.actor import LEAVE, Outcome, entered, stream_ended
 from zmesh.wire.messages import CANCELLED, STORED
 
 if TYPE_CHECKING:
-    from zmesh.runtime.session.session import Session
     from zmesh.runtime.worker.actor import ActorProcess
     from zmesh.runtime.worker.main import Worker
 
@@ -287,7 +286,7 @@ class ActorLoop:
                 read = asyncio.wrap_future(session.futures.of(ref), loop=self._loop)
                 read.add_done_callback(functools.partial(_pass_on, future))
             else:
-                settle(future, functools.partial(_value, session, ref))
+                settle(future, functools.partial(session.values.read, ref._entry))
 
     async def _run(self, call: Running) -> None:
         entered(call)
@@ -346,14 +345,6 @@ class ActorLoop:
         if task is not None and (again or not task.cancelling()):
             with contextlib.suppress(RuntimeError):  # the loop has ended
                 self._loop.call_soon_threadsafe(task.cancel)
-
-
-def _value(session: "Session", ref: ObjectRef[Any]) -> Any:
-    """Return the value of a ref, or raise its error. An event loop has no use for a StopIteration."""
-    try:
-        return session.values.read(ref._entry)
-    except StopIteration as error:
-        raise RuntimeError("the call raised StopIteration") from error
 
 
 def _pass_on(future: "asyncio.Future[Any]", read: "asyncio.Future[Any]") -> None:

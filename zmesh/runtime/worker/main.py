@@ -393,7 +393,7 @@ class Worker:
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
         blob = task_errors.pack_error(error, spec.name, self.pid)
         status = RETRYABLE if spec.options.get("retry") and self._functions.retries(spec, error) else FAILED
-        error.__traceback__ = None
+        BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
         return status, blob, [], len(blob)
 
     # Effects.

@@ -1,0 +1,103 @@
+"""Errors of tasks reach every kind of caller, and can be caught by their class."""
+
+import asyncio
+import contextlib
+import dataclasses
+import time
+
+import pytest
+
+import zmesh
+from tests.until import until
+from zmesh.exceptions import TaskCancelledError, TaskError
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        yield
+
+
+@zmesh.remote
+def first(values):
+    return next(iter(values))
+
+
+async def awaited(ref):
+    return await ref
+
+
+def test_stop_iteration_of_a_task_is_an_error_for_every_caller():
+    ref = first.remote([])
+    callers = [
+        lambda: list(map(zmesh.get, [first.remote([1]), ref])),
+        lambda: asyncio.run(awaited(ref)),
+        lambda: ref.future().result(),
+        lambda: zmesh.get(first.remote(ref)),
+    ]
+    for caller in callers:
+        with pytest.raises(RuntimeError, match="first raised StopIteration"):
+            caller()
+
+
+def test_an_executor_raises_stop_iteration_as_a_process_pool_does():
+    with zmesh.Executor(1) as executor, pytest.raises(StopIteration):
+        executor.submit(next, iter(())).result()
+
+
+@dataclasses.dataclass(frozen=True)
+class RefusedError(Exception):
+    code: int
+
+
+def refuse(code):
+    raise RefusedError(code)
+
+
+@zmesh.remote(num_cpus=0)
+class Gate:
+    def refuse(self, code):
+        refuse(code)
+
+
+def test_a_frozen_error_keeps_its_class():
+    with zmesh.Executor(1) as executor:
+        callers = [
+            lambda: zmesh.get(zmesh.remote(refuse).remote(403)),
+            lambda: zmesh.get(Gate.remote().refuse.remote(403)),
+            lambda: list(zmesh.map(refuse, [403])),
+            lambda: executor.submit(refuse, 403).result(),
+        ]
+        for caller in callers:
+            with pytest.raises(RefusedError) as caught:
+                caller()
+            assert caught.value.code == 403
+    with pytest.raises(RefusedError), contextlib.contextmanager(lambda: (yield))():
+        callers[0]()
+
+
+@zmesh.remote(num_cpus=0, max_concurrency=1)
+class Sleeper:
+    async def sleep(self, began):
+        began.touch()
+        await asyncio.sleep(600)
+
+
+@zmesh.remote
+def sleep(began):
+    began.touch()
+    time.sleep(600)
+
+
+@pytest.mark.parametrize("kind", ["task", "call"])
+def test_only_the_cancellation_of_what_had_started_is_also_a_task_error(kind, tmp_path):
+    function = sleep.options(num_cpus=2) if kind == "task" else Sleeper.remote().sleep
+    running = function.remote(tmp_path / "began")
+    until((tmp_path / "began").exists)
+    queued = function.remote(tmp_path / "never")
+    for ref in (queued, running):
+        zmesh.cancel(ref)
+        with pytest.raises(TaskCancelledError) as caught:
+            zmesh.get(ref)
+        assert isinstance(caught.value, TaskError) == (ref is running)
+    assert isinstance(caught.value.cause, TaskCancelledError)
