@@ -1,7 +1,7 @@
 """Pass the pictures of handwritten digits through a classifier, and count how often it is right.
 
 Shows: a class for `map_batches`, which loads its model once in each actor; a batch of pictures as an array; groups.
-Needs scikit-learn, which has the 1,797 pictures, and the packages of zmesh[data].
+Needs scikit-learn, which has the 1,797 pictures, and the `data` extra.
 """
 
 import pickle

@@ -1,7 +1,7 @@
 """Find the words of ten letters that a genome has most often.
 
 Shows: functions that make much of little, and groups of many keys. The genome is random, but for a word that was put
-into it every 5,000 letters. Needs the packages of zmesh[data]. `--letters 5000000` is its length.
+into it every 5,000 letters. Needs the `data` extra. `--letters 5000000` is its length.
 """
 
 import argparse

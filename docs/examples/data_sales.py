@@ -1,7 +1,7 @@
 """Which shops sold how much in a quarter? Join sales with shops, group them, and write a directory for each month.
 
 Shows: expressions that reach the files, a join, aggregates, directories such as `month=2`. polars answers the same
-question in one process, and must find the same. Makes its data itself; needs the packages of zmesh[data]. `--rows
+question in one process, and must find the same. Makes its data itself; needs the `data` extra. `--rows
 1000000` is the number of sales.
 """
 

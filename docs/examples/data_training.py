@@ -1,7 +1,7 @@
 """Train a small net on two actors, which share the rows of each epoch.
 
 Shows: `streaming_split`, `iter_torch_batches`, a shuffle for each epoch. The actors train on halves, and average their
-weights after each epoch. Needs torch, scikit-learn with its 1,797 digits, and the packages of zmesh[data].
+weights after each epoch. Needs torch, scikit-learn with its 1,797 digits, and the `data` extra.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Count the words in the sources of Python's standard library, as a dataset.
 
 Shows: `read_text`, a function that makes several rows of one, groups and their counts, a sort, and a directory of
-parquet that is read again. Needs the packages of zmesh[data]. `--files 300` takes a part of the library.
+parquet that is read again. Needs the `data` extra. `--files 300` takes a part of the library.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Balance a pole: train a policy, draw how it learned, and film what it does.
 
-Shows: `rl.train`, its curve, its film, and the checkpoint. Needs the packages of zmesh[rl] and zmesh[rl-show].
+Shows: `rl.train`, its curve, its film, and the checkpoint. Needs the `rl` and `rl-show` extras.
 """
 
 import argparse

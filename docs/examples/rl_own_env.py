@@ -3,7 +3,8 @@
 Each morning the store orders pieces, each day some are sold, and each night the rest costs storage. The world is
 small enough to work out the best orders, so that it shows what was learned.
 
-Shows: an environment as a class, `rl.train` with it, and how a policy is asked. Needs zmesh[rl] and zmesh[rl-show].
+Shows: an environment as a class, `rl.train` with it, and how a policy is asked. Needs the `rl` and `rl-show`
+extras.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Swing up a pendulum: actions are numbers, and a few thousand steps have to be enough.
 
-Shows: soft actor-critic (SAC) by RLlib's config, results of each iteration, and evaluation. Needs zmesh[rl] and
-zmesh[rl-show].
+Shows: soft actor-critic (SAC) by RLlib's config, results of each iteration, and evaluation. Needs the `rl` and
+`rl-show` extras.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Learn to play Pong from its pixels: nets of torch, on a GPU if there is one, and games in actors on all cores.
 
-Shows: pictures as observations, an environment made of another one, `workers=`. Needs the packages of zmesh[rl-torch]
-and zmesh[rl-show], and ale-py. An episode is one point here, so a return of 1 means that the policy wins each.
+Shows: pictures as observations, an environment made of another one, `workers=`. Needs the `rl-torch` and
+`rl-show` extras, and ale-py. An episode is one point here, so a return of 1 means that the policy wins each.
 """
 
 import argparse

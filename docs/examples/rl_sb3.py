@@ -1,7 +1,7 @@
 """Train with Stable-Baselines3 while the simulators run on two hosts. Two nodes of this machine stand for them.
 
 Shows: `VecEnv(...).sb3()`, whose environments are in actors on all hosts of the mesh. With `--plot` it trains once
-more in one process, and draws both. Needs the packages of zmesh[rl] and matplotlib, and stable-baselines3.
+more in one process, and draws both. Needs the `rl` extra, matplotlib and stable-baselines3.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Serve a trained policy, and balance poles by asking it over HTTP.
 
 Shows: a checkpoint of `zmesh.rl` behind `zmesh.serve`; `@serve.batch`, which answers several clients together. Needs
-the packages of zmesh[rl] and zmesh[serve], and for `--film` those of zmesh[rl-show].
+the `rl` and `serve` extras, and `rl-show` for `--film`.
 """
 
 import argparse

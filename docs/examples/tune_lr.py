@@ -1,7 +1,7 @@
 """Search for the learning rate with which a pole is balanced soonest, and draw a curve for each.
 
 Shows: a config of `zmesh.rl` as the `param_space` of a `tune.Tuner`. Trials run at the same time, on all cores of the
-mesh. Needs the packages of zmesh[rl] and matplotlib.
+mesh. Needs the `rl` extra and matplotlib.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Make the pictures of the dashboard that the documents show: `python -m docs.pictures.make` in the root of the clone.
 
 Three nodes of this machine stand for three hosts. Their tasks sleep, so that two cores are enough for 24 workers. Needs
-Chromium, Pillow and the packages of `zmesh[watch]`.
+Chromium, Pillow and the `watch` extra.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
 """Make the pictures of docs/rl.md: `python -m docs.pictures.rl` in the root of the clone, for some examples or for all.
 
-They are what the examples leave; that takes some minutes. Needs the packages of zmesh[rl], zmesh[rl-show],
-zmesh[serve] and zmesh[tune], box2d and stable-baselines3. The curves of all algorithms are drawn by perf/learning.py.
+They are what the examples leave; that takes some minutes. Needs the `rl`, `rl-show`, `serve` and `tune` extras,
+box2d and stable-baselines3. The curves of all algorithms are drawn by perf/learning.py.
 """
 
 import pathlib
