@@ -1,9 +1,11 @@
 """What all tests share: how much of what is drawn at random runs by default, and places for keys and the cache."""
 
+import compileall
 import gc
 import logging
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Iterator
 from typing import Any
@@ -29,6 +31,17 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):
         config.option.basetemp = tempfile.mkdtemp(prefix="zt-")
         config.add_cleanup(lambda: shutil.rmtree(config.option.basetemp, ignore_errors=True))
+    else:  # with PYTHONDONTWRITEBYTECODE set, each process that a test starts would spend a second compiling zmesh
+        for package in ("zmesh", "cli"):
+            compileall.compile_dir(config.rootpath / package, quiet=2)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Cache the rewritten test modules even with PYTHONDONTWRITEBYTECODE set: rewriting is most of the collection."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "dont_write_bytecode", False)
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
