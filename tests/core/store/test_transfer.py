@@ -1,6 +1,7 @@
 """Chunks of objects between nodes: who is asked for what, and that a broadcast is a tree."""
 
 import random
+import sys
 from collections import deque
 from typing import Any
 
@@ -11,6 +12,8 @@ from zmesh.core.store.transfer import CHUNK_BYTES, Ask, Finished, Receiver, Serv
 
 S = b"source.."  # where it was made, and is counted
 OID = S + b"o" * 20
+LARGE_AT_ONCE = transfer.ORIGIN_WINDOW_BYTES // (transfer.WINDOW_CHUNKS * CHUNK_BYTES)
+SMALL_AT_ONCE = transfer.ORIGIN_WINDOW_BYTES // transfer.TRANSFER_BYTES_MIN
 
 
 class Net:
@@ -185,14 +188,14 @@ def test_a_parent_that_dropped_its_copy_sends_its_child_back_to_the_source() -> 
 def test_a_transfer_that_is_not_wanted_stops_and_others_take_its_turn() -> None:
     effects: list[Any] = []
     receiver = Receiver(effects, reachable=lambda node: True)
-    oids = [bytes([index]) * 28 for index in range(transfer.TRANSFERS_MAX + 2)]
+    oids = [bytes([index]) * 28 for index in range(LARGE_AT_ONCE + 2)]
     for oid in oids:
-        receiver.start(oid, 1, CHUNK_BYTES * 3, S, 0.0)
+        receiver.start(oid, 1, CHUNK_BYTES * 30, S, 0.0)
     asked = [effect.oid for effect in effects]
-    assert asked == oids[: transfer.TRANSFERS_MAX]
+    assert asked == oids[:LARGE_AT_ONCE]
     receiver.stop(oids[0], 1.0)
     receiver.stop(b"unknown" * 4, 1.0)
-    assert [effect.oid for effect in effects if isinstance(effect, Ask)][-1] == oids[transfer.TRANSFERS_MAX]
+    assert [effect.oid for effect in effects if isinstance(effect, Ask)][-1] == oids[LARGE_AT_ONCE]
     receiver.arrived(S, b"unknown" * 4, 0, 1.0)
     receiver.arrived(S, oids[1], 0, 1.0)
     receiver.arrived(S, oids[1], 0, 1.0)
@@ -251,14 +254,15 @@ def test_one_that_waits_for_its_turn_goes_to_its_home_when_its_source_leaves() -
     effects: list[Any] = []
     members = {S: True, HOME: True}
     receiver = Receiver(effects, reachable=members.__contains__)
-    oids = [HOME + bytes([index]) * 20 for index in range(transfer.TRANSFERS_MAX + 1)]
+    oids = [HOME + bytes([index]) * 20 for index in range(SMALL_AT_ONCE + 1)]
     for oid in oids:
-        receiver.start(oid, 1, CHUNK_BYTES, S, 0.0)
+        receiver.start(oid, 1, 1000, S, 0.0)
     del members[S]
     receiver.node_gone(S, 1.0)
-    assert [ask.oid for ask in effects if ask.node == HOME] == oids
+    assert [ask.oid for ask in effects if ask.node == HOME] == oids[:-1]
     for oid in oids:
         receiver.arrived(HOME, oid, 0, 1.0)
+    assert [ask.oid for ask in effects if isinstance(ask, Ask) and ask.node == HOME] == oids
     assert not receiver.transfers
 
 
@@ -269,3 +273,58 @@ def test_an_object_that_is_not_asked_for_any_longer_is_forgotten() -> None:
     assert server.parent(b"c" * 8, OID, 0.0) == b"a" * 8
     server.look(transfer.FORGET_S + 1)
     assert server.parent(b"c" * 8, OID, 100.0) is None
+
+
+def start_small_objects(count):
+    effects = []
+    receiver = Receiver(effects, reachable=lambda node: True)
+    oids = [S + index.to_bytes(20) for index in range(count)]
+    for oid in oids:
+        receiver.start(oid, 1, 200_000, S, 0.0)
+    return receiver, effects, oids
+
+
+def lines_executed_to_fetch(count):
+    lines = 0
+
+    def trace(frame, event, arg):
+        nonlocal lines
+        lines += 1
+        assert lines < 1000 * count
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        receiver, effects, oids = start_small_objects(count)
+        for oid in oids:
+            receiver.arrived(S, oid, 0, 0.0)
+    finally:
+        sys.settrace(previous)
+    assert [effect for effect in effects if isinstance(effect, Finished)] == [Finished(oid, "") for oid in oids]
+    return lines
+
+
+def test_the_work_to_fetch_objects_is_linear_in_their_number():
+    assert lines_executed_to_fetch(2000) < 4.2 * lines_executed_to_fetch(500)
+
+
+def test_many_small_objects_are_requested_in_one_round_trip():
+    _, effects, oids = start_small_objects(1000)
+    assert [ask.oid for ask in effects] == oids[:SMALL_AT_ONCE]
+
+
+def test_requests_are_not_repeated_while_a_slow_link_delivers_earlier_ones():
+    receiver, effects, oids = start_small_objects(300)
+    for second, oid in enumerate(oids, 1):
+        receiver.arrived(S, oid, 0, second)
+        receiver.look(second)
+    assert [ask.oid for ask in effects if isinstance(ask, Ask)] == oids
+
+
+def test_a_lost_request_is_repeated_while_later_ones_are_delivered():
+    receiver, effects, (lost, *others) = start_small_objects(300)
+    for second, oid in enumerate(others[:200], 1):
+        receiver.arrived(S, oid, 0, second)
+        receiver.look(second)
+    assert sum(isinstance(ask, Ask) and ask.oid == lost for ask in effects) == 2

@@ -8,9 +8,10 @@ which all links are busy at once. runtime/network/bulk.py has the sockets and th
 Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import field
+from math import inf
 from typing import Any
 
 from zmesh._dataclass import dataclass
@@ -18,7 +19,8 @@ from zmesh.wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 CHUNK_BYTES = 1024 * 1024  # one frame holds up all behind it: libzmq encrypts a frame at a time
 WINDOW_CHUNKS = 16  # asked for and not here, per transfer
-TRANSFERS_MAX = 4  # at a time from one node; others wait their turn
+ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further transfers are queued
+TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
 FANOUT = 2
 GONE = "the node it lies on is gone"
 PATIENCE_S = 5.0  # without any chunk, before a source is given up
@@ -66,6 +68,20 @@ class Transfer:
     here: int = 0  # bytes
     chunks: dict[int, bool] = field(default_factory=dict)  # {offset: True} that are here
     why: str = ""  # it could not be had where it was made
+    queued: bool = True  # waiting for room in the window of its origin
+
+    @property
+    def window_bytes(self) -> int:
+        """The share of the origin's window that this transfer occupies while it runs."""
+        return max(TRANSFER_BYTES_MIN, min(self.nbytes, WINDOW_CHUNKS * CHUNK_BYTES))
+
+
+@dataclass(slots=True)
+class Origin:
+    """The transfers of objects that lie on one node."""
+
+    queue: OrderedDict[ObjectID, Transfer] = field(default_factory=OrderedDict)
+    running_bytes: int = 0
 
 
 class Receiver:
@@ -75,28 +91,48 @@ class Receiver:
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
-        self._waiting: deque[Transfer] = deque()  # for their turn
+        self._origins: dict[NodeID, Origin] = {}  # only those with transfers
+        self._last_chunk: dict[NodeID, tuple[float, float]] = {}  # {source: (when it was requested, when it arrived)}
 
     def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
         """Fetch an object from where it was made."""
         offsets = deque(range(0, nbytes, CHUNK_BYTES))
         transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, heard_s=now)
         self.transfers[oid] = transfer
+        self._enqueue(transfer, now)
         if not self._reachable(origin):
             self._give_up(transfer, GONE, now)
-        elif self._active(origin) > TRANSFERS_MAX:
-            self._waiting.append(transfer)
-        else:
-            self._ask(transfer, now)
 
-    def _active(self, node: NodeID) -> int:
-        waiting = [id(transfer) for transfer in self._waiting]
-        return sum(one.source == node and id(one) not in waiting for one in self.transfers.values())
+    def _enqueue(self, transfer: Transfer, now: float) -> None:
+        self._origins.setdefault(transfer.origin, Origin()).queue[transfer.oid] = transfer
+        self._start_queued(transfer.origin, now)
+
+    def _release(self, transfer: Transfer, now: float) -> None:
+        """Take a transfer out of its origin's queue or window, and start those that then fit."""
+        origin = self._origins[transfer.origin]
+        if transfer.queued:
+            del origin.queue[transfer.oid]
+        else:
+            origin.running_bytes -= transfer.window_bytes
+            transfer.queued = True
+        if origin.queue:
+            self._start_queued(transfer.origin, now)
+        elif not origin.running_bytes:
+            del self._origins[transfer.origin]
+
+    def _start_queued(self, node: NodeID, now: float) -> None:
+        origin = self._origins[node]
+        while origin.queue and origin.running_bytes < ORIGIN_WINDOW_BYTES and self._reachable(node):
+            _, transfer = origin.queue.popitem(last=False)
+            origin.running_bytes += transfer.window_bytes
+            transfer.queued = False
+            transfer.heard_s = now
+            self._ask(transfer, now)
 
     def _ask(self, transfer: Transfer, now: float) -> None:
         # The first chunk alone: its answer may refer to another node.
         window = WINDOW_CHUNKS if transfer.here or transfer.insist else 1
-        while transfer.wanted and len(transfer.asked) < window:
+        while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
             offset = transfer.wanted.popleft()
             transfer.asked[offset] = now
             length = min(CHUNK_BYTES, transfer.nbytes - offset)
@@ -107,8 +143,9 @@ class Receiver:
         transfer = self.transfers.get(oid)
         if transfer is None or offset in transfer.chunks:
             return
-        transfer.asked.pop(offset, None)
-        if offset in transfer.wanted:
+        if offset in transfer.asked:
+            self._last_chunk[node] = (transfer.asked.pop(offset), now)
+        elif offset in transfer.wanted:
             transfer.wanted.remove(offset)
         transfer.chunks[offset] = True
         transfer.here += min(CHUNK_BYTES, transfer.nbytes - offset)
@@ -161,16 +198,17 @@ class Receiver:
         home = transfer.oid[:NODE_ID_BYTES]
         if transfer.origin != home and self._reachable(home):
             transfer.why = why
+            self._release(transfer, now)
             transfer.origin = home
             transfer.insist = True
-            if transfer in self._waiting:
-                self._waiting.remove(transfer)
             self._turn_to(transfer, home, now)
+            self._enqueue(transfer, now)
         else:
             self._finish(transfer, transfer.why or why, now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
         """A member is gone; what came from it comes from elsewhere, or not at all."""
+        self._last_chunk.pop(node, None)
         for transfer in [one for one in self.transfers.values() if one.source == node]:
             if node == transfer.origin:
                 self._give_up(transfer, GONE, now)
@@ -185,11 +223,18 @@ class Receiver:
 
     def look(self, now: float) -> None:
         """Give up sources that have been silent for long. Called every second while there are transfers."""
-        for transfer in [one for one in self.transfers.values() if one.asked and now - one.heard_s > PATIENCE_S]:
+        for transfer in [one for one in self.transfers.values() if self._stalled(one, now)]:
             if transfer.source == transfer.origin:
                 self._turn_to(transfer, transfer.origin, now)
             else:
                 self._return(transfer, now)
+
+    def _stalled(self, transfer: Transfer, now: float) -> bool:
+        if not transfer.asked or now - transfer.heard_s <= PATIENCE_S:
+            return False
+        # On a slow link the source may still be sending earlier requests. Repeating this one would only add to them.
+        requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
+        return now - arrived_s > PATIENCE_S or requested_s > min(transfer.asked.values())
 
     def stop(self, oid: ObjectID, now: float) -> None:
         """The object is not wanted any longer."""
@@ -199,13 +244,8 @@ class Receiver:
 
     def _finish(self, transfer: Transfer, error: str, now: float) -> None:
         del self.transfers[transfer.oid]
-        if transfer in self._waiting:
-            self._waiting.remove(transfer)
         self._effects.append(Finished(transfer.oid, error, full=bool(error) and transfer.full))
-        for one in list(self._waiting):
-            if self._active(one.source) < TRANSFERS_MAX:
-                self._waiting.remove(one)
-                self._ask(one, now)
+        self._release(transfer, now)
 
 
 @dataclass(slots=True)
