@@ -21,6 +21,7 @@ from zmesh.core import effects as fx
 from zmesh.core.actors.names import SURE_S
 from zmesh.core.host_calls import HostCalls
 from zmesh.core.links.direct_links import LINK_NAME
+from zmesh.core.members.limits import GossipLimits
 from zmesh.core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
 from zmesh.core.roles.client import ClientCore
 from zmesh.core.roles.node import NodeCore
@@ -132,9 +133,10 @@ class Simulation(UserCode, Network):
                 self._beat(host)
 
     def _beat(self, host: Host) -> None:
-        """Gossip: every second a node tells its load."""
+        """Gossip: every second a node tells its subscribers its load. Every third time it floods a backlog."""
         if host.process.alive:
-            self._hear(host.id, host.core.status.load())
+            load = host.core.status.load()
+            self._hear(host.id, load, flooded=bool(load["backlog"]) and int(self.now) % 3 == 0)
             self.at(1.0, lambda: self._beat(host))
 
     def _host(self, node: bytes, index: int, cpus: int, limits: Limits) -> Host:
@@ -144,7 +146,7 @@ class Simulation(UserCode, Network):
 
         def announce(load: dict[str, Any], now: float, urgent: bool) -> None:
             del now
-            self.at(0.03 if urgent else 0.5, lambda: self._hear(node, load))
+            self.at(0.03 if urgent else 0.5, lambda: self._hear(node, load, flooded=urgent))
 
         total = {"CPU": cpus * UNIT, "GPU": 0} if cpus else {}
         limits = limits if cpus else replace(limits, workers_max=0)
@@ -158,8 +160,16 @@ class Simulation(UserCode, Network):
         process = Process(f"node{index}" if index else "node", node_peer(node), core)
         return Host(node, core, timers, effects, boxes, process)
 
-    def _hear(self, node: bytes, load: dict[str, Any]) -> None:
-        for host in self.hosts.values():
+    def _subscribers(self, node: bytes) -> list[Host]:
+        """Return the hosts that hear a node's heartbeats: all in a small mesh, otherwise the next few on a ring."""
+        hosts, limits = list(self.hosts.values()), GossipLimits()
+        if len(hosts) <= limits.view_all:
+            return hosts
+        first = list(self.hosts).index(node) + 1
+        return (hosts + hosts)[first : first + len(hosts).bit_length() + limits.view_extra]
+
+    def _hear(self, node: bytes, load: dict[str, Any], *, flooded: bool) -> None:
+        for host in self.hosts.values() if flooded else self._subscribers(node):
             if host.id != node and host.process.alive:
                 host.core.foreign_work.load_changed(node, load, self.now)
                 if host.effects:

@@ -229,6 +229,38 @@ def test_loads_are_heard_and_urgent_ones_at_once() -> None:
     assert max(heard.values()) - start < 0.5
 
 
+def set_available(mesh, cpus):
+    for node in mesh.nodes:
+        node.core.set_load({"available": {"CPU": cpus}}, mesh.now, urgent=False)
+
+
+def all_know(mesh, cpus):
+    loads = [member.load for node in mesh.nodes for member in node.core.members.values()]
+    return loads == [{"available": {"CPU": cpus}}] * (len(mesh.nodes) * (len(mesh.nodes) - 1))
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.1])
+def test_free_resources_reach_members_that_do_not_subscribe(loss):
+    mesh = ready(15, 40)
+    mesh.loss = loss
+    for cpus in (0.0, 2.0):
+        set_available(mesh, cpus)
+        mesh.until(lambda cpus=cpus: all_know(mesh, cpus), 15.0)
+
+
+def test_a_newcomer_learns_the_loads_of_idle_members_and_then_the_floods_end():
+    mesh = ready(15, 40)
+    set_available(mesh, 2.0)
+    mesh.run(15)
+    mesh.add([mesh.nodes[0]])
+    set_available(mesh, 2.0)
+    mesh.until(lambda: all_know(mesh, 2.0), 15.0)
+    mesh.run(15)
+    before = [node.core._sender.seq for node in mesh.nodes]
+    mesh.run(10)
+    assert all(node.core._sender.seq - seq <= 12 for node, seq in zip(mesh.nodes, before, strict=True))
+
+
 def test_a_node_that_leaves_is_gone_at_once_and_for_good() -> None:
     mesh = ready(16, 5)
     leaver = mesh.nodes[2]

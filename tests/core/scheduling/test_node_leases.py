@@ -35,9 +35,9 @@ class Thief:
 def test_what_is_free_is_offered_to_few_and_to_others_when_those_have_nothing_to_do() -> None:
     thief = Thief()
     for victim in VICTIMS[:5]:
-        thief.node_leases.backlog(victim, [(CPU, 3)], CPU)
+        thief.node_leases.backlog(victim, [(CPU, 3)], CPU, 0.0)
     assert [victim for victim, _ in thief.told()] == VICTIMS[:PARKED_AT_MAX]
-    thief.node_leases.backlog(VICTIMS[1], [], CPU)
+    thief.node_leases.backlog(VICTIMS[1], [], CPU, 0.0)
     assert thief.told()[0] == (VICTIMS[1], {}), "its offer is withdrawn"
     thief.node_leases.offer(CPU)
     assert len(thief.told()) <= 1
@@ -47,9 +47,9 @@ def test_a_node_with_tasks_for_a_bundle_here_is_told_in_any_case() -> None:
     thief = Thief()
     free = {"CPU": UNIT, "bundle@ab": 1000, "CPU@ab": UNIT}
     for victim in VICTIMS[:5]:
-        thief.node_leases.backlog(victim, [(CPU, 3)], free)
+        thief.node_leases.backlog(victim, [(CPU, 3)], free, 0.0)
     thief.told()
-    thief.node_leases.backlog(VICTIMS[5], [({"bundle@ab": 1}, 1)], free)
+    thief.node_leases.backlog(VICTIMS[5], [({"bundle@ab": 1}, 1)], free, 0.0)
     assert thief.told() == [(VICTIMS[5], free)]
 
 

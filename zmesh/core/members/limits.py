@@ -17,6 +17,8 @@ class GossipLimits:
     row_bytes_max: int = 1000  # a rumour with it fits a frame. Source: memberlist allows 512 B of meta
     load_bytes_max: int = 600
     load_news_s: float = 1.0  # urgent loads of one node are flooded so often at most
+    load_changes_per_s: float = 8.0  # other changes of load that the whole mesh floods, on average at most
+    load_floods: int = 2  # times that such a change is flooded, as PUB may drop one
 
     # The partial view.
     view_all: int = 32  # up to so many members each subscribes to all others

@@ -1,6 +1,7 @@
 """How busy members are: each tells its load with every heartbeat, and at once when that is urgent.
 
-A heartbeat reaches the subscribers of a node. Where those are not all members, urgent loads are flooded too.
+A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
+end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
 """
 
 from collections.abc import Callable
@@ -46,7 +47,10 @@ class Loads:
         self.own: dict[str, Any] = {}
         self._told_s = -1e9
         self._timer = 0
-        self._passed: dict[NodeID, int] = {}  # {member: number of its last urgent load passed on}
+        self._passed: dict[NodeID, tuple[int, bool]] = {}  # {member: (seq, has a backlog)} of its last flooded load
+        self._batch: dict[NodeID, tuple[int, dict[str, Any]]] = {}  # {member: (seq, load)} to pass on with a heartbeat
+        self._floods_due = 0  # of our own load
+        self._next_flood_s = 0.0
 
     def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
         """Take our own load; too large a one is cut down to what others act on."""
@@ -59,6 +63,8 @@ class Loads:
             load = load | {"backlog": list(backlog)}
         if packed_bytes(load) > limits.load_bytes_max:
             load = {}
+        if load != self.own:
+            self._floods_due = limits.load_floods
         self.own = load
         if urgent and not self._timer:
             at = max(now + limits.coalesce_s / 2, self._told_s + limits.load_news_s / 5)
@@ -68,6 +74,21 @@ class Loads:
         self._timer = 0
         self._told_s = now
         self._tell(now)
+
+    def member_joined(self) -> None:
+        """Flood our own load again, for a member that has not heard it."""
+        if self.own:
+            self._floods_due = self._limits.load_floods
+
+    def flood(self, seq: int, now: float) -> None:
+        """Pass on the batch of loads that are not urgent, and our own as of publication `seq` if it has changed."""
+        if self._floods_due and now >= self._next_flood_s:
+            self._floods_due -= 1
+            self._next_flood_s = now + self._members.living / self._limits.load_changes_per_s
+            self._pass_on(self._members.me.node, seq, self.own, now)
+        for node, (their_seq, load) in self._batch.items():
+            self._pass_on(node, their_seq, load, now)
+        self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
         """Take the load that a member sent in its publication `seq`; returns whether it is new."""
@@ -83,13 +104,23 @@ class Loads:
         return True
 
     def news(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> None:
-        """Take an urgent load that other members passed on, and pass it on once."""
-        if node not in self._members or self._passed.get(node, -1) >= seq:
+        """Take a load that other members passed on, and pass it on once."""
+        passed_seq, had_backlog = self._passed.get(node, (-1, False))
+        if node not in self._members or passed_seq >= seq:
             return
-        self._passed[node] = seq
-        if self.take(node, load, seq, now) or self._members[node].load_seq == seq:
+        has_backlog = bool(load.get("backlog"))
+        self._passed[node] = (seq, has_backlog)
+        self.take(node, load, seq, now)
+        if not self._members[node].alive or parse_load(load, self._limits.load_bytes_max) is None:
+            return
+        # Even if a heartbeat has overtaken the rumour, members further on still need it.
+        if has_backlog or had_backlog:
+            self._batch.pop(node, None)
             self._pass_on(node, seq, load, now)
+        else:
+            self._batch[node] = (seq, load)
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""
         self._passed.pop(node, None)
+        self._batch.pop(node, None)

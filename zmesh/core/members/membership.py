@@ -145,6 +145,10 @@ class Membership:
     def _size(self) -> int:
         return self.members.living + 1
 
+    @property
+    def _has_partial_view(self) -> bool:
+        return self.view.size < self.members.living
+
     # Beginning and end.
 
     def start(self, now: float, seeds: list[Address]) -> None:
@@ -192,7 +196,7 @@ class Membership:
     def _tell_load(self, now: float) -> None:
         if not self._gone and self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
-            if self.view.size < self.members.living:
+            if self._has_partial_view:
                 self._pass_load_on(self.me.node, self._sender.seq, self.loads.own, now)
 
     def _pass_load_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> None:
@@ -224,6 +228,8 @@ class Membership:
         self.detector.check_hearing(now)
         if self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
+            if self._has_partial_view:
+                self.loads.flood(self._sender.seq, now)
             for node in self.detector.silent(now):
                 self._accusations.probe(node, now)
 
@@ -343,6 +349,7 @@ class Membership:
                 self.view.welcome(row.node, now)
             if not was_alive:
                 self._anti_entropy.sync_soon(now)
+                self.loads.member_joined()
             if old is None or not was_alive or (old.meta, old.address, old.state) != (row.meta, row.address, row.state):
                 self._effects.append(MemberUp(row))
         elif was_alive:

@@ -66,7 +66,7 @@ class ForeignWork:
         """Gossip says how busy a member is."""
         if node in self._remote_nodes.totals and node not in self._remote_nodes.foreign:
             self._groups.load_changed(node, load, now)
-            self._node_leases.backlog(node, load.get("backlog", ()), self._spare())
+            self._node_leases.backlog(node, load.get("backlog", ()), self._spare(), now)
 
     def _state_saved(self, peer: PeerID, message: StateSaved, now: float) -> None:
         del message, now
@@ -103,10 +103,10 @@ class ForeignWork:
             self._node_leases.hand_back(demand)
         self._node_leases.offer(self._spare())
         shapes = [demand.key for demand in self._matchmaking.own() if demand.overflow > 0]
-        urgent = any(shape not in self._told_shapes for shape in shapes)
-        if urgent or (self._told_shapes and not shapes):
+        # The end of a backlog is as urgent as its start: until others hear of it, it takes up one of their offers.
+        if any(shape not in self._told_shapes for shape in shapes) or (self._told_shapes and not shapes):
             self._told_shapes = shapes
-            self._host.announce(self._status.load(), now, urgent)
+            self._host.announce(self._status.load(), now, True)
 
     def _spare(self) -> Shape:
         """Return what other nodes may use here."""

@@ -13,6 +13,7 @@ beat, Beranek et al. 2020 (arXiv 2010.11105).
 
 import random
 from collections.abc import Callable, Container
+from itertools import takewhile
 from typing import Any
 
 from zmesh.core.effects import Effect, Send
@@ -24,6 +25,7 @@ from zmesh.wire.messages import FreeResources, NodeLease, ReduceNodeLease, Shape
 from zmesh.wire.messages.waiting import NoRoom
 
 PARKED_AT_MAX = 3  # nodes at which what is free here is offered at once
+BACKLOG_EXPIRY_S = 10.0  # a node repeats its backlog every 3 s; the message that ends one may be lost
 
 Key = tuple[PeerID, ShapeKey]  # of a demand: (client, shape)
 
@@ -62,6 +64,7 @@ class NodeLeases:
         self._numbers: dict[tuple[NodeID, Key], int] = {}  # {(thief, demand): number of its last lease}
         self._number = 0
         self._backlogs: dict[NodeID, list[Any]] = {}  # {victim: [[shape, workers], ...]} of those that have one
+        self._backlog_expiry: dict[NodeID, float] = {}  # {victim: when its backlog expires}, the earliest first
         self._parked: dict[NodeID, Shape] = {}  # {victim: what it was told is free here}
 
     # As the victim's node.
@@ -160,12 +163,22 @@ class NodeLeases:
 
     # As the thief's node.
 
-    def backlog(self, victim: NodeID, backlog: list[Any], free: Shape) -> None:
-        """Gossip says what a node lacks: [[shape, workers], ...]."""
-        self._backlogs.pop(victim, None)
+    def backlog(self, victim: NodeID, backlog: list[Any], free: Shape, now: float) -> None:
+        """Gossip says what a node lacks: [[shape, workers], ...].
+
+        Expired backlogs are dropped here. That needs no timer, as any node that they keep waiting repeats its own.
+        """
+        expired = takewhile(lambda node: self._backlog_expiry[node] <= now, self._backlog_expiry)
+        for node in [victim, *expired]:
+            self._forget_backlog(node)
         if backlog:
             self._backlogs[victim] = backlog
+            self._backlog_expiry[victim] = now + BACKLOG_EXPIRY_S
         self.offer(free)
+
+    def _forget_backlog(self, victim: NodeID) -> None:
+        self._backlogs.pop(victim, None)
+        self._backlog_expiry.pop(victim, None)
 
     def offer(self, free: Shape) -> None:
         """Update the offers that are parked, and park new ones at random nodes with a backlog that would fit here."""
@@ -205,7 +218,7 @@ class NodeLeases:
     def node_gone(self, node: NodeID, demand_of: Callable[[Key], Any]) -> None:
         """A member is gone: what it was leased others may have."""
         self._spare.pop(node, None)
-        self._backlogs.pop(node, None)
+        self._forget_backlog(node)
         self._parked.pop(node, None)
         for both in [both for both in self._numbers if both[0] == node]:
             del self._numbers[both]
