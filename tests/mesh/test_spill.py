@@ -415,3 +415,10 @@ def test_what_a_dead_driver_put_goes_from_memory_and_disk(nodes: Nodes) -> None:
     zmesh.init(node.name)
     refs = [put(number) for number in range(60)]
     intact(refs[0], 0)
+
+
+def test_a_value_that_nearly_fills_the_store_fits():
+    with zmesh.init("local", num_cpus=1, object_store_memory=20_000_000):
+        for size in (17_000_000, 19_990_000):
+            assert len(zmesh.get(zmesh.put(bytes(size)))) == size
+            assert len(zmesh.get(zmesh.remote(lambda size: bytes(size)).remote(size))) == size

@@ -16,7 +16,7 @@ from zmesh.core.timers import Timers
 from zmesh.runtime.network.bulk import Bulk
 from zmesh.runtime.network.curve import CurveKeys
 from zmesh.runtime.store.server import SegmentServer
-from zmesh.runtime.store.slabs import class_bytes
+from zmesh.runtime.store.slabs import segment_size
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 
 SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: at most capacity / 4
@@ -60,7 +60,7 @@ class FetchedCopies:
         return {"sent": self.bulk.sent_bytes, "received": self.bulk.received_bytes}
 
     def _fetch(self, effect: fx.FetchCopy) -> None:
-        size = class_bytes(effect.nbytes)
+        size = segment_size(effect.nbytes, self._segments.ledger.capacity_bytes)
         segment = self._spares.take(size)
         if segment:
             self._fill(effect, size, segment, self._segments.reuse(segment))

@@ -47,7 +47,7 @@ from zmesh.exceptions import (
 from zmesh.runtime.host import descriptors
 from zmesh.runtime.store import forks
 from zmesh.runtime.store.mappings import Mapping, copy_on_write
-from zmesh.runtime.store.slabs import FreeSlabs, Slab, class_bytes
+from zmesh.runtime.store.slabs import FreeSlabs, Slab, segment_size
 from zmesh.wire.ids import PeerID
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class Store:
         Raises:
             StoreFullError: there is no room; nothing was allocated.
         """
-        size = class_bytes(nbytes)
+        size = segment_size(nbytes, self._channel.capacity_bytes)
         with self._lock:
             self._check()
             slab = self._free.take(size)

@@ -1,5 +1,6 @@
 """The segments that a process has made, and which of them it keeps for later objects."""
 
+import mmap
 from typing import Any
 
 from zmesh._dataclass import dataclass
@@ -7,6 +8,18 @@ from zmesh._dataclass import dataclass
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
 FREE_BYTES = 256 << 20  # with more in unused slabs, a process gives some back for each new one
+
+
+def segment_size(nbytes: int, capacity: int) -> int:
+    """Return the size of a segment for `nbytes` in a store of `capacity` bytes.
+
+    That is its size class, which lets later objects reuse the segment. A value that is large for the store is rounded
+    up only to a page: there the unused part of a class could decide whether it fits.
+    """
+    size = class_bytes(nbytes)
+    if size <= capacity // 8:
+        return size
+    return max(nbytes, min(nbytes + -nbytes % mmap.PAGESIZE, capacity))
 
 
 def class_bytes(nbytes: int) -> int:
