@@ -24,7 +24,7 @@ from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh.exceptions import LocalProtocolError, SerializationError
-from zmesh.runtime.values import by_value, edits, modules
+from zmesh.runtime.values import by_value, edits, modules, slices
 from zmesh.runtime.values.edits import Excerpt
 from zmesh.runtime.values.errors import clip, holds_errors, reduce_error, text_of
 
@@ -53,6 +53,7 @@ class _Packing(threading.local):
 
 
 _packing = _Packing()
+_modules_seen = 0  # len(sys.modules) when reducers were last registered
 
 
 @dataclass(slots=True)
@@ -85,6 +86,11 @@ def note_ref(ref: Any) -> None:
             "task, return it from one, or store it with zmesh.put()"
         )
     stack[-1].append(ref)
+
+
+def current_pickle() -> object | None:
+    """Return an object that identifies the pickle zmesh is making in this thread, or None if it is making none."""
+    return _packing.stack[-1] if _packing.stack else None
 
 
 def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None) -> Packed:
@@ -128,6 +134,10 @@ def _dump(
         refs: collects the ObjectRefs in the value.
         found: collects the buffers; None: they become part of the stream.
     """
+    global _modules_seen
+    if len(sys.modules) != _modules_seen:
+        _modules_seen = len(sys.modules)
+        slices.register_reducers(lambda: _packing.stack)
     keep = None if found is None else found.append
     try:
         data: bytes = by_name(value, 5, buffer_callback=keep)

@@ -1,0 +1,68 @@
+"""Pickles a slice of an Arrow array or of a torch tensor without the rest of the memory that it is a view of.
+
+Both libraries pickle whole buffers, so ten rows of a table would cost as much as the table. Tables, record batches and
+chunked arrays are pickled through their arrays. The reducers are registered with `copyreg`, which costs other values
+nothing, and they change only the pickles that zmesh makes.
+"""
+
+import copyreg
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+SLACK = 1.25  # a view is copied if its buffers are larger than its elements by this factor,
+SLACK_BYTES = 1024  # and by this many bytes more
+
+
+def register_reducers(packing: Callable[[], object]) -> None:
+    """Register reducers for the libraries that are imported. They copy a view only while `packing()` is true."""
+    arrow_array = getattr(sys.modules.get("pyarrow"), "Array", None)
+    if isinstance(arrow_array, type):
+        classes = [arrow_array]
+        for cls in classes:
+            classes += cls.__subclasses__()
+            _register(cls, _compact_arrow_array, packing)
+    tensor = getattr(sys.modules.get("torch"), "Tensor", None)
+    if isinstance(tensor, type):
+        _register(tensor, _compact_tensor, packing)
+
+
+def _register(cls: type, compact: Callable[[Any], Any], packing: Callable[[], object]) -> None:
+    if cls not in copyreg.dispatch_table:
+        copyreg.pickle(cls, functools.partial(_reduce, compact, packing))
+
+
+def _reduce(compact: Callable[[Any], Any], packing: Callable[[], object], value: Any) -> Any:
+    return (compact(value) if packing() else value).__reduce_ex__(2)  # neither library looks at the protocol here
+
+
+def _compact_arrow_array(array: Any) -> Any:
+    import pyarrow
+
+    try:
+        total_bytes = array.get_total_buffer_size()
+        if total_bytes <= SLACK_BYTES:
+            return array
+        if array.type in (pyarrow.string_view(), pyarrow.binary_view()):  # concatenation keeps their data buffers
+            plain = array.cast(pyarrow.large_binary())
+            return plain.cast(array.type) if _wasteful(total_bytes, plain.nbytes + 16 * len(array)) else array
+        return pyarrow.concat_arrays([array]) if _wasteful(total_bytes, array.nbytes) else array
+    except pyarrow.ArrowException:  # a type that this version cannot measure or copy
+        return array
+
+
+def _compact_tensor(tensor: Any) -> Any:
+    import torch
+
+    if tensor.layout != torch.strided or tensor.is_nested or tensor.device.type not in ("cpu", "cuda"):
+        return tensor
+    if not _wasteful(tensor.untyped_storage().nbytes(), tensor.numel() * tensor.element_size()):
+        return tensor
+    copy = tensor.detach().clone().requires_grad_(tensor.requires_grad)
+    vars(copy).update(vars(tensor))
+    return copy
+
+
+def _wasteful(total_bytes: int, used_bytes: int) -> bool:
+    return total_bytes > SLACK * used_bytes + SLACK_BYTES
