@@ -133,3 +133,50 @@ def test_scikit_learn_computes_what_it_does_with_loky() -> None:
         want = scores()
     with joblib.parallel_config(backend="zmesh"):
         assert scores() == want
+
+
+def assign(array, index, value):
+    array[index] = value
+
+
+VIEWS = {
+    "whole": lambda array: array,
+    "slice": lambda array: array[2:, 1:],
+    "transposed": lambda array: array.T,
+    "reversed": lambda array: array[::-2, ::-1],
+    "plain array": lambda array: np.asarray(array)[1:],
+    "other dtype": lambda array: array.view("u8"),
+}
+
+
+@pytest.mark.usefixtures("here")
+@pytest.mark.parametrize("rows", [8, 20_000])
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+def test_writes_to_a_memmap_reach_its_file(tmp_path, rows, view):
+    output = np.memmap(tmp_path / "output", "i8", "w+", offset=5000, shape=(rows, 4))
+    expected = np.zeros((rows, 4), "i8")
+    joblib.Parallel()(joblib.delayed(assign)(view(output), index, index + 1) for index in range(3))
+    for index in range(3):
+        assign(view(expected), index, index + 1)
+    assert np.array_equal(np.fromfile(tmp_path / "output", "i8", offset=5000), expected.ravel())
+
+
+@pytest.mark.usefixtures("here")
+def test_writes_reach_a_memmap_inside_an_argument_or_a_closure(tmp_path):
+    first, second = (np.lib.format.open_memmap(tmp_path / name, "w+", "i8", (3,)) for name in "ab")
+
+    def fill(outputs, index):
+        outputs["first"][index] = second[index] = index + 1
+        second.flush()
+
+    joblib.Parallel()(joblib.delayed(fill)({"first": first}, index) for index in range(3))
+    assert first.tolist() == second.tolist() == [1, 2, 3]
+
+
+@pytest.mark.usefixtures("here")
+def test_a_memmap_stays_a_value_if_it_is_copy_on_write_or_sent_outside_joblib(tmp_path):
+    shared = np.memmap(tmp_path / "file", "i8", "w+", shape=3)
+    private = np.memmap(tmp_path / "file", "i8", "c")
+    joblib.Parallel()(joblib.delayed(assign)(private, index, 1) for index in range(3))
+    zmesh.get(zmesh.remote(assign).remote(shared, 0, 1))
+    assert shared.tolist() == [0, 0, 0]

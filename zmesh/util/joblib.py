@@ -17,6 +17,7 @@ from zmesh.cluster import cluster_resources
 from zmesh.executor import Executor, value_of
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
+from zmesh.util._memmaps import ByReference, FileView, writable_map_of
 
 __all__ = ["register", "register_ray"]
 
@@ -101,13 +102,15 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             (function, tuple(map(self._share, args)), {name: self._share(one) for name, one in kwargs.items()})
             for function, args, kwargs in func.items
         ]
-        future = self._workers.submit(_run, func)
+        future = self._workers.submit(_run, ByReference(func))
         if callback is not None:
             future.add_done_callback(callback)
         return future
 
     def _share(self, value: Any) -> Any:
         """Return the ref of a large array or table, which is put when it is met first; anything else as it is."""
+        if writable_map_of(value) is not None:
+            return FileView(value)
         if type(value).__module__.partition(".")[0] not in _ARRAYS or _size(value) < SHARED_BYTES:
             return value
         key, shared = id(value), self._shared
