@@ -131,3 +131,62 @@ def test_the_bar_of_dask_shows_how_many_tasks_have_ended(capsys: pytest.CaptureF
     with ProgressBar():
         an_array().compute()
     assert "100% Completed" in capsys.readouterr().out
+
+
+def test_a_range_of_dates_over_several_partitions():
+    import dask.dataframe
+    import pandas
+
+    table = pandas.DataFrame({"value": range(100)}, index=pandas.date_range("2020-01-01", periods=100))
+    frame = dask.dataframe.from_pandas(table, npartitions=10)
+    days = slice("2020-01-15", "2020-03-20")
+    assert frame.loc[days].compute().equals(table.loc[days])
+    assert frame.loc[days].value.sum().compute() == table.loc[days].value.sum()
+
+
+def test_nodes_may_be_filed_under_another_key_than_their_own():
+    from dask.task_spec import Alias, DataNode, Task, TaskRef
+
+    graph = {"a": DataNode("x", -1), "b": Alias("a"), "c": Task("y", abs, TaskRef("b")), "d": Alias("c")}
+    assert get(graph, "d") == 1
+
+
+def test_assert_eq_of_dask_accepts_persisted_chunks():
+    from dask.array.utils import assert_eq
+
+    assert assert_eq(an_array(), an_array().compute(scheduler="sync"), scheduler=get)
+
+
+@pytest.mark.parametrize("size", [4, 200_000])
+def test_storing_into_memory_warns(size, recwarn, tmp_path):
+    import dask.array
+    import numpy
+
+    source = dask.array.from_array(numpy.ones(size), chunks=size // 2) + 1
+    source.store(FileTarget(tmp_path), lock=False)
+    assert len(list(tmp_path.iterdir())) == 2
+    assert not [one for one in recwarn if "dask.array.store" in str(one.message)]
+    with pytest.warns(RuntimeWarning, match="leaves it unchanged"):
+        source.store(numpy.zeros(size))
+
+
+class FileTarget:
+    def __init__(self, folder):
+        self.folder = folder
+
+    def __setitem__(self, index, chunk):
+        chunk.tofile(self.folder / str(index[0].start))
+
+
+def test_a_shuffle_has_each_row_once_if_a_worker_dies_while_writing(tmp_path):
+    import dask.bag
+
+    def group(number):
+        if number == 7 and not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return number % 3
+
+    groups = dask.bag.range(20, npartitions=2).groupby(group, blocksize=2, shuffle="disk").compute()
+    assert (tmp_path / "died").exists()
+    assert {key: sorted(rows) for key, rows in groups} == {key: list(range(key, 20, 3)) for key in range(3)}

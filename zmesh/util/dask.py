@@ -1,7 +1,9 @@
 """A scheduler for dask: each task of a graph is a task of the mesh, and what tasks hand to each other stays there."""
 
-from collections import Counter
-from collections.abc import Iterable
+import sys
+import warnings
+from collections import ChainMap, Counter
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -12,17 +14,22 @@ from dask.core import flatten
 from dask.local import nested_get
 from dask.optimization import cull
 from dask.order import order
-from dask.task_spec import Alias, DataNode, GraphNode, Task
+from dask.task_spec import Alias, DataNode, GraphNode, Task, TaskRef
 from dask.tokenize import normalize_token
 from dask.utils import funcname, key_split
 
 from zmesh import api
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import RemoteFunction, remote
+from zmesh.util._dask_shuffle import Shuffle, replace_partds
 
 __all__ = ["get", "persist"]
 
 _BOOKED = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource of an annotation: option of a task}
+_STORE_WARNING = (
+    "dask.array.store into a numpy array or memmap leaves it unchanged, as workers write to their own copies. Use "
+    "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
+)
 
 
 def get(dsk: Any, keys: Any, **_: Any) -> Any:
@@ -95,7 +102,17 @@ def _report(
 def _refer(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
     """Return tasks that fetch the results. Other schedulers can run them, and dask may make them part of others."""
     refs, _ends = _submit(dsk, keys)
-    return [Task(key, api.get, refs[key]) for key in keys]
+    return [_Persisted(key, api.get, refs[key]) for key in keys]
+
+
+class _Persisted(Task):  # type: ignore[misc]  # dask has no types
+    """A chunk of a persisted collection."""
+
+    __slots__ = ()
+
+    def result(self) -> Any:
+        """Return the value, as the futures of dask's distributed scheduler do."""
+        return self({})
 
 
 def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
@@ -108,6 +125,10 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
     told = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
     resources, retries = told.get("resources", {}), told.get("retries", {})
     graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
+    graph = {key: _with_key(node, key) for key, node in graph.items()}
+    if any(_stores_into_memory(node, graph) for node in graph.values()):
+        warnings.warn(_STORE_WARNING, RuntimeWarning, stacklevel=2)
+    replace_partds(graph)
     if not told:  # it would hold for other keys
         graph = fuse_linear_task_spec(graph, keys)  # a chain is one task: no value passes between its parts
     users = Counter(needed for node in graph.values() for needed in node.dependencies)
@@ -121,7 +142,7 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
             values[key] = values[node.target]
         elif isinstance(node, DataNode):
             values[key] = node.value if isinstance(node.value, ObjectRef) else api.put(node.value)
-        elif node.func is api.get:  # of a persisted collection
+        elif isinstance(node, _Persisted):
             (values[key],) = node.args
         else:
             run = _runner(_name_of(node), bool(needs), tuple(resources.get(key, {}).items()), retries.get(key, 0))
@@ -131,6 +152,32 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
             if not users[one]:
                 del values[one]
     return {key: values[key] for key in keys}, ends
+
+
+def _with_key(node: GraphNode, key: Any) -> GraphNode:
+    """Return `node` named `key`. dask files some nodes under another key than their own, and fusion uses their own."""
+    if node.key == key:
+        return node
+    return Alias(key, node.target) if isinstance(node, Alias) else node.substitute({}, key=key)
+
+
+def _stores_into_memory(node: Any, scope: Mapping[Any, Any]) -> bool:
+    """Return whether a task writes a chunk of `dask.array.store` into a numpy array. `scope` resolves its inputs."""
+    if not isinstance(node, Task) or "dask.array" not in sys.modules:
+        return False
+    if node.has_subgraph():
+        inner, _, names, *inputs = node.args
+        scope = ChainMap(inner, {name: _resolve(one, scope) for name, one in zip(names, inputs, strict=True)})
+        return any(_stores_into_memory(one, scope) for one in inner.values())
+    if getattr(node.func, "__name__", None) != "load_store_chunk" or len(node.args) < 2:
+        return False
+    return isinstance(_resolve(node.args[1], scope), sys.modules["numpy"].ndarray)
+
+
+def _resolve(argument: Any, scope: Mapping[Any, Any]) -> Any:
+    if isinstance(argument, TaskRef | Alias):
+        argument = scope.get(argument.target if isinstance(argument, Alias) else argument.key)
+    return argument.value if isinstance(argument, DataNode) else argument
 
 
 def _name_of(node: Task) -> str:
@@ -150,4 +197,8 @@ def _runner(name: str, needs: bool, resources: tuple[tuple[str, float], ...], re
 
 
 def _run(node: GraphNode, needs: tuple[Any, ...], *values: Any) -> tuple[Any, None]:
-    return node(dict(zip(needs, values, strict=True))), None
+    result = node(dict(zip(needs, values, strict=True)))
+    for value in values:
+        if type(value) is Shuffle:
+            value.commit(node.key)
+    return result, None

@@ -1,0 +1,92 @@
+"""Makes dask's "disk" shuffle work on hosts that share no file system.
+
+That shuffle is the default of dataframes and bags, and is chosen before a scheduler sees the graph. One task opens a
+partd, a key-value store in a local temporary directory. Further tasks append rows to it, and after a barrier others
+read them. On several hosts each reader would see only the rows written on its own host, without any error. So the partd
+is replaced with a `Shuffle`, whose rows one actor keeps.
+"""
+
+import os
+import tempfile
+from collections import defaultdict
+from typing import Any
+
+import dask
+from dask.task_spec import GraphNode, Task
+from dask.utils import key_split
+
+from zmesh import api
+from zmesh.remote_function import remote
+
+
+def replace_partds(graph: dict[Any, GraphNode]) -> None:
+    """Make the tasks of `graph` that open a partd return a `Shuffle` instead."""
+    store = None
+    for key, node in graph.items():
+        if type(key) is tuple and len(key) == 1 and not node.dependencies and key_split(key) in ("partd", "zpartd"):
+            if store is None:
+                store = remote(ShuffleStore).options(num_cpus=0).remote(dask.config.get("temporary_directory", None))
+            graph[key] = Task(key, _open, key, node, store)
+
+
+def _open(name: Any, partd: Any, store: Any) -> Any:
+    return Shuffle(name, partd, store) if type(partd).__module__.startswith("partd.") else partd
+
+
+class ShuffleStore:
+    """An actor that keeps the shuffled rows of one graph in a temporary file."""
+
+    def __init__(self, directory: str | None) -> None:
+        if directory:
+            os.makedirs(directory, exist_ok=True)
+        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # open for the life of the actor
+        self._extents: dict[tuple[Any, Any], list[tuple[int, int]]] = defaultdict(list)  # {(shuffle, partition): ...}
+        self._writers: set[tuple[Any, Any]] = set()  # {(shuffle, task key)}
+
+    def write(self, shuffle: Any, writer: Any, blocks: list[tuple[Any, bytes]]) -> None:
+        """Store all (partition, block) of one task. A task that runs again after a failure adds nothing."""
+        if (shuffle, writer) in self._writers:
+            return
+        offset = self._file.seek(0, os.SEEK_END)
+        self._file.writelines(block for _, block in blocks)
+        self._file.flush()
+        self._writers.add((shuffle, writer))
+        for partition, block in blocks:
+            self._extents[shuffle, partition].append((offset, len(block)))
+            offset += len(block)
+
+    def read(self, shuffle: Any, partition: Any) -> list[bytes]:
+        """Return the blocks of one output partition."""
+        blocks = []
+        for offset, length in self._extents[shuffle, partition]:
+            self._file.seek(offset)
+            blocks.append(self._file.read(length))
+        return blocks
+
+
+class Shuffle:
+    """The part of partd's interface that dask uses. Each task gets its own copy, which buffers what it appends."""
+
+    def __init__(self, name: Any, partd: Any, store: Any) -> None:
+        self._name = name
+        self._store = store
+        self._encode, self._decode, self._join = partd.encode, partd.decode, partd.join
+        self._blocks: list[tuple[Any, bytes]] = []
+
+    def append(self, data: dict[Any, Any], **_: Any) -> None:
+        """Add rows to output partitions, given as {partition: rows}."""
+        self._blocks += [(partition, self._encode(rows)) for partition, rows in data.items()]
+
+    def commit(self, writer: Any) -> None:
+        """Send what the task with key `writer` has appended to the store, all or nothing."""
+        blocks, self._blocks = self._blocks, []
+        if blocks:
+            api.get(self._store.write.remote(self._name, writer, blocks))
+
+    def get(self, partition: Any, **_: Any) -> Any:
+        """Return all rows of an output partition."""
+        return self._join([self._decode(block) for block in api.get(self._store.read.remote(self._name, partition))])
+
+    def drop(self) -> None:
+        """Discard uncommitted rows. dask calls this when a task fails; the store stays, as the task may be retried."""
+        self._blocks = []
