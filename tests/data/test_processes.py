@@ -6,7 +6,10 @@ import glob
 import os
 import pathlib
 import signal
+import subprocess
+import sys
 import threading
+import time
 import traceback
 from collections.abc import Iterator
 from typing import Any
@@ -363,3 +366,69 @@ def test_an_async_class_may_have_several_threads() -> None:
 
     source = zmesh.data.range(100, override_num_blocks=10)
     assert source.map_batches(Ask, concurrency=1, batch_size=2, max_concurrency=4).sum("id") == 4950
+
+
+class NotThreadSafe:
+    """Keeps its argument in an attribute while it works."""
+
+    def __init__(self, method):
+        self.method, self.thread = method, threading.get_ident()
+
+    def __call__(self, item):
+        self.id = item["id"]
+        time.sleep(0.02)
+        assert threading.get_ident() == self.thread
+        assert self.id is item["id"]
+        return {"map_batches": item, "map": item, "flat_map": [item], "filter": True}[self.method]
+
+
+class NeedsThreeThreads:
+    def __init__(self):
+        self.barrier = threading.Barrier(3)
+
+    def __call__(self, row):
+        if row["id"] in (1, 2, 3):  # the first block may run alone, as its size is unknown
+            self.barrier.wait(60)
+        return row
+
+
+@pytest.mark.usefixtures("mesh")
+def test_a_class_is_called_by_several_threads_only_on_request():
+    source = zmesh.data.range(6, override_num_blocks=6)
+    for method in ("map_batches", "map", "flat_map", "filter"):
+        mapped = getattr(source, method)(NotThreadSafe, fn_constructor_args=[method], concurrency=1, max_concurrency=3)
+        assert mapped.take_all() == [{"id": number} for number in range(6)]
+    threads = zmesh.data.ActorPoolStrategy(size=1, enable_true_multi_threading=True)
+    assert len(source.map(NeedsThreeThreads, compute=threads, max_concurrency=3).take_all()) == 6
+
+
+def polars_threads(row=None):
+    import polars
+
+    return {"threads": polars.thread_pool_size()}
+
+
+def test_a_dataset_limits_the_threads_of_polars_only_in_its_own_tasks(monkeypatch):
+    monkeypatch.delenv("POLARS_MAX_THREADS", raising=False)
+    code = "import polars; print(polars.thread_pool_size())"
+    default = {"threads": int(subprocess.check_output([sys.executable, "-c", code]))}
+    with zmesh.init("local", num_cpus=2):
+        source = zmesh.data.range(4, override_num_blocks=4)
+        assert source.sort("id").map(polars_threads).take_all() == [{"threads": 1}] * 4
+        assert source.map(polars_threads, num_cpus=2).take_all() == [{"threads": 2}] * 4
+        assert zmesh.get([zmesh.remote(polars_threads).remote() for _ in range(4)]) == [default] * 4
+
+
+@pytest.mark.usefixtures("mesh")
+def test_errors_that_cannot_be_subclassed_count_as_errored_blocks(monkeypatch):
+    class FinalError(Exception):
+        def __init_subclass__(cls):
+            raise TypeError("final")
+
+    def fail_once(row):
+        if row["id"] == 1:
+            raise FinalError
+        return row
+
+    monkeypatch.setattr(zmesh.data.DataContext.get_current(), "max_errored_blocks", 1)
+    assert zmesh.data.range(3, override_num_blocks=3).map(fail_once).take_all() == [{"id": 0}, {"id": 2}]

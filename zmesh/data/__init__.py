@@ -4,7 +4,7 @@ begin      range, from_items, from_pandas, from_arrow, from_numpy; read_parquet,
 then       the methods of Dataset: map, map_batches, filter, groupby, sort, join, iter_batches, write_parquet...
 with them  aggregate, expressions; ActorPoolStrategy, TaskPoolStrategy, DataContext
 
-The packages of `zmesh[data]`, pyarrow and polars, are imported when a name is first used.
+The packages that it needs, pyarrow and polars, are imported when a name is first used.
 """
 
 import importlib
@@ -96,7 +96,7 @@ def _find(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in ("pyarrow", "polars"):
             raise
-        raise ConfigError(f'zmesh.data needs {error.name}: python -m pip install "zmesh[data]"') from None
+        raise ConfigError(f"zmesh.data needs {error.name}: pip install polars pyarrow") from None
     value = module if name in _MODULES else getattr(module, name)
     globals()[name] = value
     return value

@@ -124,6 +124,8 @@ class ActorPoolStrategy:
 
     Args:
         max_tasks_in_flight_per_actor: calls that are sent to an actor before it has ended the first; None: two.
+        enable_true_multi_threading: Let `max_concurrency` threads call one instance at the same time. By default one
+            thread makes all calls, whatever `max_concurrency` is.
 
     Raises:
         ValueError: the sizes do not fit together.
@@ -137,6 +139,7 @@ class ActorPoolStrategy:
         max_size: int | None = None,
         initial_size: int | None = None,
         max_tasks_in_flight_per_actor: int | None = None,
+        enable_true_multi_threading: bool = False,
     ) -> None:
         if size is not None and (min_size is not None or max_size is not None or initial_size is not None):
             raise ValueError("ActorPoolStrategy takes size=, or min_size= and max_size=, not both")
@@ -149,4 +152,5 @@ class ActorPoolStrategy:
         if max_tasks_in_flight_per_actor is not None and max_tasks_in_flight_per_actor < 1:
             raise ValueError(f"max_tasks_in_flight_per_actor must be at least 1, not {max_tasks_in_flight_per_actor}")
         self.max_tasks_in_flight_per_actor = max_tasks_in_flight_per_actor
+        self.enable_true_multi_threading = enable_true_multi_threading
         self.min_size, self.max_size, self.initial_size = least, most, initial_size or least

@@ -16,7 +16,7 @@ from zmesh.options import actors, tasks
 
 OPTIONS = (  # of methods that take a function, beside those of tasks and actors
     *("batch_size", "batch_format", "zero_copy_batch", "compute", "concurrency", "on_error"),
-    *("fn_args", "fn_kwargs", "fn_constructor_args", "fn_constructor_kwargs"),
+    *("fn_args", "fn_kwargs", "fn_constructor_args", "fn_constructor_kwargs", "enable_true_multi_threading"),
 )
 _INSTEAD = {  # {method of Ray's or pandas' that is absent: what to use instead}
     "to_tf": "pass iter_batches() to tf.data.Dataset.from_generator",
@@ -64,6 +64,7 @@ def resources_for(function: Any, given: dict[str, Any]) -> Resources:
         ValueError: a class shall run in tasks, or a function in actors.
     """
     compute, concurrency = given.pop("compute", None), given.pop("concurrency", None)
+    threads = given.pop("enable_true_multi_threading", False) or getattr(compute, "enable_true_multi_threading", False)
     is_pool = is_class(function)
     name = getattr(function, "__name__", repr(function))
     pool = limit = None
@@ -96,6 +97,8 @@ def resources_for(function: Any, given: dict[str, Any]) -> Resources:
     options = {key: value for key, value in given.items() if value is not None}
     if options:
         (tasks.parse if pool is None else actors.parse)(options)  # a wrong one is said here, not when it runs
+    if not threads:  # as in Ray, the user's class need not be thread-safe
+        options.pop("max_concurrency", None)
     ahead = getattr(compute, "max_tasks_in_flight_per_actor", None)
     return Resources(tuple(sorted(options.items())), pool, limit, ahead)
 

@@ -207,7 +207,7 @@ class Call(Step):
             text += "; the batch is read-only: copy it" + (", or say zero_copy_batch=False" if item is None else "")
         if isinstance(error, StopIteration):  # a generator would raise another error in its place, without the note
             error = RuntimeError("the function raised StopIteration").with_traceback(error.__traceback__)
-        error.add_note(text)
+        object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), text])  # it may be a frozen dataclass
         raise error
 
 

@@ -98,7 +98,7 @@ def _cut(found: list[Block], cut: Callable[[Any, int], list[Any]], parts: int, s
         made = [tables_.compact(tables_.unite(column)) for column in zip(*cuts, strict=True)]
         return [*made, [(len(one), one.nbytes) for one in made]]
 
-    task = remote(num_returns=parts + 1, name=name, **settings.options)(work)
+    task = remote(num_returns=parts + 1, name=name, **settings.options_for({}))(work)
     columns: list[list[Block]] = [[] for _ in range(parts)]
     (count,) = settings.report.add([name])
     each, left = parts * LEAST_BYTES, _size(found)
@@ -156,7 +156,7 @@ def sort(
         if parts == 1:
             yield _piece(make if len(found) > 1 else as_they_are, found)
             return
-        look = remote(name="sort: sample", **settings.options)(_some_keys)
+        look = remote(name="sort: sample", **settings.options_for({}))(_some_keys)
         counts = [-(-SAMPLES * len(found) * block.bytes // total) or 1 for block in found]
         refs = [look.remote(keys, n, counts[n], block.start, block.rows, block.ref) for n, block in enumerate(found)]
         at += kernels.borders([key for keys_ in api.get(refs) for key in keys_], parts, descending)

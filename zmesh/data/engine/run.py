@@ -3,6 +3,7 @@
 import functools
 import itertools
 import math
+import os
 import sys
 import threading
 import time
@@ -23,7 +24,7 @@ from zmesh.data.engine.imports import memory
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report
 from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse, task_cpus
-from zmesh.exceptions import ActorError, StoreFullError, TaskError, WorkerDiedError
+from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, StoreFullError, TaskError, WorkerDiedError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 
@@ -31,6 +32,7 @@ from zmesh.runtime_context import get_runtime_context
 FOR_FUNCTIONS = ("zmesh.data.engine.imports.ahead",)
 FOR_KERNELS = (*FOR_FUNCTIONS, "polars", "pyarrow.compute", "pyarrow.parquet")
 NEEDED = (*FOR_KERNELS, "pandas", "pyarrow.pandas_compat")
+POLARS_THREADS = "POLARS_MAX_THREADS"
 AHEAD = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
 RETRIES = 3  # of a call whose actor died, as of a task: there may be a batch at which each actor dies
 PIECE_BYTES = 8 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
@@ -53,7 +55,6 @@ class Settings:
         errors_left: so many tasks may still raise an error, and their blocks are left out; below 0: any number.
         has_cut: it was said that blocks are smaller than the program has asked for.
         report: what the parts of the run did.
-        options: of all its tasks and actors, whatever the steps ask for.
         task_cpus: the most that a task asks for, of the plan and of what follows it.
         modules: that the workers of its tasks should have from their start, as far as the plan was looked at.
 
@@ -82,7 +83,10 @@ class Settings:
         self.report = report or Report()
         self.report.has_line = context.enable_progress_bars and sys.stderr.isatty()
         are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
-        self.options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        self._options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        inherited = get_runtime_context().runtime_env.get("env_vars", {})
+        is_local = api.auto_init().information.get("local")  # tasks run in this process
+        self._limits_polars = not (is_local or POLARS_THREADS in os.environ or POLARS_THREADS in inherited)
         self.task_cpus = 1.0
         self.modules: tuple[str, ...] = ()
 
@@ -90,6 +94,19 @@ class Settings:
     def largest_bytes(self) -> int:
         """Of a block that the program has asked for, as by `repartition`: a task needs room for it several times."""
         return max(SLACK * self.block_bytes, int(STORE_SHARE * self._store_bytes / chains.hosts()))
+
+    def options_for(self, own: dict[str, Any]) -> dict[str, Any]:
+        """Return the options of a task or actor of this run that asks for `own`.
+
+        polars gets as many threads as the task books CPUs. Its thread pool lasts as long as the process, so the limit
+        is a runtime environment, whose workers the program's other tasks do not share.
+        """
+        options = own | self._options
+        if self._limits_polars:
+            environment = options.get("runtime_env") or {}
+            variables = {POLARS_THREADS: str(max(1, int(own.get("num_cpus") or 1))), **environment.get("env_vars", {})}
+            options["runtime_env"] = {**environment, "env_vars": variables}
+        return options
 
     def most_bytes(self, given_bytes: int) -> int:
         """Return how large a block may be that a task makes of so many bytes: what has not grown is not cut."""
@@ -224,13 +241,15 @@ class Server:
     def __init__(self, steps: tuple[chains.Step, ...], rows_max: int | None, keeps: bool) -> None:
         self._steps, self._rows_max, self._keeps = steps, rows_max, keeps
         self._is_made = False
+        self._making = threading.Lock()
         memory.begin()
 
     def work(self, parts: Any, task: chains.Task, *tables: Any) -> Any:
         """Return the block that the steps make of pieces, and its Made."""
-        if not self._is_made:
-            self._steps = tuple(step.ready() for step in self._steps)
-            self._is_made = True
+        with self._making:
+            if not self._is_made:
+                self._steps = tuple(step.ready() for step in self._steps)
+                self._is_made = True
         return chains.work(self._steps, tables_of(parts, tables), task, self._rows_max, keeps=self._keeps)
 
 
@@ -251,15 +270,12 @@ class Work:
         return chains.work(self.steps, tables_of(parts, tables), task, self.rows_max)
 
 
-_remote_again: Any = functools.lru_cache(remote)  # it checks the options once for all runs
-
-
 class _Tasks:
     """Runs a chain in tasks."""
 
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
-        options = dict(chain.resources.options) | settings.options
-        decorator = (remote if options else _remote_again)(**{"name": chain.name, **options, "num_returns": 2})
+        options = settings.options_for(dict(chain.resources.options))
+        decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
         self._function = decorator(Work(chain.steps, rows_max, settings.modules))
         self.slots = chain.resources.limit or settings.ahead * chain.resources.places(settings.cpus)
 
@@ -288,13 +304,13 @@ class _Actors:
     def __init__(self, chain: Chain, settings: Settings, rows_max: int | None) -> None:
         assert chain.resources.pool is not None
         self._least, self._most = chain.resources.pool[0], chain.resources.places(settings.cpus)
-        self._ahead = chain.resources.ahead or AHEAD
         options = dict(chain.resources.options)
+        self._ahead = chain.resources.ahead or max(AHEAD, options.get("max_concurrency", 1))
         cpus = options.pop("num_cpus", None)
         with _booking:  # else they might leave too few to the tasks that feed them
             if cpus and sum(_booked.values()) + self._most * cpus + settings.task_cpus <= settings.cpus:
                 options["num_cpus"], _booked[self] = cpus, self._most * cpus
-        options = {"max_restarts": -1, "max_task_retries": RETRIES} | options | settings.options
+        options = {"max_restarts": -1, "max_task_retries": RETRIES} | settings.options_for(options)
         made: Any = remote(type(chain.name, (Server,), {"__preload__": settings.modules})).options(**options)
         facts = chain.steps, rows_max, chains.hosts() > 1
         self._make: Callable[[], Any] = lambda: made.remote(*facts)
@@ -437,17 +453,20 @@ class _Run:
             block, start = self._calls[ref]
             try:
                 made: chains.Made = api.get(ref)
-            except TaskError as error:
+            except Exception as error:
+                # An exception whose class cannot be subclassed is no TaskError.
+                of_function = not isinstance(error, MeshError) and isinstance(error.__cause__, RemoteTraceback)
+                if not (of_function or isinstance(error, TaskError)):
+                    if isinstance(error, ActorError | StoreFullError | WorkerDiedError):
+                        name, where = self._counts[start.stage].name, self._file_of(start)
+                        error.add_note(f"zmesh.data: it ran {name}{where and f' for {where}'}")
+                    raise
                 if self._settings.errors_left == 0:
                     raise
                 self._settings.errors_left -= 1
                 told = {"file": self._file_of(start), "row": None, "text": str(error)}
                 nothing = blocks.unite([])
                 made = chains.Made([Block(api.put(nothing), 0, 0, nothing.schema)], None, 0.0, [(None, told)])
-            except (ActorError, StoreFullError, WorkerDiedError) as error:
-                where = self._file_of(start)
-                error.add_note(f"zmesh.data: it ran {self._counts[start.stage].name}{where and f' for {where}'}")
-                raise
             del self._calls[ref]
             self._workers[start.stage].done(ref)
             self._counts[start.stage].add(made)

@@ -15,7 +15,6 @@ os.environ.setdefault(
     "_RJEM_MALLOC_CONF",
     f"background_thread:false,thp:always,muzzy_decay_ms:0,narenas:{os.environ.get('OMP_NUM_THREADS') or 1}",
 )
-os.environ.setdefault("POLARS_MAX_THREADS", os.environ.get("OMP_NUM_THREADS") or "1")
 
 from zmesh.data import dataset, sources
 

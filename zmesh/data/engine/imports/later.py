@@ -1,7 +1,6 @@
 """Modules that are imported when they are first used, as many runs need them in no process, or only in the workers."""
 
 import importlib
-import os
 from typing import Any
 
 
@@ -14,8 +13,6 @@ class _Module:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # as pickle and doctest ask for
             raise AttributeError(name)
-        if "OMP_NUM_THREADS" in os.environ:  # a worker: as many threads as its task has booked
-            os.environ.setdefault("POLARS_MAX_THREADS", os.environ["OMP_NUM_THREADS"])
         value = self.__dict__[name] = getattr(importlib.import_module(self._module), name)
         return value
 
