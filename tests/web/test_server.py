@@ -1,5 +1,6 @@
 """What the dashboard answers about meshes of all sizes, and to questions that make no sense."""
 
+import inspect
 import json
 import pathlib
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 from tests.web.asking import TOKEN, ask
 from tests.web.simulated import SCENES, Simulated
 from zmesh.exceptions import ConfigError, NodeDiedError
+from zmesh.watch.watch import Watch
 from zmesh.web import assets, metrics, report, server
 from zmesh.web.guard import Application
 
@@ -123,3 +125,20 @@ def test_the_page_shows_foreign_text_as_text_and_loads_nothing_from_elsewhere() 
             "style=",
         ):
             assert word not in text or (word == "style=" and path.suffix == ".mjs"), f"{path.name}: {word}"
+
+
+def test_missing_and_malformed_parameters_are_errors_of_the_client():
+    mesh = dashboard(Simulated("ten"))
+    assert answer(mesh, "/api/v1/stack", 400)["error"].endswith("required parameters: node, pid")
+    assert answer(mesh, "/api/v1/stack?node=a", 400)["error"].endswith("required parameters: pid")
+    assert answer(mesh, "/api/v1/task", 400)["error"].endswith("required parameters: task_id")
+    for path in ("timeline?last_s=nan", "logs?since_s=inf", f"tasks?limit={10**30}"):
+        assert "must be a number" in answer(mesh, f"/api/v1/{path}", 400)["error"]
+    assert ask(mesh, "/?token=%ff")[0] == 401
+    assert ask(mesh, "/", host="[")[0] == 421
+
+
+def test_the_required_parameters_are_those_of_the_source():
+    for name in server._ASKED:
+        _, *parameters = inspect.signature(getattr(Watch, name)).parameters.values()
+        assert server._REQUIRED.get(name, ()) == tuple(one.name for one in parameters if one.default is one.empty)

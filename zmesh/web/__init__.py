@@ -5,7 +5,7 @@ It is an ordinary client of the mesh: it asks while a page is open, and its end 
 
 import importlib.util
 
-NEEDS = 'the dashboard needs some packages: pip install "zmesh[watch]"'
+NEEDS = "the dashboard needs some packages: pip install prometheus_client starlette uvicorn"
 
 
 def is_installed() -> bool:

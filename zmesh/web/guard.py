@@ -64,7 +64,7 @@ class Guard:
         if scope["type"] != "http":
             return
         headers = {name: value for name, value in scope["headers"] if name in (b"host", b"authorization", b"cookie")}
-        given = urllib.parse.parse_qs(scope["query_string"]).get(b"token", [b""])[0]
+        given = urllib.parse.parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[0].encode()
         extra = list(self._headers)
         if not self._is_ours(headers.get(b"host", b"").decode("latin-1")):
             await _refuse(send, 421, "Wrong host name", "This dashboard does not go by that name.", extra)
@@ -92,7 +92,10 @@ class Guard:
 
     def _is_ours(self, host: str) -> bool:
         """Return whether a Host header names this server. The port may be another one: that of a tunnel."""
-        name = urllib.parse.urlsplit(f"//{host}").hostname if host and "@" not in host else None
+        try:
+            name = urllib.parse.urlsplit(f"//{host}").hostname if host and "@" not in host else None
+        except ValueError:
+            return False
         if name is None:
             return False
         if "*" in self._names or name in ("localhost", *self._names):

@@ -41,6 +41,7 @@ _ASKED = {
     "stack": ("node", "pid"),
     "profile": ("function", "seconds"),
 }
+_REQUIRED = {"task": ("task_id",), "stack": ("node", "pid")}
 
 
 def application(
@@ -137,8 +138,13 @@ def _ask(source: "Source", what: str, query: Any) -> Any:
             raise ConfigError(f"{what} has no parameter {name[:40]!r}: it takes {known}")
         try:
             given[name] = ({**_TEXTS, **_NUMBERS, "since_s": float})[name](text)
+            if name not in _TEXTS and not abs(given[name]) < 2**63:  # also NaN
+                raise ValueError
         except ValueError:
             raise ConfigError(f"{name} must be a number, not {text[:40]!r}") from None
+    missing = [name for name in _REQUIRED.get(what, ()) if name not in given]
+    if missing:
+        raise ConfigError(f"{what} is missing required parameters: {', '.join(missing)}")
     answer = getattr(source, what)(**given)
     return {"time_s": time.time()} | answer  # the clock of the browser may be another
 
