@@ -139,7 +139,7 @@ def _yaml() -> Any:
     try:
         import yaml
     except ImportError:
-        raise ConfigError("YAML needs PyYAML: pip install 'zmesh[serve]', or write the file as .json") from None
+        raise ConfigError("YAML needs PyYAML: pip install pyyaml, or write the file as .json") from None
     return yaml
 
 
@@ -185,8 +185,11 @@ def delete(name: str) -> None:
     """End the application NAME, when it has finished its requests."""
     from zmesh import api
     from zmesh import serve as face
+    from zmesh.serve.exceptions import RayServeException
 
     api.init("auto")
+    if name not in face.status().applications:
+        raise RayServeException(f"there is no application {name!r}; `zmesh serve status` lists them")
     face.delete(name)
 
 

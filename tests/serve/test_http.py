@@ -397,8 +397,7 @@ def test_what_is_wrong_is_said() -> None:
         Model(2)
     with pytest.raises(ConfigError, match="must begin with '/'"):
         serve.run(Setting.bind(), route_prefix="shop")
-    with pytest.raises(RayServeException, match="there is no application 'shop'"):
-        serve.delete("shop")
+    serve.delete("shop")  # an unknown name is ignored, as in Ray
 
 
 def test_connections_outlive_their_replica() -> None:

@@ -304,7 +304,7 @@ def test_the_app_of_a_client_of_another_host_hears_at_once_that_it_left(steps: i
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         async for number in kept:
-            await send(number)
+            await send({"type": "http.response.body", "body": b"%d" % number, "more_body": True})
 
     async def leave() -> None:
         answers = Answers(app, {}, {})
@@ -452,3 +452,22 @@ def test_a_surge_is_accepted_with_one_warning(monkeypatch: pytest.MonkeyPatch) -
     assert not warnings
     made.options(max_surge_percent=20).options(max_surge_percent=0)
     assert ["max_surge_percent has no effect" in one for one in warnings] == [True]
+
+
+def test_background_work_for_a_client_of_another_host_outlives_the_response():
+    from zmesh.serve.hosts import relay
+
+    async def main():
+        finished = asyncio.Event()
+
+        async def app(scope, receive, send):
+            await send({"type": "http.response.body", "body": b""})
+            await asyncio.sleep(0.05)
+            finished.set()
+
+        answers = relay.Answers(app, {}, None)
+        await answers.next()
+        answers.close()
+        await asyncio.wait_for(finished.wait(), 60)
+
+    asyncio.run(main())

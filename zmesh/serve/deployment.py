@@ -123,12 +123,13 @@ class Plan:
 @overload
 def deployment(target: Callable[..., Any], **options: Any) -> Deployment: ...
 @overload
-def deployment(**options: Any) -> Callable[[Callable[..., Any]], Deployment]: ...
+def deployment(target: str | None = None, **options: Any) -> Callable[[Callable[..., Any]], Deployment]: ...
 def deployment(target: Any = None, **options: Any) -> Any:
     """Turn a class or function into a deployment, as a decorator with or without options.
 
     Args:
-        target: a class, which may have `__call__(self, request)`, or a function of a request.
+        target: a class, which may have `__call__(self, request)`, or a function of a request. A string is short
+            for `name=`.
         options: see zmesh.serve.config.DeploymentOptions.
 
     Raises:
@@ -142,6 +143,8 @@ def deployment(target: Any = None, **options: Any) -> Any:
         >>> Greeter.bind()
         Application(Greeter)
     """
+    if isinstance(target, str):
+        return deployment(**{"name": target, **options})
     if target is None:
         return lambda given: deployment_of(given, options)
     return deployment_of(target, options)
@@ -157,6 +160,13 @@ def deployment_of(target: Any, given: dict[str, Any]) -> Deployment:
     return Deployment(target, parse(DeploymentOptions, {"name": name.strip("<>"), **given}, f"deployment {name}"))
 
 
+class _KeepsArguments:
+    """The base of an ingress without a class. What is bound to it is deployed, for `serve.get_deployment_handle`."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self.args, self.kwargs = args, kwargs
+
+
 def ingress(app: Any = None) -> Callable[..., type[Any]]:
     """Let a class answer by an ASGI app: FastAPI, Starlette or any other. A decorator below `@serve.deployment`.
 
@@ -168,7 +178,7 @@ def ingress(app: Any = None) -> Callable[..., type[Any]]:
     """
 
     def decorate(cls: type[Any] | None = None) -> type[Any]:
-        cls = type("ASGIIngress", (), {}) if cls is None else cls
+        cls = type("ASGIIngress", (_KeepsArguments,), {}) if cls is None else cls
         if not inspect.isclass(cls):
             raise ConfigError("@serve.ingress(app) belongs above a class, below @serve.deployment")
         if not (callable(app) or (app is None and hasattr(cls, BUILD))):

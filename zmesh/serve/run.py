@@ -130,7 +130,8 @@ def run(
 
     Raises:
         ConfigError: an argument is invalid.
-        Exception: what the constructor of a deployment raised.
+        RuntimeError: the application did not start. The error is also an instance of the class that caused this, such
+            as what the constructor of a deployment raised.
 
     Example:
         >>> async def hello(request):
@@ -220,8 +221,7 @@ def run_only(targets: Sequence[RunTarget]) -> list[str]:
         run_many(targets, _replaced=names | known)
     except Exception:  # new ones may have the prefixes of those that stay now
         for name in names - {one["name"] for one in before}:
-            with contextlib.suppress(RayServeException):
-                delete(name)
+            delete(name)
         raise
     ended = sorted(known - names)
     for name in ended:
@@ -238,7 +238,7 @@ def _run_inline(name: str, plans: list[Plan]) -> None:
 
     local.forget(name)
     for plan in reversed(plans):  # those that others take as arguments come first
-        servable = Servable(plan.target, plan.args, plan.kwargs)
+        servable = Servable(plan.target, plan.args, plan.kwargs, inline=True)
         if servable.init is not None:
             home.run(servable.init)
         local.Inline(name, plan.options.name, servable)
@@ -266,6 +266,7 @@ def _run_in_replicas(
     short = frozenset() if known is None else room.lacking(options.values())
     served = Served(name, os.urandom(4).hex(), born, here, digest, deployments, prefix, options, http, source, short)
     keeper = planting.keeper(served, here, door)
+    failed = False
     try:
         overtaken = api.get(door.expect.remote(name, keeper))
         if overtaken is not None:  # it may wait for room for ever, and hold what this one needs
@@ -273,15 +274,29 @@ def _run_in_replicas(
         _warn_if_too_large(plans)
         api.get(keeper.start.remote())
     except ActorDiedError as error:
-        raise RayServeException(f"application {name!r} was deleted while it started, or replaced: {error}") from None
+        text = f"application {name!r} was deleted while it started, or replaced: {error}"
+        raise _also_runtime_error(RayServeException(text)) from None
     except BaseException as error:
         error.add_note(f"zmesh.serve: the application {name!r} has not started")
         _give_up(keeper)
+        if isinstance(error, Exception):
+            failed = True
+            _also_runtime_error(error)
         raise
     finally:
-        door.expect_no_longer.remote(name, keeper)
+        door.expect_no_longer.remote(name, keeper, failed)
     if short:
         api.get(keeper.filled_everywhere.remote())
+
+
+def _also_runtime_error(error: Exception) -> Exception:
+    """Make an error an instance of RuntimeError too, which is what Ray raises for a failed deployment. Return it."""
+    cls = type(error)
+    if not isinstance(error, RuntimeError):
+        with contextlib.suppress(TypeError):  # a built-in or final class
+            names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
+            object.__setattr__(error, "__class__", type(cls.__name__, (cls, RuntimeError), names))
+    return error
 
 
 def _warn_if_too_large(plans: list[Plan]) -> None:
@@ -339,7 +354,8 @@ def _needs_extra() -> None:
     missing = [one for one in ("uvicorn", "starlette", "httptools") if importlib.util.find_spec(one) is None]
     if missing:
         raise ConfigError(
-            f"HTTP needs {missing[0]}: pip install 'zmesh[serve]', or route_prefix=None for handles alone"
+            f"HTTP needs {missing[0]}: pip install httptools starlette uvicorn websockets, or pass route_prefix=None "
+            "to use only handles"
         )
 
 
@@ -409,17 +425,13 @@ def config() -> dict[str, Any]:
 
 
 def delete(name: str, _blocking: bool = True) -> None:
-    """End an application. Its replicas finish the requests that they have.
-
-    Raises:
-        RayServeException: there is none of that name.
-    """
+    """End an application. Its replicas finish the requests that they have. An unknown name is ignored."""
     if local.forget(name):
         return
     door = _found()
     keeper = api.get(door.withdraw.remote(name)) if door is not None else None
     if keeper is None:
-        raise RayServeException(f"there is no application {name!r}; serve.status() lists those that run")
+        return
     ended = keeper.delete.remote()
     if _blocking:
         with contextlib.suppress(MeshError):  # the keeper ends, and does not answer
@@ -435,8 +447,7 @@ def shutdown() -> None:
     if door is None:
         return
     for name in {**api.get(door.table.remote(-1))[1], **api.get(door.starting.remote())}:
-        with contextlib.suppress(RayServeException):
-            delete(name)
+        delete(name)
     doors = [_found(node["NodeID"]) for node in cluster.nodes() if node["Alive"]]
     for one in filter(None, doors):
         with contextlib.suppress(MeshError):  # a host has died meanwhile

@@ -17,6 +17,7 @@ from zmesh import api
 from zmesh.exceptions import ActorError
 from zmesh.runtime.values import serialization
 from zmesh.serve.running.board import TWICE
+from zmesh.serve.running.exchange import ends_response
 
 AHEAD = 16  # messages that wait for their reader
 HOP = "zmesh.hop"  # in the scope of a request that another host has passed on
@@ -117,6 +118,9 @@ async def _feed(actor: Any, number: int, receive: Any) -> None:
             return  # which ends the stream of answers, too
 
 
+_background: set[Any] = set()  # tasks that outlive their Answers: the event loop holds only weak references
+
+
 class Answers:
     """An ASGI app that answers one request which came to another host. Event loop only.
 
@@ -134,6 +138,7 @@ class Answers:
         self.is_whole = False  # there is nothing more to send
         self._left = False  # nobody reads what is sent from now on
         self._unread = 0  # messages since then
+        self._responded = False  # all that the app still does is background work
 
     async def _run(self, app: App, scope: Any) -> None:
         try:
@@ -142,6 +147,7 @@ class Answers:
             await self._send(None)
 
     async def _send(self, message: Any) -> None:
+        self._responded = self._responded or (message is not None and ends_response(message))
         if not self._left:
             await self._ready.put(message)
             return
@@ -169,4 +175,8 @@ class Answers:
         self._left = True
         while not self._ready.empty():
             self._ready.get_nowait()
-        asyncio.get_running_loop().call_soon(self._task.cancel)
+        if self._responded:
+            _background.add(self._task)
+            self._task.add_done_callback(_background.discard)
+        else:
+            asyncio.get_running_loop().call_soon(self._task.cancel)

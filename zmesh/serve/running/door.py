@@ -31,6 +31,9 @@ BACKLOG = 2048
 LOOK_S = 2.0  # how often to look for hosts that are new; those that die are missed by their callers at once
 ASK_S = 10.0  # a client has so long for a request that no application answers
 NOTHING = last_answer("404 Not Found", "no application runs here")
+STARTING = last_answer("503 Service Unavailable", "the application is starting")
+FAILED = last_answer("503 Service Unavailable", "the application failed to start")
+HEALTHY = last_answer("200 OK", "success")
 KNOCK = "door"  # by this name a keeper hears that a client of HTTP waits for the first replica
 
 
@@ -52,6 +55,8 @@ class Door:
         self._offered = asyncio.Event()
         self._table: dict[str, Any] = {}  # {application: see Keeper.entry}
         self._starting: dict[str, Any] = {}  # {application: the keeper of its new version}
+        self._failed: set[str] = set()  # applications whose last start failed
+        self._opened_port = False  # False also if replicas passed it on from a door that was killed
         self._version = 0
         self._ended: dict[str, float] = {}  # {application: birth of the latest version that was deleted}
         self._readers: dict[str, int] = {}  # {who asks for the table again and again: the version that it has}
@@ -91,6 +96,7 @@ class Door:
                 http = replace(http, port=int(file.read()))
         try:
             self._take(_open(http))
+            self._opened_port = True
         except ConfigError:
             if not before:
                 raise
@@ -165,10 +171,11 @@ class Door:
         before, self._starting[name] = self._starting.get(name), keeper
         return None if before == keeper else before
 
-    async def expect_no_longer(self, name: str, keeper: Any) -> None:
+    async def expect_no_longer(self, name: str, keeper: Any, failed: bool = False) -> None:
         """That version has started, or failed to."""
         if self._starting.get(name) == keeper:
             del self._starting[name]
+            (self._failed.add if failed else self._failed.discard)(name)
 
     async def starting(self) -> dict[str, Any]:
         """Return {application: its keeper} of those that start for the first time."""
@@ -208,6 +215,7 @@ class Door:
         """Forget an application, and return its keeper, None if it neither runs nor starts."""
         async with self._changed:
             self._ended[name] = self._latest(name)
+            self._failed.discard(name)
             self._table = {**self._table}
             entry = self._table.pop(name, None)
             self._version += 1
@@ -227,7 +235,7 @@ class Door:
     def _mind(self) -> None:
         """Look at the port while no replica does.
 
-        A client may come to an application that has none yet, or after the last one was deleted.
+        A client may come to an application that has none yet, or while there is no application.
         """
         for name, entry in self._table.items():
             self._hear().replicas(name, entry["sockets"])
@@ -238,7 +246,7 @@ class Door:
         loop.remove_reader(self._listening.fileno())
         if entries and not any(entry["sockets"] for entry in entries):
             loop.add_reader(self._listening.fileno(), self._knocked, entries)
-        elif self._ended and not entries:
+        elif not entries and (self._opened_port or self._ended):
             loop.add_reader(self._listening.fileno(), self._turn_away)
 
     def _knocked(self, entries: list[dict[str, Any]]) -> None:
@@ -249,12 +257,13 @@ class Door:
             entry["keeper"].loaded.remote(entry["ingress"], KNOCK, 1)
 
     def _turn_away(self) -> None:
-        """Accept a client, and answer that there is nothing."""
+        """Accept a client, and answer that no application runs."""
         assert self._listening is not None
         with contextlib.suppress(OSError):  # it has left, or a replica that ends was faster
             connection, _ = self._listening.accept()
             connection.setblocking(False)
-            task = asyncio.get_running_loop().create_task(_answer(connection))
+            response = STARTING if self._starting else FAILED if self._failed else NOTHING
+            task = asyncio.get_running_loop().create_task(_answer(connection, response, self._http))
             self._answers.add(task)
             task.add_done_callback(self._answers.discard)
 
@@ -283,17 +292,24 @@ def _members() -> tuple[list[str], bool]:
     return [node["NodeID"] for node in nodes if node["Alive"]], nodes[0]["NodeManagerPort"] != 0
 
 
-async def _answer(connection: socket.socket) -> None:
-    """Answer a request with 404, whatever it asks for."""
-    reader, writer = await asyncio.open_connection(sock=connection)
-    with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
-        async with asyncio.timeout(ASK_S):
-            await reader.readuntil(b"\r\n\r\n")
-            writer.write(NOTHING)
-            writer.write_eof()
-            while await reader.read(1 << 16):  # a socket that is closed before would take the answer with it
-                pass
-    writer.close()
+async def _answer(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:
+    """Send `response`, whatever the request asks for. A host that merely has no application is healthy."""
+    reader = asyncio.StreamReader()
+    transport: Any = None
+    try:
+        with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
+            async with asyncio.timeout(ASK_S):
+                transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: asyncio.StreamReaderProtocol(reader), connection, ssl=http.ssl_context()
+                )
+                head = await reader.readuntil(b"\r\n\r\n")
+                transport.write(HEALTHY if response is NOTHING and head.split()[1:2] == [b"/-/healthz"] else response)
+                if transport.can_write_eof():
+                    transport.write_eof()
+                while await reader.read(1 << 16):  # a socket that is closed before would take the answer with it
+                    pass
+    finally:
+        (transport or connection).close()
 
 
 def _open(http: HTTPOptions) -> socket.socket:

@@ -36,12 +36,17 @@ def last_answer(status: str, text: str) -> bytes:
     return (head + text).encode()
 
 
+def ends_response(message: Any) -> bool:
+    """Return whether an ASGI message is the last one of an HTTP response."""
+    return message["type"] == "http.response.body" and not message.get("more_body")
+
+
 def log_failure(text: str, error: Exception) -> None:
     """Log an exception of the user's code, with a traceback that begins there."""
     whole = error.__traceback__
     shorten(error)
     if error.__traceback__ is None:  # it was raised by zmesh
-        error.__traceback__ = whole
+        BaseException.with_traceback(error, whole)  # it may be a frozen dataclass
     _log.error("%s", text, exc_info=error)
 
 
@@ -229,6 +234,8 @@ class Exchange:
                 raise RuntimeError(f"{kind} was sent, but http.response.start can follow")
             self._begin(message["status"], message.get("headers", ()))
             return
+        if self._complete and kind == "http.response.body" and not message.get("body"):
+            return  # the end of a body that was complete by its length
         if self._complete or kind != "http.response.body":
             raise RuntimeError(f"{kind} was sent, but {'nothing' if self._complete else 'the body'} can follow")
         body, more = message.get("body", b""), message.get("more_body")
@@ -237,12 +244,13 @@ class Exchange:
             if not more:
                 body += b"0\r\n\r\n"
         else:
-            if self.scope["method"] == "HEAD":
+            if self.scope["method"] == "HEAD" or self.status in _WITHOUT_BODY:
                 body = b""
             elif not self._is_stream:
                 self._left = left = self._left - len(body)
                 if left and (left < 0 or not more):
                     raise RuntimeError("the body of an answer has not as many bytes as its content-length says")
+                more = more and left  # the client has all, and may close the connection before the app's last message
             body, self._head = self._head + body, b""
         if more:
             connection.write(body, whole=False)
@@ -264,6 +272,8 @@ class Exchange:
             name = name.lower()
             if name in _FRAMING:
                 if name == b"content-length":
+                    if status == 204:  # Source: RFC 9110, 8.6
+                        continue
                     self._left, is_stream = int(value), False
                 elif name == b"connection":
                     self._stays = self._stays and b"close" not in value.lower()

@@ -325,7 +325,15 @@ class Connection(asyncio.BufferedProtocol):
             exchange = self._unanswered[0]
             if exchange.is_ready or self._paused:
                 self._started = True
-                self._task = self.loop.create_task(exchange.run(self.server.entrance))
+                self._task = self.loop.create_task(self._run(exchange))
+
+    async def _run(self, exchange: Exchange) -> None:
+        task, running = asyncio.current_task(), self.server.running
+        running.add(task)
+        try:
+            await exchange.run(self.server.entrance)
+        finally:
+            running.discard(task)
 
     def runs(self, method: str) -> None:
         """The request has a place, and begins to run.
@@ -360,6 +368,7 @@ class Connection(asyncio.BufferedProtocol):
         """The answer is whole. Go to another replica if this one ends."""
         self._unanswered.popleft()
         self._started = False
+        self._task = None  # what the app does after its response, such as background tasks, outlives the connection
         if self.transport.get_write_buffer_size():
             self._watch_client()
         if not stays:

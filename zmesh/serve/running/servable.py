@@ -7,7 +7,8 @@ import json
 import os
 import sys
 import types
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections import UserList, deque
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Set, ValuesView
 from enum import Enum
 from typing import Any
 
@@ -28,13 +29,14 @@ class Servable:
     Args:
         target: what is deployed.
         args, kwargs: for the constructor of a class.
+        inline: it runs in the program, without HTTP. The program's ASGI app is left unchanged.
 
     Attributes:
         asgi: the ASGI app that answers HTTP, or None: then `__call__` gets a request.
         init: what to await before the first request: an `async def __init__`.
     """
 
-    def __init__(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def __init__(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *, inline: bool = False) -> None:
         self.asgi: Any = None
         self._methods: dict[str, tuple[Callable[..., Any], bool]] = {}  # {name: (method, whether it is `async def`)}
         self._takes_request: bool | None = None  # `__call__` has a parameter
@@ -47,7 +49,7 @@ class Servable:
                 self.object = target(*args, **kwargs)
             ingress = getattr(target, INGRESS, None)
             if ingress is not None:
-                self.asgi = _app_of(ingress, self.object)
+                self.asgi = _app_of(ingress, self.object, bind=not inline)
         else:
             if args or kwargs:
                 raise ConfigError("a function takes no arguments in .bind(): it gets requests")
@@ -253,7 +255,9 @@ def _plain(value: Any) -> Any:
             return method()
     if hasattr(value, "__dataclass_fields__"):
         return {name: getattr(value, name) for name in value.__dataclass_fields__}
-    if isinstance(value, set | frozenset | tuple):
+    if isinstance(value, Mapping):
+        return _with_plain_keys(dict(value))
+    if isinstance(value, Set | tuple | deque | range | UserList | ValuesView):
         return list(value)
     if isinstance(value, Enum):
         return value.value
@@ -276,23 +280,26 @@ def _is_a(value: Any, module: str, name: str) -> bool:
 _ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"))
 
 
-def _app_of(ingress: Any, instance: Any) -> Any:
-    """Return the ASGI app of a class. Its methods that are routes of the app are bound to the instance."""
+def _app_of(ingress: Any, instance: Any, *, bind: bool) -> Any:
+    """Return the ASGI app of a class. With `bind`, its methods that are routes of the app are bound to the instance."""
     app = ingress
     if isinstance(ingress, str):  # the name of a method
         app = getattr(instance, ingress)()
     elif not is_asgi(ingress):
         app = ingress()
     routes = getattr(getattr(app, "router", None), "routes", None)
-    if routes is None:
-        return app
-    _bind(app, routes, instance)
+    if routes is not None and bind:
+        _bind(app, routes, instance)
     return app
 
 
 def _bind(app: Any, routes: list[Any], instance: Any) -> None:
-    """Replace the routes that are methods of the class, or of its bases, by such that call those of the instance."""
+    """Replace the routes that are methods of the class, or of its bases, by such that call those of the instance.
+
+    Routes that are methods of other classes, which share the app, are removed.
+    """
     owners = tuple(f"{one.__qualname__}." for one in type(instance).__mro__[:-1])
+    routes[:] = [route for route in routes if not _is_foreign_method(getattr(route, "endpoint", None), owners)]
     for place, route in enumerate(routes):
         included = getattr(route, "original_router", None)  # by FastAPI 0.137 and later
         if included is not None:
@@ -306,6 +313,16 @@ def _bind(app: Any, routes: list[Any], instance: Any) -> None:
         alone.routes.append(route)
         app.include_router(alone)  # reads the parameters of the method anew, without `self`
         routes[place] = app.router.routes.pop()
+
+
+def _is_foreign_method(endpoint: Any, owners: tuple[str, ...]) -> bool:
+    if not inspect.isfunction(endpoint) or endpoint.__qualname__.startswith(owners):
+        return False
+    scope = endpoint.__qualname__.rpartition(".")[0]
+    in_class = bool(scope) and not scope.endswith("<locals>")
+    first = next(iter(inspect.signature(endpoint).parameters.values()), None)
+    # Libraries of class-based views give `self` a default, by which FastAPI makes the instance.
+    return in_class and first is not None and first.name == "self" and first.default is first.empty
 
 
 async def forever() -> None:

@@ -28,7 +28,7 @@ from zmesh.serve.router import Router, liking, this_host
 from zmesh.serve.running.adoption import SECOND_TRY, Protection, give
 from zmesh.serve.running.board import TWICE, free_places
 from zmesh.serve.running.door import KNOCK, LISTEN, NEWS
-from zmesh.serve.running.exchange import Exchange, log_failure
+from zmesh.serve.running.exchange import Exchange, ends_response, log_failure
 from zmesh.serve.running.loads import Counts
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.protocol import READ_S, Connection
@@ -64,6 +64,7 @@ class WebServer:
     ) -> None:  # fmt: skip
         self.loop = asyncio.get_running_loop()
         self.connections: set[Any] = set()  # those of HTTP, and the websockets of uvicorn
+        self.running: set[Any] = set()  # the tasks of requests: the event loop holds only weak references
         self.app_state: dict[str, Any] = {}
         self.retiring = False
         self.buffer = memoryview(bytearray(READ_BYTES_MAX))  # for all connections: they copy what they read at once
@@ -364,7 +365,7 @@ class WebServer:
             if limit is None or kind != "http":
                 await run(connection, scope, receive, answer.send)
             else:
-                await _within(limit, run(connection, scope, receive, answer.send), request_id)
+                await _within(limit, functools.partial(run, connection, scope, receive), answer.send, request_id)
         except asyncio.CancelledError:
             return  # its client has left, and nobody else cancels it
         except Exception as error:
@@ -527,11 +528,20 @@ def _behind_proxies(answer: Any, proxies: list[str] | str) -> Any:
     return entrance
 
 
-async def _within(limit_s: float, steps: Any, request_id: str) -> None:
-    """Run a request, and cancel it after a time. A TimeoutError of the user's code is an exception like any other."""
+async def _within(limit_s: float, run: Any, send: Any, request_id: str) -> None:
+    """Call `run(send)`, and cancel it unless its response is complete in time.
+
+    Background tasks have no time limit. A TimeoutError of the user's code is an exception like any other.
+    """
+
+    async def send_in_time(message: Any) -> None:
+        await send(message)
+        if ends_response(message) and not timer.expired():
+            timer.reschedule(None)
+
     try:
         async with asyncio.timeout(limit_s) as timer:
-            await steps
+            await run(send_in_time)
     except TimeoutError:
         if timer.expired():
             raise HTTPException(408, f"Request {request_id} timed out") from None
