@@ -25,6 +25,7 @@ RANKS = (
     "zmesh._linux",
     "zmesh._log",
     "zmesh.exceptions",
+    "zmesh._formats",
     "zmesh._tracebacks",
     "zmesh.wire",
     "zmesh.core",
@@ -46,6 +47,7 @@ RANKS = (
     "zmesh.runtime.host",
     "zmesh.runtime.program",
     "zmesh.runtime.values",
+    "zmesh.stored",
     "zmesh.runtime.store",
     "zmesh.runtime.network",
     "zmesh.runtime.output",
@@ -100,10 +102,11 @@ UPWARDS = {  # {(importer, what it imports from above): why}
 }
 # The modules that users import.
 PUBLIC = ("zmesh", *(f"zmesh.{name}" for name in (
+    "_formats",  # shared by the libraries
     "_linux",  # stands for a part of the standard library
     "_tracebacks", "_version", "actor", "api", "cluster", "dashboard_process", "exceptions", "executor", "face_types",
     "hosts", "keys", "lifecycle", "object_ref", "observer", "options", "parallel_map", "pools", "progress_bar",
-    "remote_function", "runtime_context", "testing", "util", "watch",
+    "remote_function", "runtime_context", "stored", "testing", "util", "watch",
 )))  # fmt: skip
 MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh.core": ("zmesh._dataclass", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),

@@ -3,16 +3,18 @@
 They lie beside the directory of the node, which only its user can open, and go with the last logout or a reboot.
 """
 
+import contextlib
 import logging
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields
+from typing import Any
 
-from zmesh._version import __version__
 from zmesh.jobs.record import Order, Record
 from zmesh.util.checkpoint import Store
 
 _FOLDER = ".jobs"  # no node can have this name
+_FORMAT_1 = "0.1.0.dev0"  # the folder of that format, whose files hold the objects themselves rather than dicts
 
 _log = logging.getLogger("zmesh.jobs")
 
@@ -26,7 +28,8 @@ class Shelf:
 
     def __init__(self, run_dir: str) -> None:
         top, name = os.path.split(run_dir)
-        self._folder = os.path.join(top, _FOLDER, name, __version__)  # another version may not read them
+        self._folder = os.path.join(top, _FOLDER, name, "records")
+        self._former = os.path.join(top, _FOLDER, name, _FORMAT_1)
         self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
         self._states = Store(os.path.join(self._folder, "states"), keep=1)
         self._saved: dict[str, Record] = {}
@@ -34,18 +37,27 @@ class Shelf:
 
     def names(self) -> list[str]:
         """Return the jobs that are there."""
-        try:
-            return os.listdir(os.path.join(self._folder, "states"))
-        except OSError:
-            return []
+        return sorted({*_listed(self._folder, "states"), *_listed(self._former, "states")})
 
     def load(self) -> Iterable[Record]:
-        """Yield the records that were saved last."""
+        """Yield the records that were saved last.
+
+        Raises:
+            ConfigError: a newer release of zmesh saved one of them.
+        """
+        self._move_former()
         for name in self.names():
             order, record = self._orders.load(name), self._states.load(name)
-            if isinstance(order, Order) and isinstance(record, Record):
-                self._saved[name] = replace(record, order=order)
+            if order is not None and record is not None:
+                self._saved[name] = Record(**_fields(record) | {"order": Order(**_fields(order))})
                 yield self._saved[name]
+
+    def _move_former(self) -> None:
+        """Move the files of format 1 to the folder that all later releases use."""
+        for kind in ("orders", "states"):
+            for name in _listed(self._former, kind):
+                with contextlib.suppress(OSError):  # the job is in both folders, and the later one counts
+                    os.renames(os.path.join(self._former, kind, name), os.path.join(self._folder, kind, name))
 
     def save(self, records: Mapping[str, Record]) -> None:
         """Save what has changed. If that fails, as the disk is full, it is said once, and jobs go on."""
@@ -57,11 +69,22 @@ class Shelf:
             for name, record in records.items():
                 known = self._saved.get(name)
                 if known is None or known.order != record.order:  # large, and seldom another
-                    self._orders.save(name, record.order)
+                    self._orders.save(name, _fields(record.order))
                 if known != record:
-                    self._states.save(name, replace(record, order=Order(name, "", "")))
+                    self._states.save(name, _fields(record) | {"order": None})
                     self._saved[name] = record
         except OSError as error:
             if self._works:
                 _log.warning("jobs are lost if the process that keeps them is killed: %s", error)
             self._works = False
+
+
+def _listed(folder: str, kind: str) -> list[str]:
+    try:
+        return os.listdir(os.path.join(folder, kind))
+    except OSError:
+        return []
+
+
+def _fields(saved: Order | Record | dict[str, Any]) -> dict[str, Any]:
+    return saved if isinstance(saved, dict) else {field.name: getattr(saved, field.name) for field in fields(saved)}

@@ -189,6 +189,8 @@ class Memo:
     def _read(self, file: str) -> tuple[Any] | None:
         try:
             return self._folder.read(file)
+        except ConfigError:  # it has a newer format, and must not be overwritten
+            raise
         except (AttributeError, ImportError, TypeError, ValueError) as error:  # a class that has changed since
             _log.warning("a kept result of %s cannot be read, and is made again: %r", self._place, error)
             return None
@@ -219,7 +221,7 @@ def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     try:
         from zmesh.memo.digests import digest
     except ImportError as error:
-        raise ConfigError(f'memo= needs joblib: pip install "zmesh[memo]" ({error})') from error
+        raise ConfigError(f"memo= needs joblib: pip install joblib ({error})") from error
     try:
         return digest(value, of_ref)
     except Exception as error:

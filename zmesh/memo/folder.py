@@ -1,19 +1,20 @@
 """Values in files, in a folder or behind a URL. A file is there whole, or it counts as missing.
 
-A file holds a pickled value with its buffers, then a checksum. It is written under another name and renamed.
+A file holds a header with its format, a pickled value with its buffers, then a checksum. It is written under another
+name and renamed.
 """
 
 import contextlib
 import os
-import sys
 import time
 import uuid
 import zlib
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh import stored
 from zmesh._dataclass import dataclass
-from zmesh.exceptions import ConfigError, SerializationError
+from zmesh.exceptions import ConfigError
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.runtime.values import serialization
 
@@ -58,14 +59,7 @@ class Folder:
             SerializationError: the value cannot be pickled, or holds refs, which end with their program.
             OSError: the file cannot be written. An older one of that name is unchanged.
         """
-        packed = serialization.pack(value, name, vars(sys.modules["__main__"]))  # its classes are found by name
-        if packed.refs:
-            raise SerializationError(
-                f"{name}: the value holds an ObjectRef or the handle of an actor, which end with the program, so it "
-                "cannot be kept in a file: use the values of the refs",
-                name,
-            )
-        parts = serialization.inline_parts(packed)
+        parts = [stored.HEADER, *serialization.inline_parts(stored.pack(value, name))]
         checksum = 0
         for part in parts:
             checksum = zlib.crc32(part, checksum)
@@ -113,13 +107,28 @@ class Folder:
             return None
 
     def read(self, name: str) -> tuple[Any] | None:
-        """Return (the value of a file,); None if the file is missing or damaged. Runs user code."""
+        """Return (the value of a file,); None if the file is missing or damaged. Runs user code.
+
+        Raises:
+            ConfigError: the file has a newer format.
+        """
         content = self.read_bytes(name)
         if content is None or len(content) <= _CHECKSUM_BYTES:
             return None
+        start = stored.check_header(content, f"{self.path}/{name}")
         checksum = int.from_bytes(content[-_CHECKSUM_BYTES:], "little")
-        del content[-_CHECKSUM_BYTES:]
-        return (serialization.unpack_inline(content),) if zlib.crc32(content) == checksum else None
+        checked = memoryview(content)[:-_CHECKSUM_BYTES]
+        return (stored.unpack(checked[start:]),) if zlib.crc32(checked) == checksum else None
+
+    def check_format(self, name: str) -> None:
+        """Raise ConfigError if the file exists and has a newer format. Reads only its header."""
+        header = b""
+        if self._far is not None:
+            header = self._far.read(name, len(stored.HEADER)) or b""
+        else:
+            with contextlib.suppress(FileNotFoundError), open(os.path.join(self.path, name), "rb", 0) as file:
+                header = file.read(len(stored.HEADER))
+        stored.check_header(header, f"{self.path}/{name}")
 
     def has(self, name: str) -> bool:
         """Return whether there is such a file, and note that it was used."""

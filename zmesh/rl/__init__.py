@@ -61,7 +61,7 @@ def _find(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name not in ("gymnasium", "threadpoolctl"):
             raise
-        raise ConfigError(f'zmesh.rl needs {error.name}: python -m pip install "zmesh[rl]"') from None
+        raise ConfigError(f"zmesh.rl needs {error.name}: pip install gymnasium threadpoolctl") from None
     globals()[name] = value
     return value
 

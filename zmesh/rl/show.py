@@ -21,7 +21,7 @@ def plot(episodes: Sequence[Episode], threshold: float | None, path: Any) -> Non
     try:
         from matplotlib.figure import Figure
     except ImportError:
-        raise ConfigError('plot() needs matplotlib: pip install "zmesh[rl-show]"') from None
+        raise ConfigError("plot() needs matplotlib: pip install matplotlib") from None
     if not episodes:
         raise ConfigError("no episode has ended yet, so there is nothing to plot: train for more steps")
     steps, totals = np.array([one.step for one in episodes]), np.array([one.total for one in episodes])
@@ -59,7 +59,7 @@ def record(env: Any, act: Any, path: Any) -> float:
     try:
         from PIL import Image
     except ImportError:
-        raise ConfigError('record() needs Pillow: pip install "zmesh[rl-show]"') from None
+        raise ConfigError("record() needs Pillow: pip install pillow") from None
     every = max(1, round(FRAME_S * (env.metadata.get("render_fps") or 30)))
     frames, total, steps, has_ended = [], 0.0, 0, False
     observation, _ = env.reset(seed=0)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from zmesh._formats import check_format
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
 from zmesh.rl.learners.nets import Array
@@ -56,10 +57,9 @@ def read(path: str) -> tuple[dict[str, Any], Arrays]:
         facts = dict(json.loads((folder / STATE).read_text()))
     except (OSError, TypeError, ValueError) as error:
         raise ConfigError(f"there is no checkpoint of zmesh.rl in {path}: {error}") from None
-    if facts.get("format") != FORMAT:
-        raise ConfigError(
-            f"the checkpoint in {path} was written by zmesh {facts.get('zmesh')}: update zmesh to read it"
-        )
+    if not isinstance(facts.get("format"), int):
+        raise ConfigError(f"there is no checkpoint of zmesh.rl in {path}: {STATE} does not name its format")
+    check_format(facts["format"], FORMAT, f"the checkpoint in {path}")
     arrays = {}
     for name in facts.get("files") or [file.stem for file in folder.glob("*.npz")]:
         try:

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from zmesh import api
+from zmesh import api, stored
 from zmesh.exceptions import ObjectLostError
 from zmesh.object_ref import ObjectRef
 from zmesh.runs import scratch, spares
@@ -95,7 +95,7 @@ class Checkpoint:
 
         made = cls("")
         made._path = None
-        made._values = {VALUES: pickle.dumps(data, 5, buffer_callback=is_small)}
+        made._values = {VALUES: stored.dumps(data, is_small)}
         made._values |= {BUFFER.format(number): content for number, content in enumerate(buffers)}
         return made
 
@@ -111,7 +111,11 @@ class Checkpoint:
         return made
 
     def to_dict(self) -> dict[str, Any]:
-        """Return a copy of what `from_dict` was given."""
+        """Return a copy of what `from_dict` was given.
+
+        Raises:
+            ConfigError: a newer release of zmesh wrote the checkpoint.
+        """
         parts: dict[str, list[Any]] = {}  # {name of a file: its content}, of files that are not on disk
         for piece in self._pieces() if self._path is None and self._storage is None else ():
             for (name, at), content in piece.items():
@@ -127,7 +131,7 @@ class Checkpoint:
             return content
 
         stream = b"".join(parts[VALUES]) if parts else Path(self._folder, VALUES).read_bytes()
-        values: dict[str, Any] = pickle.loads(stream, buffers=map(read, count()))
+        values: dict[str, Any] = stored.loads(stream, map(read, count()), repr(self))
         if not parts and not os.path.exists(self._folder):  # it was dropped, and others may have written these files
             raise FileNotFoundError(_NO_FILES.format(self._folder))
         return values

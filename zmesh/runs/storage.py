@@ -50,7 +50,7 @@ class Storage:
 
                 self._files, self._root = ArrowFSWrapper(filesystem), url
         except (ImportError, ValueError) as error:  # it knows no such protocol, or that needs a package
-            advice = '. pip install "zmesh[tune]" brings it' if getattr(error, "name", "") == "fsspec" else ""
+            advice = ". URLs need fsspec: pip install fsspec" if getattr(error, "name", "") == "fsspec" else ""
             raise ConfigError(f"cannot use {url}: {error}{advice}") from error
 
     def _at(self, name: str) -> str:
@@ -70,10 +70,10 @@ class Storage:
         self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
         self._files.pipe_file(path, content)
 
-    def read(self, name: str) -> bytes | None:
-        """Return the content of a file, None if there is none."""
+    def read(self, name: str, nbytes: int | None = None) -> bytes | None:
+        """Return the content of a file, or only its first `nbytes`; None if there is no such file."""
         try:
-            return bytes(self._files.cat_file(self._at(name)))
+            return bytes(self._files.cat_file(self._at(name), end=nbytes))
         except FileNotFoundError:
             return None
 

@@ -97,7 +97,7 @@ def _figure_class() -> type["Figure"]:
     try:
         from matplotlib.figure import Figure
     except ImportError:
-        raise ConfigError('plot() needs matplotlib: pip install "zmesh[tune]"') from None
+        raise ConfigError("plot() needs matplotlib: pip install matplotlib") from None
     return Figure
 
 

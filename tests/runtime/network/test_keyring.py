@@ -161,7 +161,7 @@ def test_a_key_is_carried_as_one_line(path: str, tmp_path: pathlib.Path) -> None
         line[:30] + ("B" if line[30] == "A" else "A") + line[31:],
         "",
         "zmesh-key-1:",
-        "zmesh-key-2:" + line[12:],
+        "zmesh-key-0:" + line[12:],
         "x" * 5000,
         "ü",
     ):

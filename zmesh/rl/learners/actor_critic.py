@@ -70,7 +70,7 @@ def torch_nets(
     try:
         from zmesh.rl.pytorch.actor_critic import TorchActorCritic
     except ImportError:
-        raise ConfigError(f'{reasons[0]}: this needs torch: pip install "zmesh[rl-torch]"') from None
+        raise ConfigError(f"{reasons[0]}: this needs torch: pip install torch") from None
     return TorchActorCritic(config, inputs, outputs, is_discrete, rng)
 
 

@@ -18,6 +18,7 @@ import hashlib
 import hmac
 import json
 import os
+import re
 import secrets
 import shlex
 import shutil
@@ -26,6 +27,7 @@ from dataclasses import field
 from typing import Any
 
 from zmesh._dataclass import dataclass
+from zmesh._formats import check_format
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host.processes import from_here
 
@@ -34,7 +36,9 @@ CLUSTER_BYTES = 8
 KEYS_MAX = 3
 FILE_BYTES_MAX = 64 * 1024
 
-_TEXT = "zmesh-key-1:"
+FORMAT = 1  # of the file and of the exported text
+
+_TEXT = f"zmesh-key-{FORMAT}:"
 _CHECKSUM_BYTES = 4
 
 
@@ -103,6 +107,13 @@ class Key:
         """Make a new key."""
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="microseconds")
         return cls(Secret(secrets.token_bytes(SECRET_BYTES)), now)
+
+
+def _check_format(found: Any, what: str) -> None:
+    """Raise ConfigError for a newer format, and ValueError for a value that is not a format version."""
+    if type(found) is not int or found < 1:
+        raise ValueError(found)
+    check_format(found, FORMAT, what)
 
 
 def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
@@ -183,10 +194,12 @@ class Keyring:
     def _parse(cls, path: str, data: bytes) -> "Keyring":
         try:
             content = json.loads(data)
-            assert content["version"] == 1
+            _check_format(content["version"], path)
             cluster = bytes.fromhex(content["cluster"])
             keys = tuple(Key(Secret(bytes.fromhex(one["secret"])), str(one["created"])) for one in content["keys"])
-        except (ValueError, KeyError, TypeError, AssertionError, RecursionError):
+        except ConfigError:
+            raise
+        except (ValueError, KeyError, TypeError, RecursionError):
             text = (
                 f"{path} is damaged or not a keyring of zmesh: import the key again with --force, or remove the file "
                 "and create a new key"
@@ -254,7 +267,7 @@ class Keyring:
         directory = os.path.dirname(path)
         _make_private(directory)
         keys = [{"id": key.id, "secret": key.secret.reveal().hex(), "created": key.created} for key in self.keys]
-        content = json.dumps({"version": 1, "cluster": self.cluster.hex(), "keys": keys}, indent=1)
+        content = json.dumps({"version": FORMAT, "cluster": self.cluster.hex(), "keys": keys}, indent=1)
         temporary = os.path.join(directory, f".{os.path.basename(path)}.{secrets.token_hex(4)}")
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
@@ -317,6 +330,8 @@ class Keyring:
         Raises:
             ConfigError: the text is not from `export`, or is incomplete.
         """
+        if named := re.match(r"\s*zmesh-key-([1-9][0-9]{0,5}):", text):
+            _check_format(int(named[1]), "this key")
         try:
             prefix, coded = text.strip()[: len(_TEXT)], text.strip()[len(_TEXT) :]
             raw = base64.b64decode(coded, altchars=b"-_", validate=True)

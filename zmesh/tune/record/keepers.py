@@ -26,7 +26,11 @@ Checkpoints = dict[int, dict[int, Checkpoint]]  # {trial: {report: checkpoint}}
 
 def snapshot(base: sqlite3.Connection) -> bytes:
     """Return a database as the bytes of a file without a write-ahead log."""
-    content = base.serialize()
+    return without_log(base.serialize())
+
+
+def without_log(content: bytes) -> bytes:
+    """Return the bytes of a database, marked as having no write-ahead log: only these can be opened in memory."""
     return content[:18] + b"\1\1" + content[20:]  # Source: SQLite's file format, offsets 18 and 19
 
 

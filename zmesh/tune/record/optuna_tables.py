@@ -180,7 +180,7 @@ def load_study(folder: str) -> Any:
     try:
         import optuna
     except ImportError:
-        raise ConfigError('this needs Optuna: pip install "zmesh[tune]"') from None
+        raise ConfigError("this needs Optuna: pip install optuna") from None
     before = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.WARNING)  # it would tell of each new study
     try:

@@ -11,7 +11,6 @@ import json
 import logging
 import os
 import pathlib
-import pickle
 import shutil
 import socket
 import sqlite3
@@ -24,8 +23,8 @@ from operator import is_
 from typing import Any
 from weakref import WeakValueDictionary
 
-import cloudpickle
-
+from zmesh import stored
+from zmesh._formats import check_format
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError, TuneError
 from zmesh.runs import scratch
 from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name, rename
@@ -33,10 +32,11 @@ from zmesh.runs.settings import CheckpointConfig
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.experiment import RUNNING, Trial
 from zmesh.tune.record import optuna_tables
-from zmesh.tune.record.keepers import Keepers, Statement, snapshot
+from zmesh.tune.record.keepers import Keepers, Statement, snapshot, without_log
 from zmesh.tune.record.optuna_tables import config_text, text
 
 FILE = "study.db"
+FORMAT = 2  # in the table `zmesh_format`, which format 1 lacks
 LOCK = ".lock"
 ORIGIN = ".url"  # has that of the storage
 CHECKPOINT_S = 10.0  # a running trial's newest checkpoint is written this often, and all that are kept at its end
@@ -66,7 +66,7 @@ class Record:
         is_new: a run of this name has ended. A copy of it may be left on a host that was cut off then.
 
     Raises:
-        ConfigError: another program runs the search, or the folder cannot be written.
+        ConfigError: another program runs the search, the folder cannot be written, or it has a newer format.
     """
 
     def __init__(
@@ -84,6 +84,12 @@ class Record:
         self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {folder: whose files it has}
         self._warned_at = -inf
         self._goals: tuple[tuple[str, str], ...] = ()
+        if Record.is_in(folder):
+            with contextlib.suppress(sqlite3.Error):  # `_open` reports it
+                _connect_to_read(folder).close()
+        copy = None if storage is None or is_new else storage.read(FILE)
+        if storage is not None and copy:
+            _check_copy(copy, f"{storage.url}/{FILE}")
         try:
             os.makedirs(folder, exist_ok=True)
             self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - open as long as the search runs
@@ -95,7 +101,11 @@ class Record:
         self._check_storage()
         self._keepers = Keepers(folder) if is_shared else None
         self._elsewhere: dict[tuple[int, int], Checkpoint] = {}  # {(trial, report): checkpoint that other hosts have}
-        self._base = self._open(is_new=is_new)
+        try:
+            self._base = self._open(copy, is_new=is_new)
+        except ConfigError:
+            self._lock.close()
+            raise
 
     def _take_lock(self) -> None:
         try:
@@ -127,7 +137,7 @@ class Record:
             self._lock.close()
             raise ConfigError(f"{self.folder} has the copy of {url} on this host: remove it, or choose another name")
 
-    def _open(self, *, is_new: bool) -> sqlite3.Connection:
+    def _open(self, copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
         """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere.
 
         Newer is the search that began later, by `application_id`, and of one search the copy that went on more often.
@@ -137,12 +147,13 @@ class Record:
             base = _connect(path)
             ours = tuple(base.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version"))
             copies = [] if self._keepers is None else self._keepers.read()
-            if self._storage is not None:
-                copies.append((self._storage.read(FILE) or b"", {}))
+            if copy:
+                copies.append((copy, {}))
             for content, checkpoints in [] if is_new else copies:
                 version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
                 if version > ours:
                     base.close()
+                    _check_copy(content, f"another host's copy of {path}")
                     for ending in ("-wal", "-shm"):
                         pathlib.Path(path + ending).unlink(missing_ok=True)
                     pathlib.Path(path).write_bytes(content)
@@ -157,6 +168,12 @@ class Record:
             marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
             base.executescript(f"begin; {TABLES} {optuna_tables.TABLES} {marks} commit")
             base.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
+        if _format_of(base) < FORMAT:  # format 1 differs only in the names in its pickles, which are still understood
+            try:
+                base.executescript(f"begin; create table zmesh_format as select {FORMAT} as version; commit")
+            except sqlite3.Error as error:
+                base.rollback()
+                self._warn(error)
         return base
 
     def begin(self) -> None:
@@ -227,7 +244,7 @@ class Record:
     def facts(self) -> dict[str, Any]:
         """Return what `note` has noted, without the settings."""
         rows = self._base.execute("select key, value from study where key != 'settings'")
-        return {key: pickle.loads(value) for key, value in rows}
+        return {key: stored.loads(value) for key, value in rows}
 
     def settings(self) -> Any:
         """Return the settings of the search, None if they could not be pickled.
@@ -235,7 +252,7 @@ class Record:
         Classes of this program that are in there get back the methods and attributes that they had.
         """
         row = self._base.execute("select value from study where key = 'settings'").fetchone()
-        return None if row is None else pickle.loads(row[0])
+        return None if row is None else stored.loads(row[0])
 
     def note(self, **facts: Any) -> None:
         """Write facts about the search as a whole.
@@ -243,7 +260,7 @@ class Record:
         Raises:
             Exception: a value cannot be pickled.
         """
-        rows = [(key, cloudpickle.dumps(value)) for key, value in facts.items()]
+        rows = [(key, stored.cloud_dumps(value)) for key, value in facts.items()]
         self._write([("insert or replace into study values (?, ?)", rows)])
 
     def note_checkpoints(self, config: dict[str, Any]) -> None:
@@ -417,16 +434,16 @@ def read(folder: str, storage: Storage | None = None) -> tuple[list[Trial], tupl
         folder: of the search.
         storage: where its checkpoints are if they are not in the folder.
     """
-    with contextlib.closing(sqlite3.connect(os.path.join(folder, FILE))) as base:
+    with contextlib.closing(_connect_to_read(folder)) as base:
         goals = base.execute("select metric, direction from goal order by number").fetchall()
         return _trials(base, folder, {}, storage), tuple((metric, direction[:3].lower()) for metric, direction in goals)
 
 
 def read_checkpoint_config(folder: str) -> CheckpointConfig:
     """Return by what the checkpoints in a folder were kept: the fact `checkpoints`, or the default."""
-    with contextlib.closing(sqlite3.connect(os.path.join(folder, FILE))) as base:
+    with contextlib.closing(_connect_to_read(folder)) as base:
         row = base.execute("select value from study where key = 'checkpoints'").fetchone()
-    return CheckpointConfig() if row is None else CheckpointConfig(**pickle.loads(row[0]))
+    return CheckpointConfig() if row is None else CheckpointConfig(**stored.loads(row[0]))
 
 
 def _trials(
@@ -444,7 +461,7 @@ def _trials(
     """
     trials = {}
     for number, trial_id, status, state in base.execute("select number, trial_id, status, state from trial"):
-        trials[number] = Trial(number=number, trial_id=trial_id, status=status, **pickle.loads(state))
+        trials[number] = Trial(number=number, trial_id=trial_id, status=status, **stored.loads(state))
     rows = base.execute("select * from report order by trial, iteration")
     for number, iteration, timestamp, seconds, metrics, path in rows:
         trial = trials[number]
@@ -490,6 +507,29 @@ def _connect(path: str) -> sqlite3.Connection:
     return base
 
 
+def _format_of(base: sqlite3.Connection) -> int:
+    if base.execute("select 1 from sqlite_master where name = 'zmesh_format'").fetchone() is None:
+        return 1
+    return int(base.execute("select version from zmesh_format").fetchone()[0])
+
+
+def _connect_to_read(folder: str) -> sqlite3.Connection:
+    """Open the file of a folder without changing it. Raises ConfigError if it has a newer format."""
+    path = os.path.join(folder, FILE)
+    with contextlib.ExitStack() as on_error:
+        base = on_error.enter_context(contextlib.closing(sqlite3.connect(path)))
+        check_format(_format_of(base), FORMAT, path)
+        on_error.pop_all()
+    return base
+
+
+def _check_copy(content: bytes, what: str) -> None:
+    """Raise ConfigError if a copy of the file has a newer format."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as base, contextlib.suppress(sqlite3.Error):
+        base.deserialize(without_log(content))
+        check_format(_format_of(base), FORMAT, what)
+
+
 def _for_keepers(trial: Trial) -> dict[int, Checkpoint]:
     """Return {report: checkpoint} of those that are of use on other hosts."""
     return {trial.rows[at][0]: one for one, at in trial.checkpoints() if not one.is_lent}
@@ -506,16 +546,16 @@ def _state(trial: Trial) -> bytes:
     facts = {name: getattr(trial, name) for name in names}
     facts["error"] = trial.error
     try:
-        return pickle.dumps(facts)
+        return stored.dumps(facts)
     except Exception:  # functions and classes of the script, or an error that cannot be pickled
         if trial.error is not None:
             facts["error"] = TuneError(f"{type(trial.error).__name__}: {trial.error}")
     try:
-        return bytes(cloudpickle.dumps(facts))
+        return stored.cloud_dumps(facts)
     except Exception:  # refs and actors in the config
         facts["config"] = _storable(trial.config)
         facts["former"] = [(until, _storable(config)) for until, config in trial.former]
-        return bytes(cloudpickle.dumps(facts))
+        return stored.cloud_dumps(facts)
 
 
 def _storable(config: dict[str, Any]) -> dict[str, Any]:
@@ -526,6 +566,6 @@ def _storable(config: dict[str, Any]) -> dict[str, Any]:
             kept[key] = _storable(value)
             continue
         with contextlib.suppress(Exception):
-            cloudpickle.dumps(value)
+            stored.cloud_dumps(value)
             kept[key] = value
     return kept

@@ -21,7 +21,7 @@ BEST_MAX, LAST_MAX = 50, 500
 
 
 class OptunaSearch(Searcher):
-    """Needs Optuna: `pip install "zmesh[tune]"`.
+    """Needs Optuna: `pip install optuna`.
 
     Args:
         space: {name: distribution of Optuna}; or a function that takes a trial of Optuna, calls its `suggest_...`
@@ -55,7 +55,7 @@ class OptunaSearch(Searcher):
         try:
             import optuna
         except ImportError:
-            raise ImportError('OptunaSearch needs Optuna: pip install "zmesh[tune]"') from None
+            raise ImportError("OptunaSearch needs Optuna: pip install optuna") from None
         if sampler is not None and seed is not None:
             raise ConfigError("seed is for the default sampler: give it to your sampler")
         if not all(isinstance(point, dict) for point in points_to_evaluate or ()):

@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
-
+from zmesh import stored
 from zmesh.exceptions import ConfigError
 from zmesh.runs import scratch
 
@@ -88,11 +87,11 @@ class Searcher:
 
     def save(self, checkpoint_path: str | os.PathLike[str]) -> None:
         """Write all that it knows to a file, so that another search may begin with it, or this one may go on."""
-        Path(checkpoint_path).write_bytes(cloudpickle.dumps(self.__dict__))
+        Path(checkpoint_path).write_bytes(stored.cloud_dumps(self.__dict__))
 
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:
         """Take over what `save` has written. The file must be your own, as it can run code."""
-        self.__dict__ |= cloudpickle.loads(Path(checkpoint_path).read_bytes())
+        self.__dict__ |= stored.loads(Path(checkpoint_path).read_bytes(), what=os.fspath(checkpoint_path))
 
 
 class ConcurrencyLimiter(Searcher):

@@ -52,8 +52,11 @@ class Store:
         Raises:
             SerializationError: the value cannot be pickled.
             OSError: it cannot be written. The states before it are still there.
+            ConfigError: a newer release of zmesh saved the last state of this name.
         """
         before = self.steps(name)
+        if before:
+            self._folder.check_format(self._file(name, before[-1]))
         if step is None:
             step = before[-1] + 1 if before else 0
         check_whole("step", step, 0)
@@ -64,7 +67,11 @@ class Store:
         return step
 
     def load(self, name: str, default: Any = None) -> Any:
-        """Return the last state of a name; `default` if there is none. Damaged ones are passed over, with a warning."""
+        """Return the last state of a name; `default` if there is none. Damaged ones are passed over, with a warning.
+
+        Raises:
+            ConfigError: a newer release of zmesh saved it.
+        """
         for step in reversed(self.steps(name)):
             file = self._file(name, step)
             found = self._folder.read(file)

@@ -1,0 +1,75 @@
+"""Records what a release stores, as a fixture for test_stored.py.
+
+    python -m tests.releases.stored_fixtures COMMIT [CASE...]
+
+The commit is taken from the history of this clone, and runs with the other packages of this environment.
+"""
+
+import compileall
+import io
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from tests.releases import stored_cases
+
+ROOT = Path(__file__).resolve().parents[2]
+FIXTURES = Path(__file__).with_name("stored")
+JOBS = "job-records"  # a copy of the folder that nodes keep in their runtime directory
+
+
+def run_case(mode, name, folder, release=None):
+    """Run one half of a case in `folder`, with the release in the directory `release` or else with this checkout."""
+    with tempfile.TemporaryDirectory(prefix="zt-") as home:
+        records = Path(home, "zmesh", ".jobs")
+        if (folder / JOBS).exists():
+            records.parent.mkdir(0o700)
+            shutil.copytree(folder / JOBS, records)
+        # Job records hold the environment, so it must contain nothing private.
+        environment = {"PATH": os.defpath, "HOME": home, "XDG_RUNTIME_DIR": home, "PYTHONPATH": str(release or "")}
+        Path(home, "bin").mkdir()
+        script = shutil.copy(stored_cases.__file__, Path(home, "bin"))  # stored tracebacks hold its path
+        command = [sys.executable, script, mode, name]
+        with tempfile.TemporaryFile("w+") as log:
+            done = subprocess.run(
+                command, cwd=folder, env=environment, stdout=log, stderr=log, timeout=280, check=False
+            )
+            log.seek(0)
+            is_killed = mode == "write" and name in stored_cases.KILLED
+            assert done.returncode == (-signal.SIGKILL if is_killed else 0), log.read()
+        if mode == "write" and records.exists():
+            shutil.copytree(records, folder / JOBS)
+
+
+def anonymous(member):
+    """Leave out lock files, which name the host, and the owners of the other files."""
+    is_transient = member.name.endswith((".lock", "-shm", stored_cases.CALLS))
+    member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
+    return None if is_transient else member
+
+
+def record(commit, names):
+    with tempfile.TemporaryDirectory(prefix="zmesh-") as top:
+        release, cases = Path(top, "release"), Path(top, "cases")
+        archive = subprocess.check_output(["git", "archive", commit, "zmesh", "cli"], cwd=ROOT)
+        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+            tar.extractall(release, filter="data")
+        (release / "cli").rename(release / "zmesh_cli")
+        compileall.compile_dir(release, quiet=1)
+        for name in names:
+            (cases / name).mkdir(parents=True)
+            run_case("write", name, cases / name, release)
+            print(name, flush=True)
+        python = f"{sys.version_info.major}.{sys.version_info.minor}"
+        with tarfile.open(FIXTURES / f"{commit}-python{python}.tar.xz", "w:xz") as tar:
+            for name in names:
+                tar.add(cases / name, name, filter=anonymous)
+
+
+if __name__ == "__main__":
+    record(sys.argv[1], sys.argv[2:] or list(stored_cases.CASES))

@@ -1,0 +1,86 @@
+"""What a release stored opens and resumes with this checkout, and what is stored today names no internal module."""
+
+import importlib
+import pickle
+import pkgutil
+import re
+import sys
+import tarfile
+import types
+
+import pytest
+
+import zmesh.runtime.values
+from tests.releases.stored_cases import CASES, HOLD_BYTECODE, KILLED
+from tests.releases.stored_fixtures import FIXTURES, run_case
+from zmesh import stored, tune
+
+NEEDS = {"memo": "joblib", "rl": "gymnasium", "tune_optuna": "optuna"}
+FAST = ("checkpoint", "searcher", "store")
+PUBLIC_MODULES = {"zmesh.exceptions", "zmesh.stored", "zmesh.tune.search.optuna", "zmesh.tune.stopper"}
+PUBLIC_MODULES |= {"zmesh.train", "zmesh.tune", "zmesh.tune.search", "zmesh.util.checkpoint"}
+
+
+def recorded_cases():
+    for archive in sorted(FIXTURES.glob("*.tar.xz")):
+        commit, python = archive.name.removesuffix(".tar.xz").split("-python")
+        with tarfile.open(archive) as tar:
+            names = [name for name in tar.getnames() if "/" not in name]
+        for name in names:
+            if name not in HOLD_BYTECODE or sys.version.startswith(f"{python}."):
+                yield pytest.param(archive, name, id=f"{commit}-{name}", marks=[] if name in FAST else pytest.mark.slow)
+
+
+@pytest.mark.parametrize(("archive", "name"), list(recorded_cases()))
+def test_what_a_release_stored_opens(archive, name, tmp_path):
+    pytest.importorskip(NEEDS.get(name, "zmesh"))
+    with tarfile.open(archive) as tar:
+        tar.extractall(tmp_path, [member for member in tar if member.name.split("/")[0] == name], filter="data")
+    run_case("open", name, tmp_path / name)
+
+
+def modules_named_in(folder):
+    content = b"\n".join(file.read_bytes() for file in folder.rglob("*") if file.is_file())
+    # A short string in a pickle is the opcode 0x8c, its length, and its bytes.
+    strings = [match[2][: match[1][0]] for match in re.finditer(rb"\x8c(.)(zmesh\.[\w.]+)", content, re.DOTALL)]
+    return {string.decode() for string in strings}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [name for name in CASES if name not in KILLED])
+def test_what_is_stored_today_names_no_internal_module_and_opens(name, tmp_path):
+    pytest.importorskip(NEEDS.get(name, "zmesh"))
+    run_case("write", name, tmp_path)
+    assert modules_named_in(tmp_path) <= PUBLIC_MODULES
+    run_case("open", name, tmp_path)
+
+
+def test_every_loader_of_values_has_a_stable_name():
+    """A module of runtime/values whose functions pickles call needs an entry in stored.MODULES; list others here."""
+    never_stored = ("arguments", "contents", "serialization", "slices")
+    package = zmesh.runtime.values
+    names = [one.name for one in pkgutil.iter_modules(package.__path__) if one.name not in never_stored]
+    listed = {modules[0] for modules in stored.MODULES.values()}
+    assert {f"{package.__name__}.{name}" for name in names} - listed == set()
+
+
+def test_every_stable_name_leads_back_to_its_class_or_function():
+    for modules in stored.MODULES.values():
+        for thing in vars(importlib.import_module(modules[0])).values():
+            if isinstance(thing, type | types.FunctionType) and thing.__module__ == modules[0]:
+                assert stored.find(stored.stable_name(thing)) is thing
+
+
+def test_pickles_of_both_formats_open_after_a_module_has_moved(monkeypatch):
+    old, new = pickle.dumps(tune.FailureConfig(3), 5), stored.dumps(tune.FailureConfig(3))
+    monkeypatch.setitem(sys.modules, "zmesh.moved", sys.modules["zmesh.runs.settings"])
+    monkeypatch.setitem(sys.modules, "zmesh.runs.settings", None)
+    monkeypatch.setitem(stored.MODULES, "run-settings", ("zmesh.runs.settings", "zmesh.moved"))
+    with pytest.raises(ModuleNotFoundError):
+        pickle.loads(old)
+    assert stored.loads(old) == stored.loads(new) == pickle.loads(new) == tune.FailureConfig(3)
+
+
+def test_a_name_from_a_newer_release_is_reported():
+    with pytest.raises(AttributeError, match=r"needs tuner:Future.*upgrade zmesh"):
+        stored.find("tuner:Future")

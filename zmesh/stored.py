@@ -1,0 +1,229 @@
+"""Format versions and stable names for the pickles that zmesh stores. This module's path is part of those formats.
+
+A stored pickle must open in every later release, wherever the code has moved by then. So it never names an internal
+module: it calls `find` with the public path of a class or function, or with an alias from `MODULES`.
+
+Files begin with `HEADER`, which holds the format version. The header consists of pickle opcodes that have no effect, so
+`pickle.load` can still read a file that holds a single pickle. Files of format 1 have no header.
+"""
+
+import contextlib
+import functools
+import importlib
+import io
+import operator
+import pickle
+import re
+import sys
+import types
+from collections.abc import Iterable
+from typing import Any
+
+from zmesh._formats import check_format
+from zmesh._version import __version__
+from zmesh.exceptions import RemoteTraceback, SerializationError, TaskError
+from zmesh.runtime.values import by_value, serialization, task_errors
+
+FORMAT = 2
+# PROTO 5, a string of 11 bytes, POP. Its 16 bytes keep the buffers that follow aligned.
+HEADER = b"\x80\x05\x8c\x0bzmesh v%04d0" % FORMAT
+_ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
+
+# {alias: the modules that hold or held its names, newest first}. When code moves, add the new module at the front.
+# Never remove an entry: format 1 names the old paths, and later formats name the aliases.
+MODULES = {
+    "code": ("zmesh.runtime.values.by_value",),
+    "code-edits": ("zmesh.runtime.values.edits",),
+    "code-main": ("zmesh.runtime.values.main_module",),
+    "code-modules": ("zmesh.runtime.values.modules",),
+    "errors": ("zmesh.runtime.values.errors",),
+    "task-errors": ("zmesh.runtime.values.task_errors",),
+    "folder": ("zmesh.memo.folder",),
+    "memo": ("zmesh.memo.calls",),
+    "job": ("zmesh.jobs.record",),
+    "checkpoint": ("zmesh.runs.checkpoints",),
+    "run-result": ("zmesh.runs.results",),
+    "run-settings": ("zmesh.runs.settings",),
+    "storage": ("zmesh.runs.storage",),
+    "tuner": ("zmesh.tune.tuner",),
+    "search-space": ("zmesh.tune.search.sample",),
+    "searcher": ("zmesh.tune.search.searcher",),
+    "random-search": ("zmesh.tune.search.basic_variant",),
+    "scheduler": ("zmesh.tune.schedulers.scheduler",),
+    "asha": ("zmesh.tune.schedulers.async_hyperband",),
+    "hyperband": ("zmesh.tune.schedulers.hyperband",),
+    "median-stopping": ("zmesh.tune.schedulers.median_stopping_rule",),
+    "pbt": ("zmesh.tune.schedulers.pbt",),
+}
+_ALIASES = {module: alias for alias, modules in MODULES.items() for module in modules}
+
+
+def check_header(content: bytes | bytearray | memoryview, what: str) -> int:
+    """Check the format of a file, given at least its first bytes, and return the length of its header.
+
+    Raises:
+        ConfigError: the file has a newer format.
+    """
+    match = _ANY_HEADER.match(content)
+    if match is None:
+        return 0
+    check_format(int(match[1]), FORMAT, what)
+    return match.end()
+
+
+# Writing.
+
+
+def dumps(value: Any, buffer_callback: Any = None) -> bytes:
+    """Pickle a value as `pickle.dumps` does, with stable names, after `HEADER`."""
+    return _dumps(pickle.Pickler, value, buffer_callback)
+
+
+def cloud_dumps(value: Any) -> bytes:
+    """Pickle a value as `cloudpickle.dumps` does, with stable names, after `HEADER`."""
+    import cloudpickle
+
+    return _dumps(cloudpickle.Pickler, value, None)
+
+
+def pack(value: Any, what: str) -> serialization.Packed:
+    """Pickle a value as `serialization.pack` does, with stable names. The script's own classes are stored by name.
+
+    Raises:
+        SerializationError: the value cannot be pickled, or holds refs, which end with their program.
+    """
+    known = vars(sys.modules["__main__"])
+    packed = serialization.pack(value, what, known)
+    if packed.refs:
+        raise SerializationError(
+            f"{what}: the value holds an ObjectRef or the handle of an actor, which end with the program, so it "
+            "cannot be kept in a file: use the values of the refs",
+            what,
+        )
+    if b"zmesh." not in packed.data:
+        return packed
+    found: list[pickle.PickleBuffer] = []
+    data = by_value.dumps(value, found.append, known, reducer=_reduce)
+    buffers = [buffer.raw() for buffer in found]
+    return serialization.Packed(data, buffers, [], len(data) + sum(view.nbytes for view in buffers))
+
+
+def _dumps(base: type[pickle.Pickler], value: Any, buffer_callback: Any) -> bytes:
+    with io.BytesIO() as file:
+        file.write(HEADER)
+        _with_stable_names(base)(file, 5, buffer_callback=buffer_callback).dump(value)
+        return file.getvalue()
+
+
+@functools.cache
+def _with_stable_names(base: type[pickle.Pickler]) -> Any:
+    inherited = getattr(base, "reducer_override", None)
+
+    def reducer_override(self: pickle.Pickler, value: Any) -> Any:
+        reduced = _reduce(value)
+        return inherited(self, value) if reduced is NotImplemented and inherited is not None else reduced
+
+    return type("Pickler", (base,), {"reducer_override": reducer_override})
+
+
+def _reduce(value: Any) -> Any:
+    """Return how to store a class or function of zmesh, or the error of a task; NotImplemented for anything else."""
+    cls = type(value)
+    if cls is types.FunctionType or issubclass(cls, type):
+        name = stable_name(value)
+        return NotImplemented if name is None else (find, (name,))
+    if issubclass(cls, TaskError) and cls.__reduce_ex__ is task_errors._reduce_task_error:
+        cause = None  # its own reducer would hide a pickle with internal names inside a message
+        with contextlib.suppress(Exception):
+            cause = by_value.dumps(value.cause, reducer=_reduce)
+        details = type(value.cause).__qualname__, str(value), value.function, value.pid, value.traceback_text
+        return task_error, (cause, *details)
+    return NotImplemented
+
+
+def stable_name(thing: Any) -> str | None:
+    """Return the name for `find` of a class or function in an internal module; None if it needs or has none."""
+    module, name = str(thing.__module__), thing.__qualname__
+    if not module.startswith("zmesh.") or _attribute(sys.modules.get(module), name) is not thing:
+        return None
+    if module in _ALIASES:
+        return f"{_ALIASES[module]}:{name}"
+    while "." in module:
+        module = module.rpartition(".")[0]
+        package = sys.modules[module]
+        if name.partition(".")[0] in getattr(package, "__all__", ()) and _attribute(package, name) is thing:
+            return f"{module}:{name}"
+    return None
+
+
+def _attribute(module: types.ModuleType | None, name: str) -> Any:
+    try:
+        return operator.attrgetter(name)(module)
+    except AttributeError:
+        return None
+
+
+# Reading. Stored pickles call `find` and `task_error`, so their signatures are fixed.
+
+
+def find(stable: str) -> Any:
+    """Return the class or function with a stable name, such as "zmesh.train:ScalingConfig" or "tuner:TuneConfig".
+
+    Raises:
+        AttributeError: this release has no such name.
+    """
+    place, _, name = stable.partition(":")
+    for module in MODULES.get(place, (place,)):
+        try:
+            found = _attribute(importlib.import_module(module), name)
+        except ModuleNotFoundError as error:
+            if not f"{module}.".startswith(f"{error.name}."):
+                raise  # the module exists, but needs a package that is not installed
+        else:
+            if found is not None:
+                return found
+    raise AttributeError(f"the stored value needs {stable}, which zmesh {__version__} does not have: upgrade zmesh")
+
+
+def task_error(
+    pickled_cause: bytes | None, class_name: str, text: str, function: str, pid: int, traceback_text: str
+) -> BaseException:
+    """Rebuild the error of a task. If its original class cannot be loaded, the result is a plain TaskError."""
+    cause = task_errors._loaded_error(pickled_cause)
+    error = task_errors._task_error(cause, class_name, text, function, pid, traceback_text)
+    object.__setattr__(error, "__cause__", RemoteTraceback(traceback_text))
+    return error
+
+
+def loads(stream: bytes | memoryview, buffers: Iterable[Any] | None = None, what: str = "a stored value") -> Any:
+    """Unpickle a stored value, which `what` names in errors. Runs user code.
+
+    Raises:
+        ConfigError: it has a newer format.
+    """
+    check_header(stream, what)
+    return _Unpickler(io.BytesIO(stream), buffers=buffers).load()
+
+
+def unpack(content: memoryview) -> Any:
+    """Return the value of which `content` holds the `serialization.inline_parts`. Its arrays are writable views."""
+    if content[0] == pickle.PROTO[0]:
+        return loads(content)
+    stream, buffers, had_read_only = serialization._split(content, serialization._INLINE_ALIGN)
+    if not had_read_only:
+        return loads(stream, buffers)
+    import numpy
+
+    return _ThawingUnpickler(io.BytesIO(stream), buffers=map(numpy.asarray, buffers)).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        """Follow the internal paths of format 1 to where their names are today."""
+        if module in _ALIASES:
+            return find(f"{_ALIASES[module]}:{name}")
+        return super().find_class(module, name)
+
+
+class _ThawingUnpickler(_Unpickler, serialization._Thawing):
+    pass
