@@ -3,6 +3,7 @@
 import atexit
 import contextlib
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
@@ -86,6 +87,9 @@ def init(
 ) -> Context:
     """Connect this program to a mesh, and wait until its node answers. Other functions do it if the program did not.
 
+    A forked child joins the node of its parent, with the parent's namespace and runtime environment, unless it asks for
+    another address or other settings of the node, or calls `shutdown` first.
+
     Args:
         address: None: the node that ZMESH_NODE names, else the one that `zmesh up` started, else a new *private node*,
             which ends with this program. "auto": the same, but an error instead of a private node. "local": a new
@@ -123,7 +127,7 @@ def init(
     init_settings.check_others(others)
     with _lock:
         if not is_initialized() or (_session is not None and _session.lost):
-            _begin(given, logging_level)
+            _begin(given, logging_level, ignore_reinit_error)
             return Context(_information(), connected=True)
         imported = not _alive() and is_called_by_a_module()  # a module that starts zmesh, and that a task needs
         if not (ignore_reinit_error or _kept or imported):
@@ -131,16 +135,21 @@ def init(
         return Context(_information(), connected=False)
 
 
-def _begin(given: dict[str, Any], logging_level: int | str | None) -> None:
+def _begin(given: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool) -> None:
     """Start the session, with the arguments of `init` that differ from their defaults. Under the lock."""
     global _session, _pid, _begun
-    if _session is not None and _session.lost:  # its node has died: there is nothing to keep
+    if _session is not None and _alive() and _session.lost:  # its node has died: there is nothing to keep
         _session.shutdown()
         _session = None
     init_settings.set_logging_level(logging_level)
+    parent, parent_node = getattr(_sessions(), "inherited", None), None
+    if parent is not None and (ignore_reinit_error or not init_settings.asks_for_other_node(given, _begun[1])):
+        inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
+        given = _begun[1] | {name: value for name, value in inherited.items() if value} | given
+        parent_node = parent.information.get("run_dir")
     environment = _environment(given["runtime_env"]) if "runtime_env" in given else None
     init_settings.set_memo(given.get("memo"))
-    session = _connect(given, init_settings.of_node(given))
+    session = _connect(given, init_settings.of_node(given), parent_node)
     if environment:
         try:
             session.environments.enter(environment)
@@ -156,7 +165,7 @@ def _environment(runtime_env: Any) -> dict[str, Any]:
     return environments.check(runtime_env)
 
 
-def _connect(given: dict[str, Any], settings: dict[str, Any]) -> "Session":
+def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
     """Connect to a node, or to a new one with these settings."""
     keep_prompt_quiet()
     address, namespace = given.get("address"), given.get("namespace")
@@ -172,8 +181,9 @@ def _connect(given: dict[str, Any], settings: dict[str, Any]) -> "Session":
     from zmesh.runtime.connect import connect
 
     name = address if address not in (None, "auto") else os.environ.get("ZMESH_NODE") or address
+    log_to_driver = given.get("log_to_driver", True)
     return connect.connect(
-        name, settings, key_file=key_file, log_to_driver=given.get("log_to_driver", True), namespace=namespace
+        name, settings, key_file=key_file, log_to_driver=log_to_driver, namespace=namespace, parent_node=parent_node
     )
 
 
@@ -207,11 +217,14 @@ def auto_init() -> "Session":
 
 def _of_worker() -> "Session | None":
     """Return the session of a worker process: it is connected without a call of `init`."""
-    import sys
-
     # It lacks the function while another thread imports it. That is no worker then.
-    get_current = getattr(sys.modules.get("zmesh.runtime.session.session"), "get_current", None)
+    get_current = getattr(_sessions(), "get_current", None)
     return get_current() if get_current is not None else None
+
+
+def _sessions() -> Any:
+    """Return the module that knows the session of this process; None if it is not imported, so there is no session."""
+    return sys.modules.get("zmesh.runtime.session.session")
 
 
 def shutdown(*, wait_for_processes: bool = True) -> None:
@@ -232,6 +245,8 @@ def shutdown(*, wait_for_processes: bool = True) -> None:
         return
     with _lock:
         session, _session = _session, None
+        if getattr(_sessions(), "inherited", None) is not None:  # a forked child that wants nothing of its parent
+            _sessions().set_current(None)
         if session is not None and _pid == os.getpid():
             session.shutdown()
 

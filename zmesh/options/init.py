@@ -22,12 +22,19 @@ _OTHERS = {  # {setting of Ray: (values that ask for nothing and are accepted, w
 
 _DEFAULTS = {"log_to_driver": True, "local": False, "spill_compression": "none", "preload": ()}  # all others: None
 _OF_ONE_CALL = ("ignore_reinit_error", "logging_level", "others")  # they concern the call of `init`, not the session
+_OF_A_PROGRAM = ("log_to_driver", "namespace", "runtime_env", "preload", "memo")  # programs on one node may differ
 
 
 def given(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of `init` that differ from their defaults."""
     named = {name: value for name, value in arguments.items() if name not in _OF_ONE_CALL}
     return {name: value for name, value in named.items() if value is not _DEFAULTS.get(name)}
+
+
+def asks_for_other_node(asked: Mapping[str, Any], before: Mapping[str, Any]) -> bool:
+    """Return whether settings of `init` describe another node than the settings `before`."""
+    of_node = {name: value for name, value in asked.items() if name not in _OF_A_PROGRAM}
+    return any(before.get(name) != value for name, value in of_node.items() if (name, value) != ("address", "auto"))
 
 
 def check_again(asked: Mapping[str, Any], place: str, before: Mapping[str, Any]) -> None:

@@ -40,11 +40,13 @@ def connect(
     key_file: str | None = None,
     log_to_driver: bool,
     namespace: str | None = None,
+    parent_node: str | None = None,
 ) -> "Session":
     """Find or start a node and connect to it; see zmesh.init for the names.
 
     Args:
         settings: for a private node, see runtime/host/machine.py; "preload" is for the workers of this program only.
+        parent_node: in a forked child, the run directory of its parent's node, which is used if that still runs.
 
     Raises:
         NotRunningError: no node of this name runs.
@@ -53,11 +55,11 @@ def connect(
     preload = settings.pop("preload", ())
     far = far_address(name)
     node = None
-    record = None
-    if far is not None:
+    record = rundir.running(parent_node) if parent_node else None
+    if record is None and far is not None:
         node = _start_guest(far, settings, key_file)
         record = node.record
-    elif name != "local":
+    elif record is None and name != "local":
         record = rundir.find("default" if name in (None, "auto") else str(name))
         if record is None and name is not None:
             raise NotRunningError(_start_one("default" if name == "auto" else str(name)))

@@ -5,7 +5,7 @@ core/. runtime/connect/ finds or starts the node.
 """
 
 import os
-import threading
+from _thread import get_ident  # bound here, as a task may apply gevent's patches
 from collections.abc import Callable, Iterator, Mapping
 from time import monotonic
 from typing import Any
@@ -229,7 +229,7 @@ class Session:
 
     def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
         """Do what Reactor.wait does. In a program, Ctrl-C also cancels all its unfinished tasks."""
-        stalls, thread = self.core.stalls, threading.get_ident()
+        stalls, thread = self.core.stalls, get_ident()
         seen = stalls.waits[waiter] = self._impatient.pop(thread, [])
         try:
             if not stalls.watching:
@@ -356,7 +356,7 @@ class Session:
 
     def in_task_thread(self) -> None:
         """Note that the calling thread runs tasks: while it waits, its CPU is lent."""
-        self._task_thread = threading.get_ident()
+        self._task_thread = get_ident()
 
     def in_actor(self) -> Any:
         """Return the actor that runs in this process; None in a driver."""
@@ -409,13 +409,15 @@ class Session:
 
 
 _current: Session | None = None
+inherited: Session | None = None  # in a forked child that has not connected yet: the session of its parent, disowned
 
 
 def _forget() -> None:
     """In a forked child: drop the session of the parent, so that the child connects by itself if it uses zmesh."""
+    global _current, inherited
     if _current is not None:
         _current.disown()
-        set_current(None)
+        _current, inherited = None, _current
 
 
 os.register_at_fork(after_in_child=_forget)
@@ -434,8 +436,8 @@ def current() -> Session:
 
 def set_current(session: Session | None) -> None:
     """Set the session of this process."""
-    global _current
-    _current = session
+    global _current, inherited
+    _current, inherited = session, None
 
 
 def unset_current(session: Session) -> None:
