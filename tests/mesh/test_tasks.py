@@ -225,6 +225,7 @@ def test_a_task_past_its_time_is_killed(mesh: Any) -> None:
 
 IMPORTED_UNTIL_CANCELLED = """
 import os, signal, time
+from zmesh.runtime.worker.main import CANCEL_SIGNAL
 with open({imports!r}, "a+") as file:
     print(os.getpid(), file=file, flush=True)
     file.seek(0)
@@ -234,12 +235,12 @@ def note(number, frame):
     came.append(number)
     before(number, frame)
 if in_worker:
-    before = signal.signal(signal.SIGUSR1, note)
+    before = signal.signal(CANCEL_SIGNAL, note)
     try:
         while not came:
             time.sleep(0.01)
     finally:
-        signal.signal(signal.SIGUSR1, before)
+        signal.signal(CANCEL_SIGNAL, before)
 def one():
     return os.getpid()
 """

@@ -6,6 +6,7 @@ has started. An unfinished line is written when it is flushed, with a mark behin
 """
 
 import contextlib
+import ctypes
 import io
 import os
 import sys
@@ -20,6 +21,19 @@ from zmesh.runtime.output.pipes import unread
 UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
 LINGER_S = 60.0  # longest wait for the node to read the pipes; a process that the task started may write without end
 LOOK_S = 0.001
+_IOLBF = 1  # line buffering, see setvbuf(3)
+
+_libc = ctypes.CDLL(None)
+_setvbuf = _libc.setvbuf
+_setvbuf.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_size_t]
+_c_stdout = ctypes.c_void_p.in_dll(_libc, "stdout")
+
+
+def _buffer_by_line() -> None:
+    """Make C's stdout and `sys.__stdout__` write each line at once. Both buffer whole blocks when they are a pipe."""
+    if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.write_through:  # else PYTHONUNBUFFERED
+        sys.__stdout__.reconfigure(line_buffering=True)
+        _setvbuf(_c_stdout, None, _IOLBF, 0)
 
 
 class _Lines(io.RawIOBase):
@@ -79,6 +93,7 @@ class WorkerOutput:
         self._pipes = [os.dup(1), os.dup(2)]  # a task may redirect descriptors 1 and 2
         self._stdout = self._stderr = None
         self.restore()
+        _buffer_by_line()
 
     def restore(self) -> None:
         """Undo what a task did to sys.stdout and sys.stderr: else what the next ones print would not be seen."""
@@ -104,8 +119,9 @@ class WorkerOutput:
         while view:
             view = view[os.write(fd, view) :]
 
-    def finish_lines(self, thread: int) -> None:
-        """Write the unfinished lines of a thread, whose task or call has ended."""
+    def finish_lines(self, thread: int | None = None) -> None:
+        """Write the unfinished lines of a thread, by default the calling one, whose task or call has ended."""
+        thread = thread or get_ident()
         for key in [key for key in list(self.unfinished) if key[1] == thread]:
             text = self.unfinished.pop(key)
             with contextlib.suppress(OSError):  # it was closed

@@ -70,6 +70,7 @@ class Reactor:
     ) -> None:
         self.core = core
         self._blocking = blocking
+        self._task_waits = 0  # waits of the running task: with greenlets, one thread can have several
         self.sockets = sockets
         self.lock = threading.Lock()
         self.holder = 0  # ident of the thread inside the lock
@@ -364,6 +365,7 @@ class Reactor:
                             break
                     if in_task and self._blocking is not None and not begun:
                         self._blocking.begin(now)
+                        self._task_waits += 1
                         begun = True
                     if slept or self.core.effects or self.dropped or self.unpinned:
                         self.pump(now, everything=False, one=True)  # further frames wake this thread at once
@@ -452,7 +454,9 @@ class Reactor:
 
     def _resume_task(self) -> None:
         assert self._blocking is not None
-        self._blocking.end()
+        self._task_waits -= 1
+        if not self._task_waits:
+            self._blocking.end()
         if self.core.effects:
             self.pump(monotonic(), everything=False)
 

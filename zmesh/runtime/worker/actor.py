@@ -12,6 +12,7 @@ import queue
 import sys
 import threading
 from math import inf
+from selectors import EpollSelector as EpollSelector  # for actor_loop.py: gevent's patches remove it
 from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -276,7 +277,7 @@ class ActorProcess:
         if os.getpid() != worker.pid:
             os._exit(0)  # user code has forked, and this is the child
         if worker.output.unfinished:
-            worker.output.finish_lines(threading.get_ident())
+            worker.output.finish_lines()
         return outcome
 
     def value_of(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -25,7 +25,7 @@ from zmesh.object_ref import ObjectRef
 from zmesh.runtime.reactor.reactor import LOOK_S
 from zmesh.runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh.runtime.session.futures import settle
-from zmesh.runtime.worker.actor import LEAVE, Outcome, entered, stream_ended
+from zmesh.runtime.worker.actor import LEAVE, EpollSelector, Outcome, entered, stream_ended
 from zmesh.wire.messages import CANCELLED, STORED
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ BUSY_S = 0.0001  # how often a loop that has something to run asks which of its 
 YIELD_S = 0.001  # how often a stream looks whether its reader has taken what it was sent
 
 
-class _Selector(selectors.EpollSelector):
+class _Selector(EpollSelector):
     """What an event loop asks once a round which descriptors are ready.
 
     Args:
@@ -47,7 +47,7 @@ class _Selector(selectors.EpollSelector):
         has_news: returns whether `sleep` has something to do besides.
     """
 
-    _selector: select.epoll
+    _selector: "select.epoll"
     _fd_to_key: dict[int, selectors.SelectorKey]
 
     def __init__(self, sleep: Callable[[float | None], float | None], has_news: Callable[[], object]) -> None:
@@ -312,7 +312,7 @@ class ActorLoop:
         if os.getpid() != worker.pid:
             os._exit(0)  # user code forked and its child came back here: it is not this actor
         if worker.output.unfinished:
-            worker.output.finish_lines(threading.get_ident())
+            worker.output.finish_lines()
         del self._tasks[call.victim, call.seq]
         self._done.append((call, outcome))
 

@@ -4,12 +4,12 @@ core/roles/worker.py decides which task is next, when results are sent and which
 called here. If it crashes, only this process ends: the forkserver notices, and the node tells the owners of its tasks.
 """
 
-import _thread
 import os
 import signal
 import socket
 import sys
 import threading
+from _thread import get_ident, start_new_thread  # bound here, as a task may apply gevent's patches
 from collections.abc import Callable, Iterator
 from time import monotonic, sleep
 from typing import Any
@@ -61,6 +61,7 @@ from zmesh.wire.messages import (
     Hello,
 )
 
+CANCEL_SIGNAL = signal.SIGRTMIN + 4  # not SIGUSR1, which programs handle themselves, for example under Slurm
 IMPORT_S_MAX = 10.0  # so long a task that is cancelled may go on with an import; a module may also be a program
 IMPORT_PAUSE_S = 0.02  # then it is looked again whether the import is over
 
@@ -149,8 +150,10 @@ class Worker:
         preload.part_ways()
         self.begin(start)
         self.sockets.open(start.peer)
-        signal.signal(signal.SIGUSR1, self._on_interrupt)
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self._main_thread = get_ident()
+        signal.signal(CANCEL_SIGNAL, self._on_interrupt)
+        signal.signal(signal.SIGINT, _ignore)
+        os.register_at_fork(after_in_child=_restore_sigint)
         self.output.open()
         session.set_current(self.session)
         self.session.in_task_thread()
@@ -253,7 +256,7 @@ class Worker:
             if os.getpid() != self.pid:
                 os._exit(0)  # user code has forked, and the child returned here: it must not go on as this worker
             if self.output.unfinished:
-                self.output.finish_lines(threading.get_ident())
+                self.output.finish_lines()
             self._leave()
             self.running = None
 
@@ -408,7 +411,8 @@ class Worker:
             return
         self._interrupt = (effect.owner, effect.seq, effect.attempt)
         self._import_ends = monotonic() + IMPORT_S_MAX
-        _signal_main_thread()  # nothing here may give up the GIL: of two interrupts in one message the task hears once
+        # Nothing here may give up the GIL: of two interrupts in one message the task hears once.
+        signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
 
     def _on_interrupt(self, number: int, frame: Any) -> None:
         """Raise KeyboardInterrupt in the task to cancel, but never in another task or in the worker's own code."""
@@ -421,7 +425,7 @@ class Worker:
             self.reactor.note_signal(number, frame, self._on_interrupt)
             return
         if _is_importing(frame) and monotonic() < self._import_ends:
-            _thread.start_new_thread(_signal_later, ())  # takes no lock that this thread may hold
+            start_new_thread(_signal_later, (self._main_thread,))  # takes no lock that this thread may hold
             return
         raise TaskInterrupt
 
@@ -443,13 +447,19 @@ class Worker:
             os.environ[name] = value
 
 
-def _signal_main_thread() -> None:
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+def _ignore(number: int, frame: Any) -> None:
+    """Ignore a signal. Unlike SIG_IGN, this is not inherited by the programs that a task starts."""
 
 
-def _signal_later() -> None:
+def _restore_sigint() -> None:
+    """Let SIGINT interrupt a forked child of a task, as it would any Python process."""
+    if signal.getsignal(signal.SIGINT) is _ignore:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _signal_later(thread: int) -> None:
     sleep(IMPORT_PAUSE_S)
-    _signal_main_thread()
+    signal.pthread_kill(thread, CANCEL_SIGNAL)
 
 
 def _is_importing(frame: Any) -> bool:

@@ -1,0 +1,191 @@
+"""A worker behaves like any Python process: signals, buffers of C, threads at exit, gevent, and its thread count."""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+
+import zmesh
+from tests.mesh.test_program_end import run
+from tests.until import HANGS_S, until
+from zmesh.exceptions import TaskCancelledError
+
+
+@pytest.fixture
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        yield
+
+
+def test_sigint_ends_a_program_that_a_task_started(mesh):
+    @zmesh.remote
+    def interrupt():
+        os.kill(os.getpid(), signal.SIGINT)  # the worker itself ignores it
+        with subprocess.Popen(["sleep", str(HANGS_S)]) as child:
+            child.send_signal(signal.SIGINT)
+        return child.returncode
+
+    assert zmesh.get(interrupt.remote()) == -signal.SIGINT
+
+
+def test_sigint_raises_keyboard_interrupt_in_a_fork_of_a_task(mesh):
+    def child():
+        try:
+            signal.raise_signal(signal.SIGINT)
+        except KeyboardInterrupt:
+            os._exit(7)
+
+    @zmesh.remote
+    def fork():
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        return process.exitcode
+
+    assert zmesh.get(fork.remote()) == 7
+
+
+def test_a_task_with_its_own_signal_handlers_can_be_cancelled(mesh, tmp_path):
+    @zmesh.remote
+    def train():
+        for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda *_: (tmp_path / "handled").touch())
+        (tmp_path / "began").touch()
+        time.sleep(600)
+
+    ref = train.remote()
+    until((tmp_path / "began").exists)
+    zmesh.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        zmesh.get(ref, timeout=HANGS_S)
+    assert not (tmp_path / "handled").exists()
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="OpenBLAS starts no more threads than there are cores")
+def test_blas_has_as_many_threads_as_each_task_has_cpus(mesh):
+    pytest.importorskip("threadpoolctl")
+
+    @zmesh.remote
+    def threads():
+        import numpy  # noqa: F401
+        import threadpoolctl
+
+        return {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
+
+    assert [zmesh.get(threads.options(num_cpus=cpus).remote()) for cpus in (1, 2, 1)] == [{1}, {2}, {1}]
+
+
+@pytest.mark.parametrize("end", ["pass", "sys.exit(3)"])
+def test_buffers_of_c_are_written(tmp_path, monkeypatch, end):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    code = f"""
+import ctypes
+@zmesh.remote
+class Solver:
+    def solve(self):
+        c = ctypes.CDLL(None)
+        c.fopen.restype = ctypes.c_void_p
+        c.fputs(b"42", ctypes.c_void_p(c.fopen(b"solver.log", b"w")))
+        c.printf(b"no newline")
+        {end}
+zmesh.wait([Solver.remote().solve.remote()])
+"""
+    assert "no newline" in run(tmp_path, code).stdout
+    assert (tmp_path / "solver.log").read_text() == "42"
+
+
+def test_lines_of_c_are_printed_before_the_worker_ends(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    code = """
+import ctypes
+@zmesh.remote(max_retries=0)
+def crash():
+    ctypes.CDLL(None).puts(b"from C")
+    print("from Python", file=sys.__stdout__)
+    os._exit(1)
+zmesh.wait([crash.remote()])
+"""
+    printed = run(tmp_path, code).stdout
+    assert "from C" in printed
+    assert "from Python" in printed
+
+
+def test_threads_of_an_actor_finish_and_endless_ones_are_named(tmp_path):
+    code = """
+import concurrent.futures, threading
+def write(name):
+    time.sleep(0.5)
+    open(name, "w").close()
+@zmesh.remote
+class Writer:
+    def start(self):
+        self.pool = concurrent.futures.ThreadPoolExecutor(1)
+        self.pool.submit(write, "of_pool")
+        threading.Thread(target=write, args=("of_thread",)).start()
+        threading.Thread(target=threading.Event().wait, name="endless").start()
+zmesh.get(Writer.remote().start.remote())
+"""
+    done = run(tmp_path, code)
+    assert (tmp_path / "of_pool").exists()
+    assert (tmp_path / "of_thread").exists()
+    assert "actor or worker: endless. Stop" in done.stdout + done.stderr
+
+
+def patch():
+    from gevent import monkey
+
+    monkey.patch_all()
+
+
+def test_a_worker_with_the_patches_of_gevent_lends_its_cpu_and_can_be_cancelled(mesh, tmp_path):
+    pytest.importorskip("gevent")
+    inner = zmesh.remote(abs)
+
+    @zmesh.remote(num_cpus=2)
+    def outer():
+        patch()
+        import gevent
+
+        first = zmesh.get(inner.remote(-1))
+        waits = [gevent.spawn(lambda x: zmesh.get(inner.remote(x)), x) for x in (-2, -3)]
+        return [first, *(wait.get() for wait in waits)]
+
+    @zmesh.remote(max_retries=0)
+    def sleep():
+        patch()
+        try:
+            (tmp_path / "began").touch()
+            while True:
+                time.sleep(0.01)
+        finally:
+            (tmp_path / "interrupted").touch()
+
+    assert [zmesh.get(outer.remote(), timeout=HANGS_S) for _ in range(2)] == [[1, 2, 3]] * 2
+    ref = sleep.remote()
+    until((tmp_path / "began").exists)
+    zmesh.cancel(ref)
+    with pytest.raises(TaskCancelledError):
+        zmesh.get(ref, timeout=HANGS_S)
+    assert (tmp_path / "interrupted").exists()
+
+
+@pytest.mark.parametrize("kind", ["plain", "threaded", "async"])
+def test_a_worker_with_the_patches_of_gevent_can_become_an_actor(kind):
+    pytest.importorskip("gevent")
+
+    class Plain:
+        def absolute(self, x):
+            return zmesh.get(zmesh.remote(abs).remote(x))
+
+    class Async:
+        async def absolute(self, x):
+            return await zmesh.remote(abs).remote(x)
+
+    with zmesh.init("local", num_cpus=1):
+        zmesh.get(zmesh.remote(patch).remote())
+        cls = zmesh.remote(Async if kind == "async" else Plain)
+        actor = cls.options(max_concurrency=1 if kind == "plain" else 2).remote()
+        assert zmesh.get([actor.absolute.remote(-x) for x in range(4)], timeout=HANGS_S) == [0, 1, 2, 3]
