@@ -93,6 +93,7 @@ class Spawn:
     peer: PeerID
     slot: int
     template: Template | None = None
+    environment: str = ""  # the constraint of the runtime environment that it is for
 
 
 @dataclass(slots=True)

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -53,7 +54,10 @@ class LocalEnvironments(Environments):
         if "working_dir" in given:
             os.chdir(given["working_dir"])
             places.insert(0, given["working_dir"])
+        places += envs.python_path(variables)
         sys.path[:0] = places
+        if "TZ" in variables:
+            time.tzset()
         self.here = {key: given[key] for key in given if key != "id"}
         try:
             yield
@@ -64,6 +68,8 @@ class LocalEnvironments(Environments):
                     os.environ.pop(name, None)
                 else:
                     os.environ[name] = text
+            if "TZ" in variables:
+                time.tzset()
             for place in places:
                 with contextlib.suppress(ValueError):  # the task has removed it
                     sys.path.remove(place)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from zmesh._digest import blake2b
 from zmesh.exceptions import ConfigError
 from zmesh.options.limits import is_text
+from zmesh.wire.constraints import ENVIRONMENT, START_VARIABLES
 
 KEYS = ("env_vars", "working_dir", "py_modules", "pip")
 _INSTEAD = {  # {key of Ray that zmesh does not have: what to do instead}
@@ -31,7 +32,15 @@ _INSTEAD = {  # {key of Ray that zmesh does not have: what to do instead}
 }
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
 IGNORE_FILES = (".zmeshignore", ".gitignore")  # the first one that exists is used
+START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
 
+# Variables that Python, the dynamic linker or the C library read only when a process starts. Output of workers is not
+# buffered in any case, and PYTHONBREAKPOINT is read at each call.
+_READ_AT_START = (
+    r"PYTHON(?!UNBUFFERED$|BREAKPOINT$)[A-Z0-9]+"
+    r"|PYTHON_(CPU_COUNT|GIL|JIT|FROZEN_MODULES|PERF_JIT_SUPPORT|CONTEXT_AWARE_WARNINGS|THREAD_INHERIT_CONTEXT)"
+    r"|(LD|LC|MALLOC)_\w+|LANG|LOCPATH|GCONV_PATH|GLIBC_TUNABLES"
+)
 _ALWAYS_IGNORED = (".git/", "__pycache__/", "*.pyc")
 # The files beside a script travel without being asked for, so more is left out, and there are lower limits.
 _IGNORED_BESIDE = (".*", "venv/", "env/", "node_modules/")
@@ -179,14 +188,37 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
 
     Returns:
         {"id": digest, "env_vars": {...}, "working_dir": [digest, ObjectID], "py_modules": [[digest, ObjectID], ...],
-        "pip": [lines, digest]}, without the keys that were not given.
+        "pip": [lines, digest]}, without the keys that were not given. Variables that a process reads when it starts
+        follow the digest in "id", which is all that a node knows of an environment when it starts a worker.
     """
     merged = merge(base or {}, packed)
     named = dict(merged)
     for key in ("working_dir", "py_modules"):
         if key in named:
             named[key] = [package[0] for package in packages_of({key: named[key]})]
-    return merged | {"id": _digest([json.dumps(named, sort_keys=True).encode()])}
+    name = _digest([json.dumps(named, sort_keys=True).encode()])
+    at_start = {key: value for key, value in merged.get("env_vars", {}).items() if re.fullmatch(_READ_AT_START, key)}
+    if at_start:
+        name += START_VARIABLES + json.dumps(at_start, sort_keys=True)
+    if len(name) > START_VARIABLES_BYTES_MAX:
+        raise ConfigError(
+            f"runtime_env: the env_vars {', '.join(at_start)} may have {START_VARIABLES_BYTES_MAX:,} bytes together; "
+            f"got {len(name):,}"
+        )
+    return merged | {"id": name}
+
+
+def start_variables(environment: str) -> dict[str, str]:
+    """Return the variables with which a worker must be started, given the ID or the constraint of its environment."""
+    with contextlib.suppress(ValueError):  # it has none; or they are invalid, so it is not from `describe`
+        if len(environment) <= len(ENVIRONMENT) + START_VARIABLES_BYTES_MAX:
+            return _variables(json.loads(environment.partition(START_VARIABLES)[2]))
+    return {}
+
+
+def python_path(variables: Mapping[str, str]) -> list[str]:
+    """Return the directories of PYTHONPATH among these variables, relative to the current directory."""
+    return [os.path.abspath(path) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
 
 
 def packages_of(described: Mapping[str, Any]) -> list[Any]:

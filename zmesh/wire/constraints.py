@@ -3,7 +3,8 @@
     node:<id>         that node; <id> in hexadecimal
     label:zone        a node with that label; label:zone=a with that value of it
     labels:<which>    several labels, or none: core/scheduling/labels.py
-    env:<id>          a worker that serves that runtime environment
+    env:<id>          a worker that serves that runtime environment; env:<id>=<JSON> if it must be started
+                      with these environment variables
     spread            one node after the other
 
 Each node has plenty of the constraints that it fulfils.
@@ -14,6 +15,7 @@ NODE = "node:"
 LABEL = "label:"
 LABEL_SELECTOR = "labels:"
 ENVIRONMENT = "env:"  # any node can make any, and a worker serves one for life
+START_VARIABLES = "="  # in the constraint of an environment, between its digest and these variables
 SPREAD = "spread"
 CONSTRAINT_PLENTY = 1 << 40
 

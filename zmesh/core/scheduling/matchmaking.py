@@ -29,7 +29,7 @@ from zmesh.core.scheduling.workers import (
     template_of,
 )
 from zmesh.core.timers import Timers
-from zmesh.wire.constraints import is_constraint
+from zmesh.wire.constraints import START_VARIABLES, is_constraint
 from zmesh.wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
 from zmesh.wire.messages import Attach, Detach, Shape, Stop
 from zmesh.wire.messages.waiting import Infeasible
@@ -391,7 +391,7 @@ class Matchmaking:
         self._epochs += 1
         config = {} if worker.epoch else self._config_of(demand.job)
         worker.state = ATTACHED
-        worker.job, worker.environment = demand.job, demand.environment
+        _dedicate(worker, demand)
         worker.victim = demand.client
         worker.victims[demand.client] = True
         worker.epoch = self._epochs
@@ -430,9 +430,9 @@ class Matchmaking:
         worker = self.workers[peer] = self._takers[peer] = Worker(peer, self._slots.pop())
         config = self._config_of(demand.job)
         template = None if demand.environment else template_of(demand.job, config, self._limits.preload, demand)
-        if template is not None:
-            worker.job = demand.job
-        self._effects.append(Spawn(peer, worker.slot, template))
+        if template is not None or _needs_own_start(demand):
+            _dedicate(worker, demand)
+        self._effects.append(Spawn(peer, worker.slot, template, demand.environment))
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
@@ -477,9 +477,19 @@ class Matchmaking:
 
 def _free_for(worker: Worker, demand: ClientDemand) -> bool:
     """Whether a worker is new and made for any job, or may serve the demand all the same."""
-    return not worker.job or _alike(worker, demand)
+    return _alike(worker, demand) if worker.job else not _needs_own_start(demand)
+
+
+def _needs_own_start(demand: ClientDemand) -> bool:
+    """Whether the workers of a demand must be started with variables of its environment."""
+    return START_VARIABLES in demand.environment
+
+
+def _dedicate(worker: Worker, demand: ClientDemand) -> None:
+    """Restrict a worker to demands like this one for the rest of its life."""
+    worker.job, worker.environment, worker.hardware = demand.job, demand.environment, demand.hardware
 
 
 def _alike(worker: Worker, demand: ClientDemand) -> bool:
-    """Whether a used worker may serve a demand: it is of that job, in that environment."""
-    return worker.job == demand.job and worker.environment == demand.environment
+    """Whether a used worker may serve a demand: it has the same job, environment and hardware."""
+    return worker.job == demand.job and worker.environment == demand.environment and worker.hardware == demand.hardware

@@ -14,6 +14,10 @@ STARTING, IDLE, ATTACHED, DETACHING, STOPPING = "starting", "idle", "attached", 
 SERVING = "serving"  # an actor, until it ends
 AHEAD_S = 0.5  # one that becomes an actor so soon after the last of its demand is one of many
 
+# (whole CPUs, at least 1; whether it has GPUs). Libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once, so a
+# worker cannot change between these.
+Hardware = tuple[int, bool]
+
 
 @dataclass(slots=True)
 class Worker:
@@ -25,6 +29,7 @@ class Worker:
     state: str = STARTING
     job: PeerID = b""  # fixed by its first Attach: its modules are those of one program
     environment: str = ""  # fixed with it: what it has set up for one runtime environment is never undone
+    hardware: Hardware = (1, False)  # fixed with it
     victim: PeerID = b""
     epoch: int = 0
     booking: Any = None
@@ -64,6 +69,7 @@ class ClientDemand:
     seconds: float = 0.0  # of work in all of them
     grant: Callable[[float], None] | None = None  # of bundles to be reserved: called when they fit, instead of workers
     environment: str = field(init=False)  # its workers serve this one only
+    hardware: Hardware = field(init=False)  # likewise
     needs: Shape = field(init=False)  # of the node's resources
     host: NodeID = field(init=False)  # the one node that it is for, if it is
     refused: bool = False  # that node had no room when it was asked
@@ -71,6 +77,8 @@ class ClientDemand:
 
     def __post_init__(self) -> None:
         self.environment = environment_of(self.shape)
+        plain = outside_group(self.shape)
+        self.hardware = (max(1, plain.get("CPU", 0) // UNIT), bool(plain.get("GPU")))
         self.needs = without_environment(self.shape)
         self.host = host_of(self.needs)
 
@@ -97,5 +105,4 @@ def template_of(
     named = config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
     modules = list(dict.fromkeys(name for name in wanted if type(name) is str))
-    cpus = outside_group(demand.shape).get("CPU", 0) // UNIT if demand else 1
-    return Template(job, max(1, cpus), modules, config) if modules else None
+    return Template(job, demand.hardware[0] if demand else 1, modules, config) if modules else None

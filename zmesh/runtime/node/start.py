@@ -8,6 +8,7 @@ an import writes to most pages of a process, so all is imported before the fork 
 import contextlib
 import errno
 import fcntl
+import functools
 import gc
 import importlib
 import json
@@ -152,6 +153,7 @@ def _make_worker(node: PeerID, run_dir: RunDir, *, for_commands: bool = False) -
     Args:
         for_commands: fork the standby, which shares these imports.
     """
+    from zmesh.runtime.worker import interpreter
     from zmesh.runtime.worker.main import make_worker
 
     for name in PICKLED:
@@ -163,7 +165,7 @@ def _make_worker(node: PeerID, run_dir: RunDir, *, for_commands: bool = False) -
         from zmesh.runtime.worker import standby
 
         standby.start(run_dir)
-    return make_worker(node, run_dir).run
+    return functools.partial(interpreter.run, make_worker(node, run_dir))
 
 
 def _no_worker() -> Callable[[WorkerStart], None]:

@@ -12,6 +12,7 @@ from zmesh.core.output.lines import Text
 from zmesh.core.roles.node import NodeCore
 from zmesh.core.scheduling.workers import STARTING
 from zmesh.core.timers import Timers
+from zmesh.options.environments import start_variables
 from zmesh.runtime.host import descriptors, machine
 from zmesh.runtime.host.poller import Watch
 from zmesh.runtime.host.processes import describe_status
@@ -100,7 +101,7 @@ class WorkerProcesses:
 
     def _fork(self, forks: ForkServer, effect: fx.Spawn) -> None:
         try:
-            pipes = forks.spawn(effect.peer, effect.slot)
+            pipes = forks.spawn(effect.peer, effect.slot, start_variables(effect.environment))
         except OSError as error:
             self._not_started(effect.peer, error)
         else:

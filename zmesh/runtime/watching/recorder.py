@@ -66,11 +66,15 @@ Record = Callable[[Running, int, Any, float], None]
 class Recorders:
     """The file of one node, with a part for each slot. Made before the forkserver is forked, which hands it on."""
 
-    def __init__(self) -> None:
-        self._fd = _linux.memfd_create("zmesh-recorders")
+    def __init__(self, fd: int | None = None) -> None:
+        self._fd = _linux.memfd_create("zmesh-recorders") if fd is None else fd
         weakref.finalize(self, os.close, self._fd)
         self._bytes = 0
         self._parts: dict[int, mmap.mmap] = {}  # {slot: part that this process writes}
+
+    def fileno(self) -> int:
+        """Return the descriptor of the file."""
+        return self._fd
 
     def begin(self, slot: int) -> None:
         """Make an empty part for the next worker in this slot. Node only, before the worker is forked."""

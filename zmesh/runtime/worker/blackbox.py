@@ -7,9 +7,12 @@ What a worker has run before is in its recorder (recorder.py).
 """
 
 import mmap
+import os
 import struct
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Sequence
 
+from zmesh import _linux
 from zmesh._dataclass import dataclass
 from zmesh.runtime.watching.recorder import Recorders
 from zmesh.wire.ids import PeerID
@@ -42,12 +45,24 @@ class Box:
 
 
 class BlackBoxes:
-    """The boxes of one node's workers."""
+    """The boxes of one node's workers.
 
-    def __init__(self, slots: int) -> None:
+    Args:
+        descriptors: the `descriptors` of existing boxes, inherited across exec; by default new boxes are created.
+    """
+
+    def __init__(self, slots: int, descriptors: Sequence[int] = ()) -> None:
         self.slots = slots
-        self._memory = mmap.mmap(-1, (BOX_BYTES + LABEL_BYTES) * slots)
-        self.recorders = Recorders()
+        size = (BOX_BYTES + LABEL_BYTES) * slots
+        if descriptors:
+            fd, recorders = descriptors
+        else:
+            fd, recorders = _linux.memfd_create("zmesh-boxes"), None
+            os.ftruncate(fd, size)
+        weakref.finalize(self, os.close, fd)
+        self._memory = mmap.mmap(fd, size)
+        self.recorders = Recorders(recorders)
+        self.descriptors = (fd, self.recorders.fileno())
 
     def entering(self, slot: int) -> Callable[[PeerID, int, int, PeerID, float], None]:
         """Return the worker's function to call before user code: (owner, seq, attempt, job, start time).

@@ -23,7 +23,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from time import monotonic
+from time import monotonic, tzset
 from typing import Any
 
 from zmesh._digest import blake2b
@@ -191,6 +191,7 @@ class Environment:
         self._job: dict[str, Any] = {}  # where our program was when it began
         self._place: dict[str, Any] = {}  # where we are
         self._first: list[str] = []  # directories that the environment has put first on the import path
+        self.start_error = ""  # why this process could not be started with the variables of its environment
         self.variables: dict[str, str] = {}
         self.here: dict[str, Any] = {}  # as users see it, with the paths of this host
 
@@ -208,7 +209,7 @@ class Environment:
 
     def _follow(self) -> None:
         self.program.take_over(self._place)
-        os.environ.update(self.variables)
+        _set_variables(self.variables)
         sys.path[:] = list(dict.fromkeys([*self._first, *sys.path]))
         self.return_home()
 
@@ -228,6 +229,8 @@ class Environment:
         if self._entered:
             assert self._entered == described["id"], "a worker serves one environment for life"
             return
+        if self.start_error:
+            raise RuntimeEnvError(self.start_error)
         until, why = self._failed
         if monotonic() < until:
             raise RuntimeEnvError(why)
@@ -255,8 +258,8 @@ class Environment:
             here["working_dir"] = packages[0]
         if "py_modules" in described:
             here["py_modules"] = packages["working_dir" in described :]
-        os.environ.update(variables)
-        self._first = extend_path(packages, installed)
+        _set_variables(variables)
+        self._first = extend_path([*packages, *envs.python_path(variables)], installed)
         self.variables, self.here = variables, here
 
     def enter_program(self, package: Sequence[Any]) -> None:
@@ -281,6 +284,13 @@ class Environment:
             unzip(data, path)
 
         return self._cache.get(f"files-{digest}", unpack)
+
+
+def _set_variables(variables: dict[str, str]) -> None:
+    os.environ.update(variables)
+    tzset()
+    if "TMPDIR" in variables and "tempfile" in sys.modules:
+        sys.modules["tempfile"].__dict__["tempdir"] = None  # it caches the directory
 
 
 def unzip(data: bytes, path: str) -> None:

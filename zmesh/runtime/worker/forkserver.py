@@ -59,6 +59,7 @@ class WorkerStart:
     peer: PeerID
     slot: int
     boxes: BlackBoxes
+    variables: dict[str, str] | None = None  # environment variables that need a new interpreter
 
 
 @dataclass(slots=True)
@@ -165,11 +166,11 @@ class ForkServer:
         ours.setblocking(False)
         return ForkServer(ours, 0)
 
-    def spawn(self, peer: PeerID, slot: int) -> tuple[int, int]:
+    def spawn(self, peer: PeerID, slot: int, variables: dict[str, str] | None = None) -> tuple[int, int]:
         """Ask for a worker; returns the read ends of its stdout and stderr, which do not block."""
         out_read, out_write = os.pipe2(os.O_CLOEXEC)
         err_read, err_write = os.pipe2(os.O_CLOEXEC)
-        self._say(("spawn", peer, slot), [out_write, err_write])
+        self._say(("spawn", peer, slot, variables), [out_write, err_write])
         os.set_blocking(out_read, False)
         os.set_blocking(err_read, False)
         return out_read, err_read
@@ -299,7 +300,7 @@ class _Server:
             return False
         verb, peer, *rest = msgpack.unpackb(data)
         if verb == "spawn":
-            self._spawn(peer, rest[0], fds)
+            self._spawn(WorkerStart(peer, rest[0], self._boxes, rest[1]), fds)
             for fd in fds:
                 os.close(fd)
         elif verb == "branch":
@@ -350,50 +351,39 @@ class _Server:
         self._report(("prepared", b"", self._pid))
         return True
 
-    def _spawn(self, peer: PeerID, slot: int, fds: list[int]) -> None:
+    def _spawn(self, start: WorkerStart, fds: list[int]) -> None:
+        peer = start.peer
         try:
             pid = os.fork()
         except OSError as error:
             self._report(("ended", peer, 0, (error.errno or 1) << 8))
             return
         if pid == 0:
-            self._be_worker(peer, slot, fds)
+            run_and_exit(lambda: self._be_worker(start, fds))
         self._workers[pid] = peer
         self._ended.pop(pid, None)
         self._report(("started", peer, pid))
 
-    def _be_worker(self, peer: PeerID, slot: int, fds: list[int]) -> NoReturn:
-        code = 1
-        try:
-            signal.set_wakeup_fd(-1)
-            for number in (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM):
-                signal.signal(number, signal.SIG_DFL)
-            die_with_parent(self._pid)
-            _libc.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-            os.setpgid(0, 0)
-            mark_descendants(os.getpid())
-            os.dup2(fds[0], 1)
-            os.dup2(fds[1], 2)
-            null = os.open(os.devnull, os.O_RDONLY)
-            os.dup2(null, 0)
-            for fd in {null, *fds, self._wake_read, self._wake_write}:
-                os.close(fd)
-            self._link.close()
-            with contextlib.suppress(OSError):
-                score = os.open("/proc/self/oom_score_adj", os.O_WRONLY)
-                os.write(score, _OOM_SCORE)
-                os.close(score)
-            self._run_worker(WorkerStart(peer, slot, self._boxes))
-            code = 0
-        except SystemExit as error:
-            code = error.code if isinstance(error.code, int) else 1
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            with contextlib.suppress(Exception):
-                sys.stdout.flush()
-                sys.stderr.flush()
-            os._exit(code)
+    def _be_worker(self, start: WorkerStart, fds: list[int]) -> None:
+        signal.set_wakeup_fd(-1)
+        for number in (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        die_with_parent(self._pid)
+        _libc.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+        os.setpgid(0, 0)
+        mark_descendants(os.getpid())
+        os.dup2(fds[0], 1)
+        os.dup2(fds[1], 2)
+        null = os.open(os.devnull, os.O_RDONLY)
+        os.dup2(null, 0)
+        for fd in {null, *fds, self._wake_read, self._wake_write}:
+            os.close(fd)
+        self._link.close()
+        with contextlib.suppress(OSError):
+            score = os.open("/proc/self/oom_score_adj", os.O_WRONLY)
+            os.write(score, _OOM_SCORE)
+            os.close(score)
+        self._run_worker(start)
 
     def _kill(self, pid: int) -> None:
         """Kill an unreaped child and its process group."""
@@ -467,6 +457,23 @@ class _Server:
                 with contextlib.suppress(BlockingIOError):
                     os.read(self._wake_read, 4096)
         os._exit(0)
+
+
+def run_and_exit(run: Callable[[], None]) -> NoReturn:
+    """Call the main function of a worker, and end the process without finalizing the interpreter."""
+    code = 1
+    try:
+        run()
+        code = 0
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with contextlib.suppress(Exception):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)
 
 
 def settle() -> None:
