@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.until import until
 from zmesh.exceptions import ConfigError, GetTimeoutError
 from zmesh.runtime.session.actors import Actors
 from zmesh.util import ActorPool
@@ -187,3 +188,44 @@ def test_a_node_that_does_not_say_which_actors_it_knows_is_named() -> None:
     mesh: Any = Mesh()
     with pytest.raises(GetTimeoutError, match=r"node b \(b, b:27700\) did not answer which actors it knows"):
         Actors(mesh, "default").names()
+
+
+@zmesh.remote
+class Divider:
+    def after(self, path):
+        until(path.exists)
+
+    @zmesh.method(num_returns=2)
+    def divide(self, value):
+        return divmod(10, value)
+
+
+def divide(actor, value):
+    return actor.divide.remote(value)
+
+
+def test_a_pool_returns_all_results_of_a_method_with_several():
+    pool = ActorPool([Divider.remote(), Divider.remote()])
+    assert list(pool.map(divide, [3, 4, 5])) == [[3, 1], [2, 2], [2, 0]]
+    assert sorted(pool.map_unordered(divide, [3, 4, 5])) == [[2, 0], [2, 2], [3, 1]]
+
+
+def test_map_of_a_pool_drops_earlier_results_whether_failed_running_or_queued(tmp_path):
+    pool = ActorPool([Divider.remote(), Divider.remote()])
+    failed = Divider.remote().divide.remote(0)
+    zmesh.wait(failed)
+    pool.submit(lambda actor, refs: refs, failed)
+    for _ in range(2):
+        pool.submit(lambda actor, path: actor.after.remote(path), tmp_path / "go")
+    results = pool.map(divide, [3, 4])
+    (tmp_path / "go").touch()
+    assert list(results) == [[3, 1], [2, 2]]
+
+
+def test_a_pool_loses_neither_actors_nor_values():
+    pool = ActorPool([Divider.remote()])
+    with pytest.raises(AttributeError):
+        pool.submit(lambda actor, value: actor.missing.remote(value), 1)
+    assert pool.pop_idle() is not None
+    with pytest.raises(ConfigError, match="no actors"):
+        list(pool.map(divide, [1]))

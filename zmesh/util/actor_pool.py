@@ -10,10 +10,16 @@ from zmesh.exceptions import ConfigError, GetTimeoutError
 __all__ = ["ActorPool"]
 
 
+def _first(refs: Any) -> Any:
+    """Return the ref that stands for a call. All results of a call are ready at the same time."""
+    return refs[0] if isinstance(refs, list | tuple) else refs
+
+
 class ActorPool:
     """Gives each value to an idle actor. Use it in one thread.
 
-    In the methods `function` takes (actor, value), calls a method of the actor, and returns the ref.
+    In the methods `function` takes (actor, value), calls a method of the actor, and returns the ref, or the
+    list of refs of a method with several results.
 
     Args:
         actors: handles of the actors.
@@ -30,8 +36,8 @@ class ActorPool:
 
     def __init__(self, actors: Iterable[Any]) -> None:
         self._idle: list[Any] = list(actors)
-        self._running: dict[Any, tuple[int, Any]] = {}  # {ref: (number of its call, actor)}
-        self._refs: dict[int, Any] = {}  # {number of a call: ref}, until its result is taken
+        self._running: dict[Any, tuple[int, Any]] = {}  # {first ref of a call: (its number, actor)}
+        self._refs: dict[int, Any] = {}  # {number of a call: its ref or refs}, until its result is taken
         self._pending: deque[tuple[Callable[[Any, Any], Any], Any]] = deque()  # calls that wait for an idle actor
         self._sent = 0
         self._next = 0  # number of the call whose result get_next returns
@@ -41,10 +47,10 @@ class ActorPool:
         if not self._idle:
             self._pending.append((function, value))
             return
-        actor = self._idle.pop()
-        ref = function(actor, value)
-        self._running[ref] = (self._sent, actor)
-        self._refs[self._sent] = ref
+        refs = function(self._idle[-1], value)  # if this raises, the actor stays idle
+        self._running[_first(refs)] = (self._sent, self._idle[-1])
+        self._idle.pop()
+        self._refs[self._sent] = refs
         self._sent += 1
 
     def _free(self, actor: Any) -> None:
@@ -53,11 +59,11 @@ class ActorPool:
             self.submit(*self._pending.popleft())
 
     def _take(self, ref: Any) -> Any:
-        """Forget a call, and give its actor the next call."""
+        """Forget the call with this first ref, give its actor the next call, and return its ref or refs."""
         number, actor = self._running.pop(ref)
-        del self._refs[number]
+        refs = self._refs.pop(number)
         self._free(actor)
-        return ref
+        return refs
 
     def has_next(self) -> bool:
         """Return whether there are results that were not taken yet, ready or not."""
@@ -79,15 +85,15 @@ class ActorPool:
             raise StopIteration("no more results")
         if self._next not in self._refs:
             raise ConfigError("get_next() after get_next_unordered(): use only one of them for all results")
-        ref = self._refs[self._next]
+        ref = _first(self._refs[self._next])
         ready, _ = api.wait([ref], timeout=timeout)
         if not ready and not ignore_if_timedout:
             raise GetTimeoutError(f"no result within {timeout:g} s")
         self._next += 1
-        self._take(ref)
+        refs = self._take(ref)
         if not ready:
             raise GetTimeoutError(f"no result within {timeout:g} s; the result was dropped")
-        return api.get(ref)
+        return api.get(refs)
 
     def get_next_unordered(self, timeout: float | None = None, ignore_if_timedout: bool = False) -> Any:
         """Wait for any result and return it; arguments and errors are those of `get_next`."""
@@ -112,8 +118,8 @@ class ActorPool:
     def _results(
         self, function: Callable[[Any, Any], Any], values: Iterable[Any], take: Callable[[], Any]
     ) -> Iterator[Any]:
-        while self.has_next():  # results of earlier calls that were not taken are dropped, as in Ray
-            self.get_next_unordered(timeout=0, ignore_if_timedout=True)
+        while self._running:  # results of earlier calls that were not taken are dropped, as in Ray
+            self._take(next(iter(self._running)))
         self._next = self._sent
         for value in values:
             self.submit(function, value)
@@ -121,6 +127,8 @@ class ActorPool:
         def results() -> Iterator[Any]:
             while self.has_next():
                 yield take()
+            if self._pending:
+                raise ConfigError(f"{len(self._pending)} calls cannot run, as the pool has no actors: push() one")
 
         return results()
 
