@@ -557,12 +557,12 @@ def cancel(ref: "ObjectRef[Any] | ObjectRefGenerator", *, force: bool = False, r
     it is queued; if it runs, only an `async def` method is interrupted.
 
     Args:
-        ref: the ref or generator that `.remote()` returned.
+        ref: the ref or generator that `.remote()` returned, in this process or in another.
         force: also kill the worker, for code that ignores KeyboardInterrupt.
         recursive: also cancel the tasks that the task submitted.
 
     Raises:
-        ConfigError: `force` is given for a call of an actor; `zmesh.kill` ends the whole actor.
+        ConfigError: `force` is given for a call of an actor that this process made; `zmesh.kill` ends the whole actor.
         ArgumentError: `ref` is not a ref.
 
     Example:

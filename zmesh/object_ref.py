@@ -72,7 +72,10 @@ class ObjectRef(Generic[T]):
         return self._session.futures.of(self)
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Wait in an asyncio event loop: `value = await ref`. If the wait is cancelled, so is the task."""
+        """Wait in an asyncio event loop: `value = await ref`.
+
+        If the wait is cancelled, so is the task, unless something else waits for it or its ref was passed on.
+        """
         import asyncio
 
         try:
@@ -80,7 +83,7 @@ class ObjectRef(Generic[T]):
             value: T = yield from future.__await__()
             return value
         except asyncio.CancelledError:
-            self._session.cancel(self._entry, force=False, recursive=True)
+            self._session.abandon(self._entry)
             raise
         except SHOWN as error:
             shorten(error)

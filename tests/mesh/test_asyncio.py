@@ -9,7 +9,7 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh.exceptions import GetTimeoutError
+from zmesh.exceptions import GetTimeoutError, TaskCancelledError
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -72,11 +72,7 @@ def test_a_wait_that_is_cancelled_ends_the_task(tmp_path: pathlib.Path) -> None:
         while not (tmp_path / "a.began").exists():
             await asyncio.sleep(0.01)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(asyncio.shield(ref), 0.01)
-        assert not (tmp_path / "a.ended").exists()
-        with pytest.raises(TimeoutError):
             await asyncio.wait_for(ref, 0.01)
-        # Before the loop ends: that cancels the shielded wait, too, and a second cancel interrupts a `finally`.
         await asyncio.to_thread(until, (tmp_path / "a.ended").exists)
 
     asyncio.run(main())
@@ -91,3 +87,51 @@ def test_items_of_a_stream_come_one_by_one() -> None:
         return [await ref async for ref in count.remote(3)]
 
     assert asyncio.run(main()) == [0, 1, 2]
+
+
+@zmesh.remote(num_cpus=0)
+class Runner:
+    async def run(self, function, *args):
+        return await function(*args)
+
+
+OTHERS = {
+    "coroutine": asyncio.ensure_future,
+    "shield": asyncio.shield,
+    "future": lambda ref: asyncio.wrap_future(ref.future()),
+    "dependent task": lambda ref: zmesh.remote(abs).remote(ref),
+    "other process": lambda ref: zmesh.remote(lambda refs: zmesh.get(refs[0])).remote([ref]),
+}
+
+
+async def give_up_beside(other, path):
+    ref = after.remote(path, 1)
+    waiting = OTHERS[other](ref)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(ref, 0.05)
+    path.touch()
+    return await waiting
+
+
+async def give_up_twice(path):
+    ref = after.remote(path, 1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(*(asyncio.ensure_future(ref) for _ in range(2))), 0.05)
+    with pytest.raises(TaskCancelledError):
+        await ref
+
+
+@pytest.fixture(params=["program", "actor"])
+def run(request):
+    if request.param == "actor":
+        return lambda *args: zmesh.get(Runner.remote().run.remote(*args))
+    return lambda function, *args: asyncio.run(function(*args))
+
+
+@pytest.mark.parametrize("other", OTHERS)
+def test_a_cancelled_wait_leaves_a_task_that_something_else_waits_for(run, other, tmp_path):
+    assert run(give_up_beside, other, tmp_path / "go") == 1
+
+
+def test_the_last_cancelled_wait_ends_the_task(run, tmp_path):
+    run(give_up_twice, tmp_path / "never")

@@ -161,6 +161,7 @@ class Talk:
             m.AskBooked: lambda: m.AskBooked(small(), shape()),
             m.Booked: lambda: m.Booked(small(), some(lambda: ["task", "f", peer(), small(), small(), shape(), 1.0])),
             m.AskWhy: lambda: m.AskWhy(small(), self.rng.choice([b"", oid()]), small(), some(peer)),
+            m.CancelObject: lambda: m.CancelObject(oid(), flag(), flag()),
             m.Because: lambda: m.Because(small(), "why", self.rng.randrange(3)),
             m.Outlive: m.Outlive,
             m.LeaveMesh: m.LeaveMesh,

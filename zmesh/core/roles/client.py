@@ -39,6 +39,7 @@ from zmesh.wire.messages import ERROR, Fetched, MembersChanged, NodeGone, Recycl
 from zmesh.wire.messages.nodes import Expelled, HostLeaves
 from zmesh.wire.messages.objects import Uncounted
 from zmesh.wire.messages.store import Unmap
+from zmesh.wire.messages.tasks import CancelObject
 from zmesh.wire.runs import short_name
 
 Input = Callable[[Any, PeerID, Any, float], None]  # (role or part of it, sender, message, now)
@@ -261,6 +262,14 @@ class ClientCore:
         for entry in self.references.uncounted(message.objects):
             self.tasks.entry_resolved(entry, now)
 
+    def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
+        """Another process cancels a task or call of ours. `force` never kills an actor."""
+        del peer
+        entry = self.references.find(message.object)
+        task = None if entry is None else self.tasks.maker_of(entry)
+        if task is not None and type(task) is not Creation:
+            self.unresolved.cancel(task, now, force=message.force and type(task) is Task, recursive=message.recursive)
+
     def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
         del peer, message, now
         self.lineage.make_room()
@@ -323,6 +332,7 @@ class ClientCore:
         HostLeaves: ("", _host_leaves),
         Fetched: ("", _fetched),
         Uncounted: ("", _uncounted),
+        CancelObject: ("", _cancel_object),
         Trim: ("", _trim),
         RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
         Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),

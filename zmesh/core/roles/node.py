@@ -43,6 +43,7 @@ from zmesh.core.watching.node_side import Looks
 from zmesh.wire.constraints import CONSTRAINT_PLENTY, NODE, SPREAD
 from zmesh.wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh.wire.messages import (
+    CancelObject,
     DeathHandled,
     Demand,
     Detach,
@@ -212,6 +213,7 @@ class NodeCore:
             Goodbye: lambda peer, _, now: self.client_ended(peer, now),
             Demand: self._demand,
             Outlive: self._outlive,
+            CancelObject: self._cancel_object,
             ListObjects: self.listing.request,
             Objects: self.listing.answered,
             Look: self.looks.request,
@@ -296,6 +298,13 @@ class NodeCore:
         worker = self.matchmaking.workers.get(peer)
         if worker is not None and worker.state == SERVING:
             self.clients.become_owner(worker)
+
+    def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
+        """Pass a cancellation on to the owner, with which the sender may have no link."""
+        del peer, now
+        owner = message.object[:PEER_ID_BYTES]
+        if owner in self.clients.here:
+            self._effects.append(Send(owner, message))
 
     def _free_segments(self, peer: PeerID, message: FreeSegments, now: float) -> None:
         del peer, now

@@ -491,6 +491,10 @@ class OwnedTasks:
         outputs = task.outputs if task is not None else None
         return task if outputs and any(output is entry for output in outputs) else None
 
+    def is_passed_on(self, entry: Entry) -> bool:
+        """Return whether a task waits for a pending entry as its argument, or another process may have its ref."""
+        return id(entry) in self.dependents or (entry.share is not None and entry.share.promoted)
+
     def waiting(self) -> list[Task]:
         """Return the tasks that wait for inputs."""
         tasks = [task for waiting in self.dependents.values() for task in waiting if isinstance(task, Task)]

@@ -54,13 +54,16 @@ class Callback:
     Args:
         call: called under the lock with the entry when that resolves. It must only pass the entry on.
         waits: a table in which this is a key until then; see core/waiting/stalls.py.
+        future: the future that `call` serves, if any. Once that is cancelled, this does not count as a wait.
     """
 
-    __slots__ = ("_call", "_waits")
+    __slots__ = ("_call", "_waits", "future")
     satisfied = False  # so no thread is woken
 
-    def __init__(self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None) -> None:
-        self._call, self._waits = call, waits
+    def __init__(
+        self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None, future: Any = None
+    ) -> None:
+        self._call, self._waits, self.future = call, waits, future
         if waits is not None:
             waits[self] = []
 
@@ -89,6 +92,14 @@ def unlisten(entry: Entry, waiter: Waiter) -> None:
         entry.waiter.remove(waiter)
         if not entry.waiter:
             entry.waiter = WAITED
+
+
+def is_awaited(entry: Entry) -> bool:
+    """Return whether a thread, a coroutine or a future of this process waits for an entry."""
+    if entry.waiter is None or entry.waiter is WAITED:
+        return False
+    waiters = entry.waiter if isinstance(entry.waiter, list) else [entry.waiter]
+    return any(getattr(one, "future", None) is None or not one.future.cancelled() for one in waiters)
 
 
 def poll_of(*fds: int) -> "select.poll":

@@ -37,15 +37,18 @@ class Futures:
             # The lambda refers to `ref`, so the object lives until its value was read.
             self.settle_later(future, lambda: session.values.read(ref._entry) if read else None)
 
-        self.call_when_there(ref._entry, resolved)
+        self.call_when_there(ref._entry, resolved, future=future)
         session.nudge()
         return future
 
-    def call_when_there(self, entry: Entry, call: Callable[[Entry], None], *, closely: bool = True) -> None:
+    def call_when_there(
+        self, entry: Entry, call: Callable[[Entry], None], *, closely: bool = True, future: Any = None
+    ) -> None:
         """Call `call`, under the lock, when an entry has its value or error.
 
         Args:
             closely: the background thread has to poll the sockets for that, as the caller does not.
+            future: see Callback.
         """
         session = self._session
         with session.reactor.lock:
@@ -55,7 +58,7 @@ class Futures:
             if closely:
                 session.reactor.watch_closely()
             stalls = session.core.stalls
-            callback = Callback(call, stalls.waits)
+            callback = Callback(call, stalls.waits, future)
             listen(entry, callback)
             session.core.fetch(entry)
             stalls.watch(monotonic())

@@ -19,7 +19,7 @@ from zmesh.object_ref import ObjectRef
 from zmesh.options.actors import DEFAULT_NAMESPACE
 from zmesh.runtime.output.unseen_errors import UnseenReport
 from zmesh.runtime.reactor.reactor import Reactor
-from zmesh.runtime.reactor.waiter import Waiter, listen, unlisten
+from zmesh.runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
 from zmesh.runtime.session.actors import Actors
 from zmesh.runtime.session.environments import Environments
 from zmesh.runtime.session.futures import Futures
@@ -33,8 +33,8 @@ from zmesh.runtime.store.client import Store
 from zmesh.runtime.store.patience import when_full
 from zmesh.runtime.values.errors import build_error
 from zmesh.runtime.values.task_errors import told_error
-from zmesh.wire.ids import PeerID
-from zmesh.wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT
+from zmesh.wire.ids import PeerID, home_of
+from zmesh.wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT, CancelObject
 
 _log = Log("zmesh.session")
 
@@ -281,11 +281,25 @@ class Session:
     # Cancelling, and looking around.
 
     def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
-        """Cancel the task that makes this entry, if this process has submitted it and it is unfinished."""
+        """Cancel the task that makes this entry, if it is unfinished. For a borrowed entry, its owner does that."""
         task = self.core.tasks.maker_of(entry)
         if task is not None:
             with self.reactor.turn() as now:
                 self.core.unresolved.cancel(task, now, force=force, recursive=recursive)
+        elif entry.status == PENDING and entry.share is not None and (oid := entry.share.oid) is not None:
+            with self.reactor.turn():
+                self.core.effects.append(fx.Send(home_of(oid), CancelObject(oid, force, recursive)))
+
+    def abandon(self, entry: Entry) -> None:
+        """An `await` was cancelled: cancel its task, if this process has submitted it and nothing else needs it."""
+        tasks = self.core.tasks
+        task = tasks.maker_of(entry)
+        if task is None or self.closed:
+            return
+        with self.reactor.turn() as now:
+            needed = any(is_awaited(one) or tasks.is_passed_on(one) for one in (task, *(task.outputs or ())))
+            if not needed and not task.cancelled:
+                self.core.unresolved.cancel(task, now)
 
     def cancel_all(self) -> None:
         """Cancel all unfinished tasks that this process has submitted. Does not wait."""

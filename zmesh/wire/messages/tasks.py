@@ -123,6 +123,15 @@ class Cancel:
     recursive: bool
 
 
+@message(127)
+class CancelObject:
+    """Client to the owner's node, and that to the owner: cancel the task that makes this object."""
+
+    object: ObjectID
+    force: bool
+    recursive: bool
+
+
 @message(33)
 class Consumed:
     """Victim to thief: the reader of the stream `seq` has taken `count` items in all.
