@@ -5,16 +5,18 @@ several calls at once has a thread for each running call. One with `async def` m
 (actor_loop.py). core/actors/server.py decides which call is next.
 """
 
+import contextlib
 import contextvars
 import gc
 import os
 import queue
 import sys
 import threading
+import traceback
 from math import inf
 from selectors import EpollSelector as EpollSelector  # for actor_loop.py: gevent's patches remove it
 from time import monotonic
-from types import FrameType
+from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any
 
 from zmesh.core.records import Entry
@@ -36,6 +38,7 @@ Outcome = tuple[int, Any, list[bytes], int]  # (status, value, ObjectIDs inside,
 
 READY, CALL, TERMINATE = "__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__"
 LEAVE = "__zmesh_leave__"  # a method that an actor with an event loop may have; see docs/hosts.md
+SHUTDOWN = ("__zmesh_shutdown__", "__ray_shutdown__")  # names of the method that is called when an actor ends
 
 _running: contextvars.ContextVar[Running] = contextvars.ContextVar("_running")  # in threads and event loops
 
@@ -56,6 +59,17 @@ def _current_here() -> tuple[bytes, int] | None:
     return None if running is None else (running.victim, running.seq)
 
 
+def _method_of(instance: Any, name: str) -> Any:
+    """Return a bound method, even if an attribute of the instance has the same name."""
+    cls = type(instance)
+    for base in cls.__mro__:
+        found = base.__dict__.get(name)
+        if found is not None:
+            bind = getattr(type(found), "__get__", None)
+            return found if bind is None else bind(found, instance, cls)
+    return getattr(instance, name)
+
+
 class ActorProcess:
     """The actor of this process, from `__init__` to its end.
 
@@ -74,6 +88,7 @@ class ActorProcess:
         self.name: str = creation.spec.name
         self.id = actor_id(creation.victim, creation.seq)
         self.called: str = plan["name"]
+        self.groups: list[str] = [name for name in plan["places"] if name]
         self.restarts = creation.attempt
         self.instance: Any = None
         self.description: Any = None  # what handles know of it
@@ -125,7 +140,8 @@ class ActorProcess:
         if self._plan["async"]:
             self.loop = self._new_loop()
         try:
-            self.instance = cls(*args, **kwargs)
+            with contextlib.nullcontext() if self.loop is None else self.loop.constructing():
+                self.instance = cls(*args, **kwargs)
             if saved is not None:
                 self.checkpoints = self._checkpoints(*saved)
                 self.checkpoints.restore()
@@ -163,10 +179,25 @@ class ActorProcess:
         """Tell all callers that the actor has ended. Return the outcome of the creation task."""
         if self.checkpoints is not None:
             self.checkpoints.end()
+        self._call_shutdown()
         with self._reactor.turn() as now:
             self._core.actor_ended(self.failure or self._died("it has ended"), now)
         self.instance = None
         return END, self.creation.items, [], 0
+
+    def _call_shutdown(self) -> None:
+        """Call the shutdown method of the instance, if it has one. An error is printed, as no caller waits for it."""
+        name = next((name for name in SHUTDOWN if hasattr(type(self.instance), name)), None)
+        if name is None:
+            return
+        try:
+            result = _method_of(self.instance, name)()
+            if isinstance(result, CoroutineType) and self.loop is not None:
+                self.loop.complete(result)
+        except ActorExit:
+            pass
+        except Exception:
+            traceback.print_exc()
 
     def _init_failed(self, why: str) -> Outcome:
         status, (name, text, attributes) = self._died(why)
@@ -288,7 +319,7 @@ class ActorProcess:
             return args[0](self.instance, *args[1:], **kwargs)
         if method == TERMINATE:
             raise ActorExit
-        return getattr(self.instance, method)(*args, **kwargs)
+        return _method_of(self.instance, method)(*args, **kwargs)
 
     def exit(self, error: SystemExit) -> Outcome:
         """End the actor, as this call asked for it."""

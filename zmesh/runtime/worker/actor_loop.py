@@ -2,7 +2,8 @@
 
 The loop sleeps in the reactor, which also watches the descriptors of the loop. So one thread reads a call, runs it and
 answers it, as for a plain actor, and the results and the calls of one round of the loop leave in one message for each
-process that gets some. With a loop in a thread of its own, calls took three times as long.
+process that gets some. With a loop in a thread of its own, calls took three times as long. Calls of
+concurrency groups run in other loops (group_loops.py).
 """
 
 import asyncio
@@ -15,17 +16,21 @@ import selectors
 import sys
 import threading
 import traceback
+from collections import deque
 from collections.abc import Callable, Coroutine
 from time import monotonic, thread_time
 from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from zmesh.core.tasks.execution import Running
+from zmesh.exceptions import MeshError
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime.reactor.reactor import LOOK_S
 from zmesh.runtime.reactor.waiter import IDLE_S, Waiter
 from zmesh.runtime.session.futures import settle
 from zmesh.runtime.worker.actor import LEAVE, EpollSelector, Outcome, entered, stream_ended
+from zmesh.runtime.worker.group_loops import SharedLoop, run_until, start_loop
+from zmesh.runtime.worker.init_loop import as_if_running
 from zmesh.wire.messages import CANCELLED, STORED
 
 if TYPE_CHECKING:
@@ -122,7 +127,8 @@ class ActorLoop:
         self._core = worker.core
         self._reactor = worker.reactor
         self._selector = _Selector(self._between_rounds, self._has_news)
-        self._loop = asyncio.SelectorEventLoop(self._selector)
+        self._loop = (SharedLoop if actor.groups else asyncio.SelectorEventLoop)(self._selector)
+        self._group_loops: dict[str, asyncio.AbstractEventLoop] = {}
         asyncio.set_event_loop(self._loop)
         self._serving = self._warned = self.may_wait = False
         self.held_up: Callable[[float], None] | None = None
@@ -133,28 +139,52 @@ class ActorLoop:
         self._fd = self._selector.fileno()
         self._looked_s = 0.0  # when we last looked for calls
         self._save: asyncio.TimerHandle | None = None  # the next one of the state
-        self._taken: list[Running] = []  # calls to start
+        self._taken: deque[Running] = deque()  # calls to start
         self._done: list[tuple[Running, Outcome]] = []  # not told yet
-        self._there: list[tuple[asyncio.Future[Any], ObjectRef[Any]]] = []  # refs that are awaited, and have a value
+        self._there: deque[tuple[asyncio.Future[Any], ObjectRef[Any]]] = deque()  # awaited refs that have a value
         self._tasks: dict[tuple[bytes, int], asyncio.Task[None]] = {}  # {(caller, seq): call under way}
+
+    def constructing(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which `__init__` runs."""
+        return as_if_running(self._loop)
+
+    def complete(self, steps: Coroutine[Any, Any, Any]) -> None:
+        """Run a coroutine to its end, after the last call."""
+        self._loop.run_until_complete(steps)
 
     def serve(self) -> None:
         """Run calls until the actor ends."""
+        if self._actor.groups:
+            self._start_groups()
         self._worker.session.actors.send_by_rounds(yes=True)
         self._serving = True
         self._save_later()
         try:
-            while not self._ended:
-                try:
-                    self._loop.run_forever()
-                except KeyboardInterrupt as error:  # of a callback or task as below: no key was pressed here
-                    self._loop.call_exception_handler({"message": "raised in the event loop", "exception": error})
-        except SystemExit as error:  # of a callback, or of a task that no call is
+            run_until(self._loop, lambda: self._ended)
+        except SystemExit as error:
             self._actor.exit(error)
         finally:
             self._serving = False
             self._worker.session.actors.send_by_rounds(yes=False)
         self._tell()
+
+    def _start_groups(self) -> None:
+        """Start the loops of the concurrency groups, and a thread that receives calls while this loop is blocked."""
+
+        def on_exit(error: SystemExit) -> None:
+            self._actor.exit(error)
+            self._loop.call_soon_threadsafe(self._loop.stop)
+
+        def receive() -> None:
+            with contextlib.suppress(MeshError):  # the session was closed
+                self._reactor.wait_until(Waiter(1, idle=True), lambda: self._take() and self._ended)
+
+        self._group_loops = {name: start_loop(name, lambda: self._ended, on_exit) for name in self._actor.groups}
+        threading.Thread(target=receive, name="zmesh-calls", daemon=True).start()
+
+    def _start(self, call: Running, loop: asyncio.AbstractEventLoop) -> None:
+        """Start a call. In the thread of its loop."""
+        self._tasks[call.victim, call.seq] = _Call(self._run(call), call, loop)
 
     def _save_later(self) -> None:
         """Save the state of the actor whenever that is due, between two rounds."""
@@ -199,10 +229,8 @@ class ActorLoop:
             self._leaving = self._loop.create_task(self._leave())
         if self._there:
             self._settle()
-        if self._taken:
-            calls, self._taken = self._taken, []
-            for call in calls:
-                self._tasks[call.victim, call.seq] = _Call(self._run(call), call, self._loop)
+        while self._taken:
+            self._start(self._taken.popleft(), self._loop)
         if self._actor.failure is not None or core.server.over:
             self._loop.stop()
         self._round_s = now
@@ -240,10 +268,18 @@ class ActorLoop:
             return True
         core = self._core
         while core.server.may_have_calls and (call := self._actor.next_call(monotonic())) is not None:
-            self._taken.append(call)
+            loop = self._group_loop(call)
+            if loop is None:
+                self._taken.append(call)
+            else:
+                loop.call_soon_threadsafe(self._start, call, loop)
         if self._taken or self._there:
             return True
         return core.server.over or core.last_state.due
+
+    def _group_loop(self, call: Running) -> asyncio.AbstractEventLoop | None:
+        """Return the loop of a call's concurrency group; None if it runs in this one. Any thread."""
+        return self._group_loops.get(call.spec.options.get("group", "")) if self._group_loops else None
 
     def _tell(self) -> None:
         """Send the results and the calls of a round."""
@@ -273,13 +309,13 @@ class ActorLoop:
     def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
         """Give a future of this loop the value or error of a ref, when that is there."""
         futures = self._worker.session.futures
-        futures.call_when_there(ref._entry, lambda _: self._there.append((future, ref)), closely=False)
+        futures.call_when_there(ref._entry, lambda _: self._there.append((future, ref)), closely=False, future=future)
 
     def _settle(self) -> None:
         """Give awaited refs their values. Large ones are read in a thread, as their bytes may be on another host."""
-        there, self._there = self._there, []
         session = self._worker.session
-        for future, ref in there:
+        while self._there:
+            future, ref = self._there.popleft()
             if future.cancelled():
                 continue
             if ref._entry.status == STORED:
@@ -314,7 +350,13 @@ class ActorLoop:
         if worker.output.unfinished:
             worker.output.finish_lines()
         del self._tasks[call.victim, call.seq]
-        self._done.append((call, outcome))
+        if self._group_loop(call) is None:
+            self._done.append((call, outcome))
+            return
+        with contextlib.suppress(MeshError), self._reactor.turn() as now:  # the actor may have ended
+            self._core.call_finished(call, *outcome, now)
+            self._core.server.flush()
+            self._take()
 
     async def _stream(self, call: Running, values: Any) -> Outcome:
         if not hasattr(values, "__aiter__"):
@@ -344,7 +386,7 @@ class ActorLoop:
         task = self._tasks.get((caller, seq))
         if task is not None and (again or not task.cancelling()):
             with contextlib.suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(task.cancel)
+                task.get_loop().call_soon_threadsafe(task.cancel)
 
 
 def _pass_on(future: "asyncio.Future[Any]", read: "asyncio.Future[Any]") -> None:

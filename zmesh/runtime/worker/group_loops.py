@@ -1,0 +1,48 @@
+"""A thread with an event loop for each concurrency group of an async actor, so that no group can block another."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import Any
+
+
+class SharedLoop(asyncio.SelectorEventLoop):
+    """An event loop that wakes up when another thread completes one of its futures.
+
+    Methods of different groups share the actor's attributes. In a plain loop, a coroutine that waits for an
+    asyncio.Event would go on sleeping when another group sets it.
+    """
+
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
+        """Schedule a callback. Any thread."""
+        if asyncio._get_running_loop() is self:
+            return super().call_soon(callback, *args, context=context)
+        return self.call_soon_threadsafe(callback, *args, context=context)
+
+
+def run_until(loop: asyncio.AbstractEventLoop, ended: Callable[[], bool]) -> None:
+    """Run an actor's loop, and run it again if user code stops it before the actor has ended.
+
+    Raises:
+        SystemExit: a callback raised it, or a task that belongs to no call.
+    """
+    while not ended():
+        try:
+            loop.run_forever()
+        except KeyboardInterrupt as error:  # of such a callback or task: no key was pressed here
+            loop.call_exception_handler({"message": "raised in the event loop", "exception": error})
+
+
+def start_loop(group: str, ended: Callable[[], bool], on_exit: Callable[[SystemExit], None]) -> SharedLoop:
+    """Start the thread of a group and return its loop. `on_exit` is called there with a SystemExit from the loop."""
+    loop = SharedLoop()
+
+    def run() -> None:
+        asyncio.set_event_loop(loop)
+        try:
+            run_until(loop, ended)
+        except SystemExit as error:
+            on_exit(error)
+
+    threading.Thread(target=run, name=f"zmesh-{group}", daemon=True).start()
+    return loop

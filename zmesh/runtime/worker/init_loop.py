@@ -1,0 +1,27 @@
+"""Lets `__init__` of an async actor use the actor's event loop, which starts only after it."""
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from threading import get_ident
+
+
+@contextlib.contextmanager
+def as_if_running(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Make `asyncio.get_running_loop` and `asyncio.create_task` use `loop` in this thread while no loop runs.
+
+    If the loop really ran, or were set with `asyncio._set_running_loop`, `__init__` could not call `asyncio.run` or
+    `run_until_complete`.
+    """
+    original = asyncio.get_running_loop
+    thread: int | None = get_ident()
+
+    def get_running_loop() -> asyncio.AbstractEventLoop:
+        return loop if get_ident() == thread and asyncio._get_running_loop() is None else original()
+
+    asyncio.get_running_loop = asyncio.events.get_running_loop = get_running_loop
+    try:
+        yield
+    finally:
+        thread = None  # a module that was imported meanwhile may have kept the function
+        asyncio.get_running_loop = asyncio.events.get_running_loop = original
