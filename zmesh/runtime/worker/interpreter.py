@@ -32,7 +32,7 @@ def run(worker: Worker, start: WorkerStart) -> None:
 def _exec(worker: Worker, start: WorkerStart) -> str:
     """Replace this process. Returns only if no interpreter starts with these variables, with the reason."""
     python, code = [sys.executable, "-P", "-c"], _IMPORT.format(path=sys.path)
-    variables = os.environ | start.variables
+    variables = os.environ | (start.variables or {})
     problem = f"runtime_env: Python does not start with the env_vars {start.variables}"
     # A worker that died while starting could not tell its task why, so a child process tries first.
     try:
