@@ -392,10 +392,11 @@ for fd in sorted(os.listdir("/proc/self/fd"), key=int)[:-1]:  # the last is that
 """
 
 
-def test_a_worker_has_no_descriptors_but_its_three_and_its_recorder(node: StandIn) -> None:
+def test_a_worker_has_no_descriptors_but_its_three_its_black_box_and_its_recorder(node: StandIn) -> None:
     node.spawn(1, DESCRIPTORS)
     told = node.hear("ended", 1)[4]
-    assert told == "0 True\n1 True\n2 True\n/memfd:zmesh-recorders (deleted) False\n"
+    boxes = "/memfd:zmesh-boxes (deleted) False\n" * 2  # mmap keeps a duplicate
+    assert told == f"0 True\n1 True\n2 True\n{boxes}/memfd:zmesh-recorders (deleted) False\n"
 
 
 def test_a_worker_leads_a_process_group_in_the_session_of_its_node(node: StandIn) -> None:
