@@ -11,16 +11,16 @@ import tempfile
 from collections import defaultdict
 from typing import Any
 
-import dask
-from dask.task_spec import GraphNode, Task
-from dask.utils import key_split
-
 from zmesh import api
 from zmesh.remote_function import remote
 
 
-def replace_partds(graph: dict[Any, GraphNode]) -> None:
+def replace_partds(graph: dict[Any, Any]) -> None:
     """Make the tasks of `graph` that open a partd return a `Shuffle` instead."""
+    import dask  # not at the top: the actor, which starts for each graph, has no use for it
+    from dask.task_spec import Task
+    from dask.utils import key_split
+
     store = None
     for key, node in graph.items():
         if type(key) is tuple and len(key) == 1 and not node.dependencies and key_split(key) in ("partd", "zpartd"):
