@@ -170,4 +170,5 @@ refs = [make.remote(number) for number in range(1000)]
 zmesh.wait(refs, num_returns=1000, fetch_local=False)
 print(json.dumps([int(array.mean()) for array in zmesh.get(refs)]))
 """
+    code += f"descriptors = len(os.listdir('/proc/{two.pid(1)}/fd'))\nassert descriptors < 1600, descriptors"
     assert run(two, code) == list(range(1000))

@@ -179,3 +179,18 @@ def test_a_process_whose_node_is_gone_gets_an_error_at_once() -> None:
     pulls.lose_node(("NodeDiedError", "gone", {}))
     assert pending.status == ERROR
     assert pulls.want(b"x" * 28, PLACE).status == ERROR
+
+
+def test_pulling_and_releasing_copies_does_not_scan_the_others():
+    class Unscannable(dict):
+        __iter__ = values = items = None
+
+    desk = Desk()
+    desk.copies._copies = Unscannable()
+    oids = [MAKER + index.to_bytes(12) for index in range(3)]
+    for oid in oids:
+        desk.copies.pull(A, [(oid, *PLACE)], 0.0)
+        desk.copies.fetched(oid, COPY, "", 0.0)
+        desk.copies.let_go(A, [(oid, True)], 0.0)
+    assert [effect.oid for effect in desk.effects if isinstance(effect, FetchCopy)] == oids
+    assert desk.timers.next_deadline() == UNUSED_S

@@ -18,6 +18,7 @@ from zmesh.wire.messages import ERROR, PENDING, STORED, Pulled
 FULL_TRIES = 5  # to find room for a copy that is wanted; each waits a second or so
 FULL_PAUSE_S = 0.2
 UNUSED_S = 30.0  # an unused copy is kept so long: the next task of the same map will ask for it
+LOOK_INTERVAL_S = 0.1  # at least, between two scans of all copies
 
 
 @dataclass(slots=True)
@@ -67,9 +68,9 @@ class Copies:
 
     def pull(self, peer: PeerID, objects: list[Any], now: float) -> None:
         """A client wants to read these here. Each is answered, now or when it is here or lost."""
+        del now
         for oid, segment, nbytes, producer in objects:
             self._use(peer, oid, segment, nbytes, producer)
-        self._watch(now)
 
     def keep(self, oid: ObjectID, segment: int, nbytes: int, producer: PeerID) -> None:
         """Have a copy for this node itself, until `drop`."""
@@ -171,8 +172,7 @@ class Copies:
 
     def node_gone(self, node: NodeID, now: float) -> None:
         """A member is gone: transfers from it are runtime's to end; each tells `fetched`."""
-        del node
-        self._watch(now)
+        del node, now
 
     def here(self) -> list[ObjectID]:
         """Return the objects of which there is a copy."""
@@ -182,16 +182,18 @@ class Copies:
         """The store is full: drop every copy without users."""
         self._drop([oid for oid, copy in self._copies.items() if not copy.users and copy.status != PENDING])
 
-    def _watch(self, now: float) -> None:
-        since = [copy.unused_s for copy in self._copies.values() if not copy.users and copy.status != PENDING]
-        if since and not self._timer:
-            self._timer = self._timers.set(max(now, min(since) + UNUSED_S), self._look)
+    def _watch(self, unused_s: float) -> None:
+        """A copy has been unused since then. A timer that is already set is for an older one."""
+        if not self._timer:
+            self._timer = self._timers.set(unused_s + UNUSED_S, self._look)
 
     def _look(self, now: float) -> None:
         self._timer = 0
         old = [oid for oid, copy in self._copies.items() if not copy.users and copy.unused_s + UNUSED_S <= now + 1e-6]
         self._drop([oid for oid in old if self._copies[oid].status != PENDING])
-        self._watch(now)
+        since = [copy.unused_s for copy in self._copies.values() if not copy.users and copy.status != PENDING]
+        if since:
+            self._watch(max(min(since), now - UNUSED_S + LOOK_INTERVAL_S))
 
     def _drop(self, oids: list[ObjectID]) -> None:
         for clean in (True, False):

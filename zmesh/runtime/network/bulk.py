@@ -17,6 +17,7 @@ import mmap
 import os
 import struct
 import threading
+from collections import deque
 from collections.abc import Callable
 from dataclasses import field
 from time import monotonic
@@ -38,6 +39,7 @@ from zmesh.wire.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, NodeID, ObjectID
 FRAME_BYTES_MAX = 2 * CHUNK_BYTES
 LOOK_S = 1.0
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
+SERVED_MAPS_MAX = 256  # or until so many others were mapped after it: each mapping takes a file descriptor
 # It counts as in use only for this time, and may then be moved to disk. If it counted longer, served objects would fill
 # the store, and no other could be read from disk to be served.
 IN_USE_S = 0.1
@@ -144,6 +146,7 @@ class Bulk:
         # Mapped pages are what costs: a fresh mapping of touched memory takes in 2.5 GB/s, an old one 11.
         self._places: dict[int, memoryview] = {}  # {segment of ours: its bytes, writable}
         self._sources: dict[int, tuple[memoryview, float]] = {}  # {segment of a client: (its bytes, when last used)}
+        self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
         self._opening: dict[ObjectID, list[tuple[bytes, int, int, bool]]] = {}  # requests that wait for the loop thread
         self._running = True
         self._changed = True  # the list of sockets is not what it was
@@ -519,10 +522,19 @@ class Bulk:
             if not fd_failed:
                 for who, offset, length, insist in waiting:
                     self._requested(who, oid, place, offset, length, insist)
+                self._served.append((oid, place))
+                if len(self._served) > SERVED_MAPS_MAX:
+                    self._unmap_served(*self._served.popleft())
                 return
         kind, why = (b"F", FULL_THERE) if fd == NO_ROOM else (b"E", "its node let go of it, or never heard of it")
         for who, _, _, _ in waiting:
             self._say(who, kind, oid, why.encode())
+
+    def _unmap_served(self, oid: ObjectID, place: int) -> None:
+        """Drop a mapping that was made to serve an object. A further request maps it again."""
+        self._sources.pop(place, None)
+        if oid in self._objects and self._objects[oid].view.readonly:
+            del self._objects[oid]
 
     def _send_chunk(self, who: bytes, oid: ObjectID, mapped: Mapped, offset: int, length: int) -> None:
         chunk = mapped.view[offset : offset + length]
