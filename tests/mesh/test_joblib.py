@@ -180,3 +180,21 @@ def test_a_memmap_stays_a_value_if_it_is_copy_on_write_or_sent_outside_joblib(tm
     joblib.Parallel()(joblib.delayed(assign)(private, index, 1) for index in range(3))
     zmesh.get(zmesh.remote(assign).remote(shared, 0, 1))
     assert shared.tolist() == [0, 0, 0]
+
+
+OUTPUTS = []
+
+
+def keep_output(output):
+    OUTPUTS.append(output)
+
+
+def fill_kept_output(index):
+    OUTPUTS[0][index] = index + 1
+
+
+def test_writes_reach_a_memmap_given_to_the_initializer(tmp_path):
+    output = np.memmap(tmp_path / "file", "i8", "w+", shape=3)
+    parallel = joblib.Parallel(2, backend="zmesh", initializer=keep_output, initargs=(output,))
+    parallel(joblib.delayed(fill_kept_output)(index) for index in range(3))
+    assert output.tolist() == [1, 2, 3]

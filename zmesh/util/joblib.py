@@ -86,6 +86,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if self._workers is None:
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
+            initargs = tuple(ByReference(one) if writable_map_of(one) is None else FileView(one) for one in initargs)
             self._workers = Executor(count, initializer=initializer, initargs=initargs, options=options)
         return count
 
