@@ -9,7 +9,7 @@ from pathlib import Path
 
 from .arguments.template import Template
 from .jobs.task import Data, parts
-from .shown.joblog import HEADER, Entry, naming
+from .shown.joblog import HEADER, Entry, naming, writing
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
@@ -88,7 +88,7 @@ class Table:
             self._write([*HEADER.rstrip("\n").split("\t"), *columns, "Stdout", "Stderr"])
         fields = (entry.number, entry.host, f"{entry.began:.3f}", f"{entry.seconds:.3f}", entry.sent, entry.received)
         said = _texts(out, err)
-        with naming(self._file.name):
+        with writing(self._file):
             self._write([*map(str, (*fields, entry.code, entry.signal)), entry.command, *arguments, *said])
             self._file.flush()
 
@@ -110,7 +110,7 @@ class JsonLines:
     def add(self, entry: Entry, arguments: Sequence[str], out: Data, err: Data) -> None:
         """Write the line of a job."""
         row = dict(zip([*HEADER.split(), "V", "Stdout", "Stderr"], (*entry, arguments, *_texts(out, err)), strict=True))
-        with naming(self._file.name):
+        with writing(self._file):
             print(json.dumps(row), file=self._file, flush=True)
 
 

@@ -4,7 +4,7 @@ import contextlib
 import os
 from collections import Counter
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from zmesh.exceptions import ConfigError
 
@@ -53,13 +53,13 @@ class JobLog:
         except OSError as error:
             raise ConfigError(f"--joblog {path}: {error.strerror}") from None
         if not self._file.seekable() or self._file.tell() == 0:  # a pipe, as of `>(...)`, has nothing yet
-            with naming(path):
+            with writing(self._file):
                 self._file.write(HEADER)
                 self._file.flush()
 
     def add(self, entry: Entry) -> None:
         """Write a line, at once: it is there whatever happens next."""
-        with naming(self._file.name):
+        with writing(self._file):
             self._file.write(entry.line())
             self._file.flush()
 
@@ -85,6 +85,18 @@ def naming(path: str) -> Iterator[None]:
         yield
     except OSError as error:
         error.filename = error.filename or path
+        raise
+
+
+@contextlib.contextmanager
+def writing(file: IO[str]) -> Iterator[None]:
+    """Name the file in an error, and close it then: Python 3.13 would report its unwritten buffer again at exit."""
+    try:
+        with naming(file.name):
+            yield
+    except OSError:
+        with contextlib.suppress(OSError):
+            file.close()
         raise
 
 

@@ -13,6 +13,7 @@ from tests.ports import free_ports
 from tests.relay import Relay
 from tests.runtime.network.test_mesh_sockets import new_keys
 from tests.until import HANGS_S
+from zmesh._linux import memfd_create
 from zmesh.core.store.transfer import CHUNK_BYTES
 from zmesh.runtime.network.bulk import FULL_THERE, Bulk
 from zmesh.runtime.network.curve import CurveKeys
@@ -22,7 +23,7 @@ OBJECT = secrets.token_bytes(28)
 
 
 def memory(data: bytes) -> int:
-    fd = os.memfd_create("test", os.MFD_CLOEXEC)
+    fd = memfd_create("test")
     os.ftruncate(fd, len(data))
     os.pwrite(fd, data, 0)
     return fd

@@ -28,6 +28,7 @@ from zmesh.core import effects as fx
 from zmesh.core.records import Entry
 from zmesh.core.roles.client import ClientCore
 from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError
+from zmesh.runtime.host.interrupts import defer_if_entering
 from zmesh.runtime.network.local_sockets import ClientSockets
 from zmesh.runtime.reactor.spinning import Spinning
 from zmesh.runtime.reactor.waiter import IDLE_S, SIGNAL_S, Waiter, poll_of
@@ -306,7 +307,7 @@ class Reactor:
         assert previous is not None, "this handler is in its place"
         if self.holder == self._main_ident:
             self.note_signal(number, frame, previous)
-        elif not calls.put_off(number, frame):
+        elif not (calls.put_off(number, frame) or defer_if_entering(number, frame)):
             previous(number, frame)
 
     def note_signal(self, number: int, frame: Any, handler: Callable[[int, Any], None]) -> None:

@@ -64,6 +64,18 @@ class _Session:
         self.over = not stops_again
 
 
+def as_bdb_quit(error: BaseException) -> BaseException:
+    """Return a BdbQuit for the SystemExit by which pdb quits since Python 3.14; any other error as it is."""
+    place = error.__traceback__ if isinstance(error, SystemExit) else None
+    while place is not None and place.tb_next is not None:
+        place = place.tb_next
+    if place is None or place.tb_frame.f_globals.get("__name__") != "pdb":
+        return error
+    import bdb
+
+    return bdb.BdbQuit().with_traceback(error.__traceback__)
+
+
 def end_at_user(error: BaseException) -> None:
     """Have the traceback of a BdbQuit end at the line where the debugger was quit, not within bdb."""
     place = error.__traceback__
