@@ -8,6 +8,7 @@ import pathlib
 import re
 import subprocess
 import sys
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -20,61 +21,54 @@ import zmesh.util.multiprocessing
 import zmesh.util.queue
 import zmesh.util.semaphore
 import zmesh.util.state
+from tests.environments import python_with
 from zmesh.wire.gossip import GOSSIP
 from zmesh.wire.messages import MESSAGES
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 CODE = "\n".join(path.read_text() for path in ROOT.glob("zmesh/**/*.py"))
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
+EXAMPLE = re.compile(r"^```python\n(.*?)^```\n(?:\s*^```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
+WORKER_LINE = re.compile(r"^\((\w+) pid=\d+\) (.*\n)", re.MULTILINE)
 
-
-PAGES = (
-    "quickstart",
-    "actors",
-    "growing",
-    "placement",
-    "memory",
-    "runtime-env",
-    "coming-from-ray",
-    "testing",
-    "tune",
-    "watching",
-)
-
-NEEDS = {
-    "docs/bridges.md": "dask",
-    "docs/data.md": "polars",
-    "docs/rl.md": "torch",
-    "docs/serve.md": "uvicorn",
-    "docs/train.md": "torch",
-    "docs/lasting.md": "joblib",
+PAGES = ("quickstart", "actors", "growing", "placement", "memory", "runtime-env", "coming-from-ray", "watching")
+# {guide: the extras and other packages that it tells the reader to install}
+GUIDES = {
+    "README.md": (),
+    **{f"docs/{page}.md": () for page in PAGES},
+    "docs/testing.md": ("pytest",),
+    "docs/bridges.md": ("dask[array]", "joblib", "optuna"),
+    "docs/data.md": ("[data]",),
+    "docs/lasting.md": ("[memo]",),
+    "docs/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
+    "docs/serve.md": ("[serve]",),
+    "docs/train.md": ("torch",),
+    "docs/tune.md": (),
 }
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        "README.md",
-        *(f"docs/{page}.md" for page in PAGES),
-        pytest.param("docs/bridges.md", marks=pytest.mark.slow),  # joblib and dask are in the extra `libraries`
-        pytest.param("docs/data.md", marks=pytest.mark.slow),  # pyarrow and polars are in the extra `libraries`
-        pytest.param("docs/rl.md", marks=pytest.mark.slow),  # gymnasium is in the extra `libraries`
-        pytest.param("docs/lasting.md", marks=pytest.mark.slow),  # joblib is in the extra `libraries`
-        pytest.param("docs/serve.md", marks=pytest.mark.slow),  # uvicorn is in the extra `libraries`
-        pytest.param("docs/train.md", marks=pytest.mark.slow),  # .ci/run installs torch
-    ],
+    "name", [pytest.param(name, marks=[pytest.mark.slow] if needs else []) for name, needs in GUIDES.items()]
 )
-def test_the_python_blocks_run_from_top_to_bottom(name: str, tmp_path: pathlib.Path) -> None:
-    if name in NEEDS:
-        pytest.importorskip(NEEDS[name])
-    blocks = BLOCK.findall((ROOT / name).read_text())
-    assert blocks
+def test_a_guide_prints_what_it_shows(name, tmp_path):
+    """Its Python blocks run as one program, with only the packages that it asks for.
+
+    A text block right after a Python block is that block's output. In it, `...` matches any text.
+    """
+    examples = EXAMPLE.findall((ROOT / name).read_text())
+    assert examples
     script = tmp_path / "shown.py"
-    script.write_text("\n".join(blocks))
-    done = subprocess.run(
-        [sys.executable, str(script)], cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False
-    )
+    script.write_text('print(end="\\f")\n'.join(code for code, _ in examples))
+    command = [python_with(GUIDES[name], tmp_path / "venv"), script]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False)
     assert done.returncode == 0, done.stderr
+    # The lines of workers may arrive in any order, and after the block that caused them.
+    from_workers = [line for _, shown in examples for line in WORKER_LINE.findall(shown)]
+    assert not Counter(from_workers) - Counter(WORKER_LINE.findall(done.stdout))
+    for (code, shown), printed in zip(examples, done.stdout.split("\f"), strict=True):
+        expected, actual = WORKER_LINE.sub("", shown), WORKER_LINE.sub("", printed)
+        matches = doctest.OutputChecker().check_output(expected, actual, doctest.ELLIPSIS)
+        assert not shown or matches, f"{code}\nprints\n{actual}\nbut the guide shows\n{expected}"
 
 
 PUBLIC = {f"zmesh.{name}": getattr(zmesh, name) for name in zmesh.__all__ if callable(getattr(zmesh, name))}
