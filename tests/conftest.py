@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-SEEDS = 2  # of each test that has a `seed` run by default; the others are marked slow, so that CI runs them
+pytest_plugins = ["tests.suites"]
+
+SEEDS = 2  # of each test that has a `seed` run by default; the others are marked slow
 
 # How long an example takes says nothing on a busy machine. CI names the profile `all`.
 settings.register_profile("few", deadline=None, max_examples=10)

@@ -4,9 +4,10 @@ import ast
 import pathlib
 from typing import Any
 
-import nbclient
-import nbformat
 import pytest
+
+nbclient = pytest.importorskip("nbclient", reason="in the extra `libraries`")
+nbformat = pytest.importorskip("nbformat")
 
 FIRST = """
 %load_ext autoreload

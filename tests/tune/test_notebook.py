@@ -1,8 +1,9 @@
 """In a notebook, the line that tells of a search is renewed in its place, and a picture is shown as one."""
 
-import nbclient
-import nbformat
 import pytest
+
+nbclient = pytest.importorskip("nbclient", reason="in the extra `libraries`")
+nbformat = pytest.importorskip("nbformat")
 
 pytestmark = pytest.mark.slow
 

@@ -1,0 +1,200 @@
+"""A pytest plugin that divides the tests into suites, and the options with which `.ci/run` runs them.
+
+Every test belongs to exactly one of `SUITES`. The samples in `SAMPLES` cut across them.
+
+    python -m tests.suites [COMMIT]      prints the libraries, or those that have changed since that commit
+"""
+
+import inspect
+import linecache
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parent.parent
+
+# {library: how the paths of its code, guide, examples and tests begin}
+LIBRARIES = {
+    "data": ("zmesh/data/", "docs/data.md", "docs/examples/data_", "tests/data/"),
+    "serve": ("zmesh/serve/", "cli/serving.py", "docs/serve.md", "docs/examples/serve_", "tests/serve/"),
+    "tune": ("zmesh/tune/", "zmesh/runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
+    "train": ("zmesh/train/", "zmesh/air/", "zmesh/runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),
+    "rl": ("zmesh/rl/", "docs/rl.md", "docs/examples/rl_", "tests/rl/"),
+    "jobs": ("zmesh/jobs/", "zmesh/job_submission.py", "tests/jobs/"),
+    "memo": ("zmesh/memo/", "zmesh/util/checkpoint/", "docs/lasting.md", "tests/memo/"),
+    "dashboard": ("zmesh/web/", "tests/web/"),
+    "shell": (
+        "cli/map/",
+        "docs/shell.md",
+        *(f"tests/cli/test_{one}" for one in ("map", "like_parallel", "shell_guide")),
+    ),
+    "integrations": (
+        *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/bridges.md", "tests/hosts/test_integrations.py"),
+        *(f"tests/mesh/test_{one}.py" for one in ("dask", "joblib", "their_parallel")),
+    ),
+}
+SUITES = LIBRARIES | {
+    "logic": ("tests/core/", "tests/wire/", "tests/sim/"),  # no processes
+    "hosts": ("tests/hosts/",),  # network namespaces, ssh and SLURM
+    "runtime": ("tests/",),  # everything else
+}
+# Each test in these files belongs to the library whose guide or example it runs.
+SHARED = ("tests/test_docs.py", "tests/examples/test_examples.py")
+
+GUIDE = "tests/test_docs.py::test_a_guide_prints_what_it_shows"
+# {sample: how the IDs of its tests begin}. Slow tests count only where they are named, after `::`.
+SAMPLES = {
+    # The README's test line: something of every area, in about a minute.
+    "smoke": (
+        "tests/wire/test_codec.py",
+        "tests/core/roles/test_node.py",
+        "tests/core/tasks/",
+        "tests/sim/test_scenarios.py",
+        "tests/runtime/values/test_serialization.py",
+        "tests/mesh/test_map.py",
+        "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
+        "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
+        "tests/jobs/test_jobs.py::test_run_follows_its_command",
+        "tests/mesh/test_joblib.py::test_results_come_as_a_list",
+        "tests/rl/test_training.py::test_actions_may_be_numbers",
+        "tests/train/test_trainer.py::test_a_result_has_what_rank_0_reported",
+        "tests/web/test_server.py::test_each_question_has_an_answer",
+        "tests/releases/test_stored.py::test_what_a_release_stored_opens[8ba8d941-store]",
+        *(
+            f"{GUIDE}[docs/{page}.md]"
+            for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "lasting")
+        ),
+    ),
+    # What depends on the version of Python or of a core dependency: pickling, fork, asyncio, sockets, shared memory.
+    "core": (
+        "tests/test_dataclass.py",
+        "tests/wire/test_codec.py",
+        "tests/sim/test_scenarios.py",
+        "tests/runtime/network/test_mesh_sockets.py",
+        "tests/runtime/store/test_client.py",
+        "tests/runtime/values/",
+        "tests/runtime/worker/",
+        *(
+            f"tests/mesh/test_{one}.py"
+            for one in ("actors", "async_actors", "asyncio", "interrupts", "map", "script", "tasks", "values")
+        ),
+        "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
+        "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
+        f"{GUIDE}[docs/quickstart.md]",
+    ),
+}
+
+# Skips that CI accepts. These files run the tests of other projects, which skip some of them by themselves.
+MAY_SKIP_TESTS = ("tests/mesh/test_their_executor.py::", "tests/mesh/test_their_parallel.py::")
+
+
+def suite_of(path):
+    return next(name for name, prefixes in SUITES.items() if path.startswith(prefixes))
+
+
+def suite_of_item(item):
+    path = item.nodeid.partition("::")[0]
+    if path in SHARED:
+        examples = re.findall(r'"(\w+\.py)"', inspect.getsource(item.function))
+        for subject in (*re.findall(r"docs/[\w-]+\.md", item.name), *(f"docs/examples/{one}" for one in examples)):
+            for name, prefixes in LIBRARIES.items():
+                if subject.startswith(prefixes):
+                    return name
+    return suite_of(path)
+
+
+def changed_libraries(paths):
+    return [name for name, prefixes in LIBRARIES.items() if any(path.startswith(prefixes) for path in paths)]
+
+
+def pytest_addoption(parser):
+    names = ", ".join([*SAMPLES, *SUITES])
+    parser.addoption("--suite", action="append", choices=[*SAMPLES, *SUITES], metavar="NAME", help=f"one of {names}")
+    parser.addoption(
+        "--allowed-skips",
+        choices=("any", "missing-packages", "none"),
+        default="any",
+        help="other skips count as failures",
+    )
+    parser.addoption("--passed", type=Path, metavar="FILE", help="leave out the tests in FILE, and add those that pass")
+
+
+def pytest_configure(config):
+    if set(config.option.suite or ()) & set(SAMPLES):
+        config.option.markexpr = ""
+    if config.option.allowed_skips != "any":
+        config.pluginmanager.register(SkipCheck(config.option.allowed_skips == "missing-packages"))
+    if config.option.passed and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(PassedLog(config.option.passed))
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not even import the files of other suites: each process of `-n` would take 20 seconds to collect them all."""
+    wanted = config.option.suite
+    if not wanted or not collection_path.match("test_*.py"):
+        return None
+    path = str(collection_path.relative_to(ROOT))
+    sampled = tuple(prefix.partition("::")[0] for name in wanted for prefix in SAMPLES.get(name, ()))
+    may_be_shared = path in SHARED and any(name in LIBRARIES for name in wanted)
+    return None if suite_of(path) in wanted or path.startswith(sampled) or may_be_shared else True
+
+
+def pytest_collection_modifyitems(config, items):
+    wanted, log = config.option.suite or (), config.option.passed
+    sampled = [prefix for name in wanted for prefix in SAMPLES.get(name, ())]
+    named = tuple(prefix for prefix in sampled if "::" in prefix)
+    passed = set(log.read_text().splitlines()) if log and log.exists() else set()
+
+    def is_wanted(item):
+        if not wanted or item.nodeid.startswith(named) or suite_of_item(item) in wanted:
+            return True
+        return item.nodeid.startswith(tuple(sampled)) and not item.get_closest_marker("slow")
+
+    kept = {item: None for item in items if item.nodeid not in passed and is_wanted(item)}
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = kept
+
+
+class PassedLog:
+    """Appends the tests that have passed to a file when the run ends, so that later stages need not repeat them."""
+
+    def __init__(self, file):
+        self.file, self.outcomes = file, {}
+
+    def pytest_runtest_logreport(self, report):
+        if report.when == "call" or not report.passed:
+            self.outcomes[report.nodeid] = report.passed
+
+    def pytest_sessionfinish(self):
+        with self.file.open("a") as file:
+            file.writelines(f"{test}\n" for test, passed in self.outcomes.items() if passed)
+
+
+class SkipCheck:
+    """Turns an unexpected skip, of a test or of a whole file, into a failure."""
+
+    def __init__(self, may_lack_packages):
+        self.may_lack_packages = may_lack_packages
+
+    def checked(self, report):
+        if report.skipped and not hasattr(report, "wasxfail") and not report.nodeid.startswith(MAY_SKIP_TESTS):
+            path, line, reason = report.longrepr
+            if not (self.may_lack_packages and "importorskip" in linecache.getline(path, line)):
+                report.outcome, report.longrepr = "failed", f"unexpected skip at {path}:{line}: {reason}"
+        return report
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_make_collect_report(self):
+        return self.checked((yield))
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(self):
+        return self.checked((yield))
+
+
+if __name__ == "__main__":
+    command = ["git", "diff", "--name-only", "--no-renames", *sys.argv[1:]]
+    print(*changed_libraries(subprocess.check_output(command, text=True).splitlines()) if sys.argv[1:] else LIBRARIES)

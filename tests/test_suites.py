@@ -1,0 +1,53 @@
+"""The options with which CI selects tests lose none, and notice skips."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.suites import LIBRARIES, ROOT, SAMPLES, SUITES, changed_libraries
+
+SKIPS = {
+    "test_file.py": "import pytest\npytest.importorskip('no_such_package')\ndef test(): pass",
+    "test_package.py": "import pytest\ndef test():\n    pytest.importorskip('no_such_package')",
+    "test_marked.py": "import pytest\n@pytest.mark.skipif(True, reason='no browser')\ndef test(): pass",
+    "test_expected.py": "import pytest\n@pytest.mark.xfail\ndef test(): assert False",
+}
+
+
+def run_pytest(folder, *options):
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.suites", "--continue-on-collection-errors", *options]
+    environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False).stdout
+
+
+@pytest.mark.parametrize(
+    ("allowed", "failing"),
+    [("any", []), ("missing-packages", ["test_marked"]), ("none", ["test_file", "test_marked", "test_package"])],
+)
+def test_an_unexpected_skip_fails(allowed, failing, tmp_path):
+    for name, text in SKIPS.items():
+        (tmp_path / name).write_text(text)
+    output = run_pytest(tmp_path, f"--allowed-skips={allowed}")
+    assert sorted(re.findall(r"^(?:FAILED|ERROR) (\w+)", output, re.MULTILINE)) == failing
+    assert "1 xfailed" in output
+
+
+def test_only_tests_that_have_passed_are_left_out_of_later_stages(tmp_path):
+    (tmp_path / "test_it.py").write_text("def test_a(): pass\ndef test_b(): assert False")
+    assert "1 failed, 1 passed" in run_pytest(tmp_path, "--passed=log")
+    assert "1 failed, 1 deselected" in run_pytest(tmp_path, "--passed=log")
+
+
+def test_suites_and_samples_name_files_and_tests_that_exist():
+    for prefix in (prefix for prefixes in (SUITES | SAMPLES).values() for prefix in prefixes):
+        path, _, test = prefix.partition("::")
+        assert (ROOT / path).exists() or list(ROOT.glob(f"{path}*")), prefix
+        assert not test or f"def {test.partition('[')[0]}" in (ROOT / path).read_text(), prefix
+
+
+def test_a_change_selects_the_libraries_that_own_the_file():
+    assert changed_libraries(["zmesh/core/tasks/thief.py", "README.md"]) == []
+    assert changed_libraries(["zmesh/runs/storage.py", "tests/data/test_flow.py"]) == ["data", "tune", "train"]
+    assert changed_libraries([prefixes[0] for prefixes in LIBRARIES.values()]) == list(LIBRARIES)
