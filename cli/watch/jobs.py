@@ -93,13 +93,15 @@ def logs(job_id: str, name: str, follow: bool) -> None:
     _print(_jobs(name), job_id, follow=follow)
 
 
-def _print(jobs: Any, job_id: str, *, follow: bool) -> None:
+def _print(jobs: Any, job_id: str, *, follow: bool, separate: bool = False) -> None:
     def tell(why: str) -> None:
         click.echo(f"zmesh: job {job_id} waits: {why}", err=True)
 
-    for data in jobs.output(job_id, follow=follow, tell=tell):
-        sys.stdout.buffer.write(data)
-        sys.stdout.buffer.flush()
+    merged = ((0, data) for data in jobs.output(job_id, follow=follow, tell=tell))
+    for stream, data in jobs.streams(job_id, tell) if separate else merged:
+        file = (sys.stdout, sys.stderr)[stream].buffer
+        file.write(data)
+        file.flush()
 
 
 @job.command(short_help="Wait for the end of a job, and exit with its exit code.")
@@ -151,6 +153,7 @@ def run(name: str, detach: bool, **order: Any) -> None:
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
     from zmesh.jobs.client import JobNotFoundError, new_id
+    from zmesh.jobs.record import SEPARATE_STDERR
 
     jobs = _jobs(name)
     if detach:
@@ -160,10 +163,12 @@ def run(name: str, detach: bool, **order: Any) -> None:
         if signal.getsignal(number) != signal.SIG_IGN:  # as below `nohup`
             signal.signal(number, _end)
     job_id = new_id()  # known before it is submitted, so that it can be stopped at any moment
+    # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
+    separate = not os.path.sameopenfile(1, 2)
     try:
-        _submit(jobs, job_id=job_id, **order)
+        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR: "1"} if separate else {}, **order)
         click.echo(f"zmesh: this is job {job_id}; Ctrl-C stops it", err=True)
-        _print(jobs, job_id, follow=True)
+        _print(jobs, job_id, follow=True, separate=separate)
         code = _code_of(jobs.wait(job_id))
     except NodeDiedError:
         text = f"the node of this host died, and other hosts know the job: there, `zmesh job logs -f {job_id}` goes on"

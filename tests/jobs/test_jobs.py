@@ -120,3 +120,21 @@ def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_p
     assert len(client.list_jobs()) == 4
     large = client.submit_job(entrypoint="true", entrypoint_num_cpus=9)
     assert until(lambda: "no host has more than 1" in client.get_job_info(large).message)
+
+
+def test_run_keeps_stderr_out_of_a_pipeline(nodes: Nodes) -> None:  # noqa: F811
+    node = nodes.start().name
+    command = "echo early >&2; seq 200000; for n in 1 2 3; do echo e$n > /dev/stderr; echo o$n; done; exit 3"
+    done = subprocess.run([*ZMESH, "run", "--node", node, command], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 3
+    assert done.stdout.split() == [*map(str, range(1, 200001)), "o1", "o2", "o3"]
+    announcement, *errors = done.stderr.splitlines()
+    assert errors == ["early", "e1", "e2", "e3"]
+    log = told("job", "logs", announcement.split()[4].rstrip(";"), "--node", node)
+    assert len(log) == len(done.stdout) + len("early e1 e2 e3 ")
+
+
+def test_run_keeps_the_order_of_streams_that_go_to_one_place(nodes: Nodes) -> None:  # noqa: F811
+    command = [*ZMESH, "run", "--node", nodes.start().name, "echo 1 >&2; echo 2; echo 3 >&2; echo 4"]
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=120)
+    assert output.splitlines()[1:] == ["1", "2", "3", "4"]

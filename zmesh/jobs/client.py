@@ -12,6 +12,7 @@ from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 from zmesh.jobs.keeper import find_keeper, keeper_on
 from zmesh.jobs.record import COPIES, PENDING, Order, Record, merged, ranked
 from zmesh.jobs.shelf import Shelf
+from zmesh.jobs.streams import STDOUT
 from zmesh.options import environments as envs
 from zmesh.options.limits import check_whole, is_amount, is_text
 
@@ -133,6 +134,20 @@ class Jobs:
         Args:
             tell: called with the reason if the job waits for long, and with each other one.
         """
+        return (data for _, data in self._parts(job_id, self._read, follow, tell))
+
+    def streams(self, job_id: str, tell: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
+        """Yield (STDOUT or STDERR, bytes) until the end of a job that has SEPARATE_STDERR in its metadata.
+
+        Raises:
+            MeshError: the job has ended, and the rest of its output is lost with its host.
+        """
+        return self._parts(job_id, self._read_streams, True, tell)
+
+    def _parts(
+        self, job_id: str, read: Callable[[Record, int], list[tuple[int, bytes]]], follow: bool,
+        tell: Callable[[str], None],
+    ) -> Iterator[tuple[int, bytes]]:  # fmt: skip
         attempt, place, told = -1, 0, ""
         while True:
             record = self.find(job_id)
@@ -141,9 +156,9 @@ class Jobs:
                 tell(told)
             if record.attempt != attempt:
                 attempt, place = record.attempt, 0
-            while data := self._read(record, place):
-                place += len(data)
-                yield data
+            while record.state != PENDING and (parts := read(record, place)):
+                place += sum(len(data) for _, data in parts)
+                yield from parts
             if record.over or not follow:
                 return
             time.sleep(LOOK_S)
@@ -157,16 +172,28 @@ class Jobs:
                 return record
             time.sleep(LOOK_S)
 
-    def _read(self, record: Record, place: int) -> bytes:
-        """Return some of the output from a byte on."""
-        if record.state == PENDING:
-            return b""
-        run = record.job_id, record.attempt
-        found = self._asked(record.node, "read", run, place) if record.node in self._living() else None
+    def _read(self, record: Record, place: int) -> list[tuple[int, bytes]]:
+        """Return some of the output from a byte on, all as stdout."""
+        found = self._ask_for_log(record, "read", place)
         if not isinstance(found, bytes):
             first = record.written - len(record.output)
-            return record.output[max(0, place - first) :]
-        return found
+            found = record.output[max(0, place - first) :]
+        return [(STDOUT, found)] if found else []
+
+    def _read_streams(self, record: Record, place: int) -> list[tuple[int, bytes]]:
+        found = self._ask_for_log(record, "read_streams", place)
+        if isinstance(found, list):
+            return found
+        if record.over and record.written > place:  # the record's copy does not tell the streams apart
+            raise MeshError(
+                f"the output of job {record.job_id} is incomplete, as its host does not answer: "
+                f"`zmesh job logs {record.job_id}` shows its end"
+            )
+        return []
+
+    def _ask_for_log(self, record: Record, method: str, place: int) -> Any:
+        run = record.job_id, record.attempt
+        return self._asked(record.node, method, run, place) if record.node in self._living() else None
 
     @staticmethod
     def _wake() -> None:

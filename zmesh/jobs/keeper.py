@@ -19,6 +19,7 @@ from typing import Any
 
 from zmesh import actor, api, cluster
 from zmesh.exceptions import ActorNotFoundError, MeshError
+from zmesh.jobs import streams
 from zmesh.jobs.ledger import Answer, Ledger, Member, Run
 from zmesh.jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, told
 from zmesh.jobs.runner import NoStore, Runner
@@ -115,6 +116,11 @@ class Keeper:
                 return file.read(READ_BYTES_MAX)
         except FileNotFoundError:
             return None
+
+    def read_streams(self, run: Run, start: int) -> list[tuple[int, bytes]] | None:
+        """Return the same as `read`, as a list of (stream, bytes)."""
+        data = self.read(run, start)
+        return None if data is None else streams.split(self._log(run), start, data)
 
     def _log(self, run: Run) -> str:
         return os.path.join(self._logs, f"{run[0]}.{run[1]}")

@@ -8,6 +8,7 @@ from typing import Any
 PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"
 COPIES = 3  # hosts that have the record of a job
 TAIL_BYTES = 2000  # of the last output, for those that watch
+SEPARATE_STDERR = "zmesh.separate_stderr"  # key of metadata: note which parts of the log came from stderr
 OUTPUT_BYTES_MAX = 64 * 1024  # of the last output, which travels with the record
 
 # How far a job is: what is further on is true, whichever host says it. That a command has ended is known for certain;

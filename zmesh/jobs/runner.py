@@ -12,7 +12,8 @@ import tempfile
 import zipfile
 
 from zmesh import _linux, api
-from zmesh.jobs.record import Order
+from zmesh.jobs import streams
+from zmesh.jobs.record import SEPARATE_STDERR, Order
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
@@ -41,6 +42,8 @@ class Runner:
     def __init__(self) -> None:
         self._pid = 0
         self._ended = -1  # descriptor that is readable once the command has ended
+        self._log = ""
+        self._pipes: list[int] = []  # from its stdout and stderr, if they are kept apart
 
     def begin(self, order: Order, node: str, name: str, log: str) -> int:
         """Start the command, and return its process ID.
@@ -74,6 +77,12 @@ class Runner:
         os.chdir(directory)
         environment["PWD"] = directory
         out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        err = os.dup(out)
+        if SEPARATE_STDERR in order.metadata:
+            os.close(out)
+            os.close(err)
+            (from_out, out), (from_err, err) = os.pipe(), os.pipe()
+            self._log, self._pipes = log, [from_out, from_err]
         self._pid = os.posix_spawn(
             "/bin/sh",
             ["sh", "-c", order.command],
@@ -81,20 +90,28 @@ class Runner:
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
                 (os.POSIX_SPAWN_DUP2, out, 1),
-                (os.POSIX_SPAWN_DUP2, out, 2),
+                (os.POSIX_SPAWN_DUP2, err, 2),
             ],
             setpgroup=0,
             setsigmask=[],
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGXFSZ, signal.SIGUSR1],
         )
         os.close(out)
+        os.close(err)
         self._ended = _linux.pidfd_open(self._pid)
         return self._pid
 
     def wait(self) -> int:
         """Wait for the end of the command, and return its exit code; 128 and the number of the signal that ended it."""
+        lost_output = False
+        if self._pipes:
+            try:
+                streams.copy_to_log(self._pipes, self._log, self._ended)
+            except OSError:  # the disk is full
+                lost_output = True
+                self.stop()
         select.select([self._ended], [], [])
-        code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
+        code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
         return code if code >= 0 else 128 - code
 
     def lend(self, ended: list[ObjectRef[int]]) -> None:
