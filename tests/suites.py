@@ -49,10 +49,10 @@ GUIDE = "tests/test_docs.py::test_a_guide_prints_what_it_shows"
 SAMPLES = {
     # The README's test line: something of every area, in about a minute.
     "smoke": (
-        "tests/wire/test_codec.py",
+        "tests/wire/test_checks.py",
         "tests/core/roles/test_node.py",
         "tests/core/tasks/",
-        "tests/sim/test_scenarios.py",
+        "tests/sim/test_streams.py",
         "tests/runtime/values/test_serialization.py",
         "tests/mesh/test_map.py",
         "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
@@ -72,7 +72,7 @@ SAMPLES = {
     "core": (
         "tests/test_dataclass.py",
         "tests/wire/test_codec.py",
-        "tests/sim/test_scenarios.py",
+        "tests/sim/test_streams.py",
         "tests/runtime/network/test_mesh_sockets.py",
         "tests/runtime/store/test_client.py",
         "tests/runtime/values/",
