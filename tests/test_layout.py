@@ -71,6 +71,7 @@ RANKS = (
     "zmesh.progress_bar",
     "zmesh.parallel_map",
     "zmesh.executor_map",
+    "zmesh.executor_callables",
     "zmesh.executor",
     "zmesh.runtime_context",
     "zmesh.dashboard_process",
@@ -122,7 +123,10 @@ MAY_IMPORT = {  # {package: the only packages it may import}
         *(*PUBLIC, "zmesh.runtime.host.processes", "zmesh.runtime.host.time_slices", "zmesh.runtime.program.preload"),
         *("zmesh.runtime.values.serialization", "zmesh.serve"),
     ),
-    "zmesh.tune": (*PUBLIC, "zmesh.runs", "zmesh.tune"),
+    "zmesh.tune": (
+        *(*PUBLIC, "zmesh.runs", "zmesh.tune"),
+        *("zmesh.runtime.program.generators", "zmesh.runtime.values.definitions"),  # each trial starts afresh
+    ),
     "zmesh.train": (*PUBLIC, "zmesh.runs", "zmesh.tune", "zmesh.train"),
     "zmesh.air": ("zmesh.air", "zmesh.runs", "zmesh.train"),
     "zmesh.data": (*PUBLIC, "zmesh.data", "zmesh.train.torch"),

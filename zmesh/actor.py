@@ -249,8 +249,7 @@ class ActorClass(Generic[C]):
             "lent": lent,
             "name": options.name or "",
         }
-        before = self._spec if self._session is session else None
-        self._spec = session.tasks.register(
+        self._spec, self._excerpt = session.tasks.register(
             (self._cls, self._description, actor_options.saved(options, self._cls, session.actors.namespace)),
             self._description.name,
             shapes[0],
@@ -271,11 +270,9 @@ class ActorClass(Generic[C]):
                 captured and captured["id"],
                 environment and environment["id"],
             ),
+            self._excerpt,
         )
-        if before not in (None, self._spec):
-            session.tasks.retire(self._excerpt)
         self._captured = session.tasks.captured(self._spec)
-        self._excerpt = session.tasks.excerpt_of(self._spec)
         self._session = session
         self._group = captured
 
@@ -498,7 +495,7 @@ class ActorMethod:
             sent["retry"] = True
         classes = () if isinstance(retry, bool) else retry
         key = (told.name, self._name, options, told.max_task_retries, returns)
-        spec = session.tasks.register(
+        spec, _ = session.tasks.register(
             None,
             options.name or f"{told.name}.{self._name}",
             {},

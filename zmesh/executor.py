@@ -6,7 +6,6 @@ of them takes long, those that have not started are taken back, so no call waits
 """
 
 import contextlib
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
@@ -22,10 +21,12 @@ from zmesh import api
 from zmesh.actor import kill
 from zmesh.cluster import cluster_resources
 from zmesh.exceptions import ActorError, ConfigError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
+from zmesh.executor_callables import Captured, Capturer, Pickled, Rest, Restorer
 from zmesh.executor_map import Item, Outcome, call_each, chunks_of, flat, results_of
 from zmesh.object_ref import ObjectRef
 from zmesh.options.limits import check_whole
 from zmesh.remote_function import remote
+from zmesh.runtime.values import by_value, pool_globals
 
 AHEAD_MAX = 256  # the most calls that a worker gets at once
 STALL_S = 0.05  # if its calls take longer than this, those that have not started are taken back, and it gets fewer
@@ -44,31 +45,37 @@ class _Exit(Exception):
 
 
 class Worker:
-    """The actor. It keeps the last function, which is sent only when another is called."""
+    """The actor. It keeps the last callable, which is sent only when it has changed or another is called."""
 
     def __init__(self, authkey: bytes, initial: "list[ObjectRef[Any]]") -> None:
-        from zmesh.runtime.values import main_module
-
         process.current_process().authkey = authkey  # it opens the queues and dicts of the program's managers
         self._number = 0
-        self._function: Callable[..., Any] | None = None
+        self._restorer = Restorer()
+        pool_globals.start()
         for initializer, initargs in api.get(initial):  # not before, as there may be such queues in it
-            initializer(*initargs)
-            main_module.keep_globals(initializer)
+            pool_globals.run_initializer(initializer, initargs)
 
     def call(self, number: int, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the function with this number, which was sent before. Refs arrive as values."""
-        if number != self._number or self._function is None:
+        """Call the callable with this number, which was sent before. Refs arrive as values."""
+        if number != self._number:
             raise ConfigError("the worker could not unpickle the function: an earlier call of it raised the error")
         try:
-            return self._function(*args, **kwargs)
+            return self._restorer.restore()(*args, **kwargs)
         except SystemExit as error:
             raise _Exit(error.code) from error
 
-    def call_with(self, number: int, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Do the same with keywords. Keep the function if it was sent."""
-        if function is not None:
-            self._number, self._function = number, function
+    def call_with(
+        self,
+        number: int,
+        sent: tuple[Pickled | None, Rest] | None,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        """Do the same with keywords. Keep the callable if it was sent."""
+        if sent is not None:
+            self._number = 0
+            self._restorer.receive(*sent)
+            self._number = number
         values = {name: value_of(one) for name, one in kwargs.items()}
         return self.call(number, *[value_of(one) for one in args], **values)
 
@@ -85,7 +92,7 @@ class _Call:
 
     def __init__(
         self,
-        function: Callable[..., Any],
+        function: Captured,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         future: "Outcome[Any]",
@@ -102,10 +109,6 @@ class _Call:
         return self.taken
 
 
-def _nothing() -> None:
-    """Stand for a weak reference to nothing."""
-
-
 class _Line:
     """What one worker was sent. Used by one thread at a time.
 
@@ -120,9 +123,8 @@ class _Line:
         self._call: Callable[..., ObjectRef[Any]]  # of the actor
         self._call_with: Callable[..., ObjectRef[Any]]
         self._number = 0
-        # The function that the worker has. Weak, as `submit(object.method)` must not keep the object.
-        self._function: Callable[[], Any] = _nothing
-        self._brought = 0  # id of the ref of the call that brought the function
+        self._function: Captured | None = None  # what the worker has
+        self._code: Pickled | None = None  # the code that it is known to have loaded
         self._calls_left = AHEAD_MAX if calls_max is None else calls_max
         self._limited = calls_max is not None
         self.ahead = 1  # number of calls to send at once; 0 if the worker has had all that it may get
@@ -141,22 +143,33 @@ class _Line:
             self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
         if self._killed:
             kill(self._actor)
-        known = call.function is self._function()
-        if known and not call.kwargs:  # arguments side by side are packed 10 times as fast
-            return self._call(self._number, *call.args)
-        if known:
+        function = call.function
+        if function is self._function:
+            if not call.kwargs:  # arguments side by side are packed 10 times as fast
+                return self._call(self._number, *call.args)
             return self._call_with(self._number, None, call.args, call.kwargs)
-        self._function = _nothing
+        if function.error is not None:
+            raise function.error
+        self._function = None
         self._number += 1
-        ref = self._call_with(self._number, call.function, call.args, call.kwargs)
-        self._brought = id(ref)
-        with contextlib.suppress(TypeError):  # not every callable can have weak references
-            self._function = weakref.ref(call.function)
+        if function.code is not self._code:
+            self._code = None
+        sent = None if function.code is self._code else function.code, function.rest
+        ref = self._call_with(self._number, sent, call.args, call.kwargs)
+        self._function = function
         return ref
+
+    def succeeded(self) -> None:
+        """Note that all calls that were sent have returned: the worker has loaded the code of the last one."""
+        self._code = None if self._function is None else self._function.code
+
+    def failed(self) -> None:
+        """Note that a call has failed or is late, so the worker may never read the callable that it brought."""
+        self._function = None
 
     def send_all(self, calls: list[_Call]) -> "list[ObjectRef[Any]]":
         """Send calls in one message if the worker has their function and all can be sent; else return []."""
-        known = self._function()
+        known = self._function
         if self._killed or any(call.function is not known or call.kwargs for call in calls):
             return []
         try:
@@ -178,11 +191,6 @@ class _Line:
             self._calls_left -= calls
         self.ahead = max(1, calls // 2) if seconds > STALL_S else max(self.ahead, min(4 * calls, AHEAD_MAX))
         self.ahead = min(self.ahead, self._calls_left)
-
-    def took_back(self, ref: "ObjectRef[Any]") -> None:
-        """Note that a call was taken back, maybe with the function."""
-        if id(ref) == self._brought:
-            self._function = _nothing
 
 
 class Executor(futures.Executor):
@@ -225,7 +233,9 @@ class Executor(futures.Executor):
         if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
         self._max_workers = max_workers  # dask reads this name
-        initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
+        with by_value.for_pool():
+            initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
+        self._capturer = Capturer()
         self._initial = bytes(process.current_process().authkey), initial
         self._calls_max = max_tasks_per_child
         make: Any = remote(Worker)
@@ -250,7 +260,7 @@ class Executor(futures.Executor):
             BrokenProcessPool: the initializer has failed.
         """
         future: futures.Future[R] = futures.Future()
-        self._add(_Call(fn, args, kwargs, future))
+        self._add(_Call(self._capturer.capture(fn), args, kwargs, future))
         return future
 
     def _add(self, call: _Call) -> None:
@@ -308,9 +318,10 @@ class Executor(futures.Executor):
             yield from (self.submit(function, *args) for args in items)
             return
         told: SimpleQueue[None] = SimpleQueue()
+        captured = self._capturer.capture(function)
         for args in items:
             item: Item[R] = Item(told)
-            self._add(_Call(function, args, _NO_KEYWORDS, item))
+            self._add(_Call(captured, args, _NO_KEYWORDS, item))
             yield item
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -323,6 +334,7 @@ class Executor(futures.Executor):
         with self._changed:
             self._closed = True
             self._idle.clear()
+            self._capturer.clear()
             dropped = [call for call in self._calls if not call.taken] if cancel_futures else []
             if cancel_futures:
                 self._calls = deque(call for call in self._calls if call.taken)
@@ -398,15 +410,18 @@ class Executor(futures.Executor):
         sent: dict[int, _Call] = {}  # {id of a ref: its call}
         lives = True
         try:
-            refs = self._send(line, calls, sent)
+            with by_value.for_pool():
+                refs = self._send(line, calls, sent)
             if self._settle_all(refs, sent):
                 refs = []
+                line.succeeded()
+            else:
+                line.failed()
             late: list[ObjectRef[Any]] = []
             if len(refs) > 1:
                 refs, late = api.wait(refs, num_returns=len(refs), timeout=max(0.0, began + STALL_S - monotonic()))
                 for ref in reversed(late[1:]):  # the first is running, which does not interrupt it
                     api.cancel(ref)
-                    line.took_back(ref)
             taken_back = {id(ref) for ref in late[1:]}
             for ref in chain(refs, api.as_completed(late)):
                 lives = self._settle(line, sent.pop(id(ref)), ref, taken_back) and lives

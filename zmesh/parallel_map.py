@@ -1,6 +1,5 @@
 """`map` and `map_unordered`: many small calls in few tasks, over an input of any length, in bounded memory."""
 
-import builtins
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -33,7 +32,8 @@ def _run_chunk(function: Callable[..., Any], items: list[Any]) -> tuple[float, l
     started = perf_counter()
     results: list[Any] = []
     try:
-        results.extend(builtins.map(function, items))  # on an error `results` keeps what came before it
+        for item in items:  # not `map`, which would take a StopIteration of the function for the end
+            results.append(function(item))  # noqa: PERF401  # on an error `results` keeps what came before it
     except Exception as error:
         import os
         import reprlib

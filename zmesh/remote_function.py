@@ -169,8 +169,7 @@ class RemoteFunction(Generic[P, T]):
             sent["env"] = environment
             constraint = {f"{ENVIRONMENT}{environment['id']}": 1}  # a worker serves one environment only
             shapes = [shape | constraint for shape in shapes]
-        before = self._spec if self._session is session else None
-        self._spec = session.tasks.register(
+        self._spec, self._excerpt = session.tasks.register(
             self._function,
             name,
             shapes[0],
@@ -185,11 +184,9 @@ class RemoteFunction(Generic[P, T]):
                 "retry_classes": () if isinstance(retry, bool) else tuple(retry),
             },
             (opts.key(options), captured and captured["id"], environment and environment["id"]),
+            self._excerpt,
         )
-        if before not in (None, self._spec):
-            session.tasks.retire(self._excerpt)
         self._captured = session.tasks.captured(self._spec)
-        self._excerpt = session.tasks.excerpt_of(self._spec)
         self._session = session
         self._group = captured
 

@@ -33,6 +33,8 @@ _ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
 # Never remove an entry: format 1 names the old paths, and later formats name the aliases.
 MODULES = {
     "code": ("zmesh.runtime.values.by_value",),
+    "code-classes": ("zmesh.runtime.values.classes",),
+    "code-reducers": ("zmesh.runtime.values.reducers",),
     "code-edits": ("zmesh.runtime.values.edits",),
     "code-main": ("zmesh.runtime.values.main_module",),
     "code-modules": ("zmesh.runtime.values.modules",),

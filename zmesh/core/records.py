@@ -110,16 +110,16 @@ def shape_key(shape: Shape) -> ShapeKey:
 class Spec:
     """One function with one set of options, as a client calls it; sent to each thief once.
 
-    `peak_s` is the decayed maximum of its run time in seconds, None before the first result. `excerpt` is what of the
-    program goes with the function, or None.
+    `peak_s` is the decayed maximum of its run time in seconds, None before the first result. `defined` has the
+    functions and classes of the script that travel with the function, by name.
     """
 
     __slots__ = (
         "__weakref__",
         "alone",
         "blob",
+        "defined",
         "digest",
-        "excerpt",
         "fallbacks",
         "held",
         "host",
@@ -180,7 +180,7 @@ class Spec:
         self.made_at = made_at  # file:line of its first call
         self.stores = False  # it gave a large result: where its calls are made is of interest
         self.held = held  # entries of refs the function captured: each call holds them, as it does its arguments'
-        self.excerpt: Any = None
+        self.defined: dict[str, Any] = {}
         self.modules: list[str] = []  # heavy ones that the function refers to
         self.turns = Turns(self) if SPREAD in shape else None  # of the hosts, if its calls are to be spread
         self.plain = num_returns == 1 and self.turns is None  # a call without inputs is queued, and that is all

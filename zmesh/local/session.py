@@ -217,9 +217,16 @@ class LocalTasks(Tasks):
         self.loaded: dict[bytes, tuple[Any, Any]] = {}  # {digest: (function, classes to retry)}
 
     def register(
-        self, function: Any, name: str, shape: dict[str, int], num_returns: int, options: dict[str, Any], key: Any
-    ) -> Spec:
-        """Keep the function itself."""
+        self,
+        function: Any,
+        name: str,
+        shape: dict[str, int],
+        num_returns: int,
+        options: dict[str, Any],
+        key: Any,
+        previous: Any = None,
+    ) -> tuple[Spec, None]:
+        """Keep the function itself. There is no excerpt, as nothing is pickled."""
         digest = len(self.loaded).to_bytes(16, "big")
         self.loaded[digest] = function, options.pop("retry_classes", ())
         sent = options.setdefault("options", {})
@@ -227,13 +234,8 @@ class LocalTasks(Tasks):
             sent.setdefault("backpressure", AHEAD_MAX)
         for one in (shape, *options.get("fallbacks", ())):
             self._session.mesh.node.resources.grow(one)
-        return self._core.new_spec(self._session.job, name, shape, num_returns=num_returns, digest=digest, **options)
-
-    def excerpt_of(self, spec: Spec) -> Any:
-        """Return None, as nothing is pickled."""
-
-    def retire(self, excerpt: Any) -> None:
-        """Do nothing."""
+        spec = self._core.new_spec(self._session.job, name, shape, num_returns=num_returns, digest=digest, **options)
+        return spec, None
 
 
 class LocalDetached(Detached):

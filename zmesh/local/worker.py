@@ -145,7 +145,7 @@ class LocalWorker(Worker):
         return LATER
 
     def _load(self, spec: WorkSpec) -> Loaded:
-        return (*self._program.tasks.loaded[spec.digest], {})
+        return (*self._program.tasks.loaded[spec.digest], None)
 
     def _give(self, running: Running, inside: list[Any]) -> list[bytes]:
         """Keep the refs inside a result until the program has read it. They are refs of the program itself."""

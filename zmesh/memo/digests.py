@@ -63,6 +63,8 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         """Return what stands for a value: the value itself for most."""
         if isinstance(value, ObjectRef):
             return "ref", self._of_ref(value)
+        if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
+            return "module", value.__name__
         if isinstance(value, functools._lru_cache_wrapper) or type(value).__module__ in _WRAPPERS:
             wrapped = vars(value).get("__wrapped__") if hasattr(value, "__dict__") else None
             if wrapped is not None:  # it is no handle of an actor

@@ -128,7 +128,10 @@ class IMapIterator:
         except (queue.Empty, TimeoutError):
             raise PoolTimeoutError from None
         future, self._head = self._head, None
-        return future.result()
+        try:
+            return future.result()
+        except StopIteration as error:  # it would end the caller's loop, and drop the remaining results
+            raise RuntimeError("the function raised StopIteration") from error
 
     def __next__(self) -> Any:
         return self.next()
@@ -295,7 +298,8 @@ class Pool:
         self._check_running()
         items = list(iterable)
         size = chunksize or -(-len(items) // (4 * self._executor._max_workers)) or 1
-        futures = [self._executor.submit(each, chunk) for chunk in chunks_of(items, size)]
+        captured: Any = self._executor._capturer.capture(each)
+        futures = [self._executor.submit(captured, chunk) for chunk in chunks_of(items, size)]
         return AsyncResult(futures, _chained, callback, error_callback)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
@@ -311,12 +315,9 @@ class Pool:
     ) -> Iterator[Any]:
         self._check_running()
         check_whole("chunksize", chunksize)
-        if chunksize == 1:
-            feed = _Feed(lambda item: self._executor.submit(func, item), iterable, ordered=ordered)
-        else:
-            each = partial(_each, func)
-            chunks = chunks_of(iterable, chunksize)
-            feed = _Feed(lambda chunk: self._executor.submit(each, chunk), chunks, ordered=ordered)
+        captured: Any = self._executor._capturer.capture(func if chunksize == 1 else partial(_each, func))
+        items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
+        feed = _Feed(partial(self._executor.submit, captured), items, ordered=ordered)
         self._feeds = [one for one in self._feeds if one.thread.is_alive()] + [feed]
         return feed.results if chunksize == 1 else (one for chunk in feed.results for one in chunk)
 

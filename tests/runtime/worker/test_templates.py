@@ -137,3 +137,34 @@ def test_zmesh_itself_needs_no_branch_when_it_is_installed(monkeypatch: pytest.M
 def test_a_wrong_name_is_refused_at_once(names: Any) -> None:
     with pytest.raises(ConfigError, match="preload"):
         zmesh.init(preload=names)
+
+
+def test_generators_that_an_import_leaves_unseeded_differ_in_each_worker(package):
+    imported = package(
+        "zdraws",
+        """
+        import random, numpy
+        unseeded = [random.Random(), numpy.random.default_rng(), numpy.random.RandomState()]
+        seeded = [random.Random(1), numpy.random.default_rng(1), numpy.random.RandomState(1), random.Random()]
+        seeded[-1].seed(1)
+        """,
+    )
+    zmesh.init(num_cpus=3, preload=["zdraws"])
+    found = together(lambda: [one.random() for one in sys.modules["zdraws"].unseeded + sys.modules["zdraws"].seeded])
+    assert [len(set(draws)) for draws in zip(*[draws for _, draws in found], strict=True)] == [3, 3, 3, 1, 1, 1, 1]
+    assert len(imported()) == 1
+
+
+@pytest.mark.parametrize("draw", ["uuid.uuid4()", "secrets.token_hex()"])
+def test_a_package_that_draws_an_id_is_imported_by_each_worker(package, draw):
+    package("zids", f"import secrets, uuid\nID = {draw}")
+    zmesh.init(num_cpus=3, preload=["zids"])
+    assert len({one for _, one in together(lambda: __import__("zids").ID)}) == 3
+
+
+def test_an_import_sees_the_gpus_of_its_worker(package):
+    package("zgpus", "GPUS = os.environ.get('CUDA_VISIBLE_DEVICES')")
+    zmesh.init(num_cpus=1, num_gpus=1, preload=["zgpus"])
+    look = zmesh.remote(lambda: (__import__("zgpus").GPUS, os.environ["CUDA_VISIBLE_DEVICES"]))
+    found = [zmesh.get(look.options(num_gpus=gpus).remote()) for gpus in (0, 1, 0)]
+    assert found == [("", ""), ("0", "0"), ("", "")]

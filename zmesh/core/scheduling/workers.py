@@ -102,6 +102,8 @@ def template_of(
         config: of the job; its "preload" are the modules that the program named.
         preload: modules that all workers of the node have.
     """
+    if demand is not None and demand.hardware[1]:  # it has GPUs, and an import may read which ones
+        return None
     named = config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
     modules = list(dict.fromkeys(name for name in wanted if type(name) is str))

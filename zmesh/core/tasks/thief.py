@@ -165,6 +165,10 @@ class ThiefHalf:
             if all(spec.digest != gone.digest for spec in self._specs.values()):
                 self._forgotten.append(gone)
 
+    def digests(self) -> dict[bytes, None]:
+        """Return the digests of the functions that the current victim has sent and not forgotten."""
+        return dict.fromkeys(spec.digest for spec in self._specs.values())
+
     def take_forgotten(self) -> list[WorkSpec]:
         """Return the functions that the victim has forgotten since the last call."""
         gone, self._forgotten = self._forgotten, []

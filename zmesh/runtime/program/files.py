@@ -171,3 +171,8 @@ def is_trusted(path: str, owner: int) -> bool:
     except OSError:
         pass
     return False
+
+
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to an installed package."""
+    return f"{os.sep}site-packages{os.sep}" in path or f"{os.sep}dist-packages{os.sep}" in path

@@ -15,14 +15,14 @@ from collections.abc import Iterable
 from types import FunctionType, ModuleType
 from typing import Any
 
-from zmesh.runtime.program.files import ProgramFiles
+from zmesh.runtime.program import generators
+from zmesh.runtime.program.files import ProgramFiles, is_installed
 
 HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes milliseconds, which is not worth a process
 MODULES_MAX = 64  # heavy packages that a program reports for one function
 # Threads that forks can do without. The first removes files with which polars extends memory. The second returns freed
 # memory of Arrow, which pandas and scikit-learn import: in a fork jemalloc does that when it is called.
 MAY_BE_MISSING = ("polars-ooc-clea", "jemalloc_bg_thd")
-_INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
 # In the program.
@@ -50,7 +50,7 @@ def heavy_modules(values: Iterable[Any]) -> list[str]:
         package = name.partition(".")[0]
         if package == "zmesh":  # the forkserver has it
             continue
-        if any(part in path for part in _INSTALLED):
+        if is_installed(path):
             if package not in found and _is_heavy(package):
                 found[package] = None
         elif path and package not in sys.stdlib_module_names and package != "__main__":
@@ -69,8 +69,9 @@ def _is_heavy(package: str) -> bool:
 def import_ahead(order: dict[str, Any]) -> bool:
     """Import modules for the workers of a job, and return whether workers may be forked from this process.
 
-    They may not if a thread still runs that would be missing in the forks, or if a descriptor was left open, as two
-    processes must not share a connection or device. Failed imports are ignored here: the worker raises the error.
+    They may not if a thread still runs that would be missing in the forks, if a descriptor was left open, as two
+    processes must not share a connection or device, or if a package has drawn an ID that should be unique. Failed
+    imports are ignored here: the worker raises the error.
 
     Args:
         order: {"modules": names, "cpus": of each worker, "config": what `program_place` returned, or {}}.
@@ -79,12 +80,14 @@ def import_ahead(order: dict[str, Any]) -> bool:
         ProgramFiles().take_over(order["config"])
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # as in its workers: those with GPUs import for themselves
     before = _descriptors()
-    for name in order["modules"]:
-        with contextlib.suppress(Exception, SystemExit):
-            importlib.import_module(name)
+    with generators.watching_imports() as with_ids:
+        for name in order["modules"]:
+            with contextlib.suppress(Exception, SystemExit):
+                importlib.import_module(name)
     gc.collect()
-    return _descriptors() == before and not _has_threads()
+    return not with_ids and _descriptors() == before and not _has_threads()
 
 
 def _descriptors() -> list[str]:
@@ -107,15 +110,3 @@ def _has_threads() -> bool:
         with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/comm") as file:  # it may have ended
             names.append(file.read().strip())
     return sum(name not in MAY_BE_MISSING for name in names) > 1
-
-
-# In a worker.
-
-
-def part_ways() -> None:
-    """Seed the random generators of numpy and torch in this fork. Python does the same for `random`."""
-    numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
-    if numpy_random is not None:
-        numpy_random.seed()
-    if torch is not None:
-        torch.default_generator.seed()

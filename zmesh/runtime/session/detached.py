@@ -145,7 +145,7 @@ class Detached:
         }
         call = (order, session.tasks.refs_of(inputs.deps), session.tasks.refs_of(inputs.held))
         options = {"options": {"method": "make"}, "max_retries": -1, "retry_classes": ()}
-        method = session.tasks.register(None, f"{NAME}.make", {}, 1, options, "make")
+        method, _ = session.tasks.register(None, f"{NAME}.make", {}, 1, options, "make")
         answer = session.actors.call(self._found(), NAME, method, call, {}, ordered=True, pending_max=0)
         ref, known, made = session.get([answer._entry], None)[0]
         with session.reactor.turn():
@@ -164,7 +164,7 @@ class Detached:
                 shape = self._here | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
                 plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
                 options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
-                spec = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, NAME)
+                spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, NAME)
                 self._owner = self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
             return self._owner
 

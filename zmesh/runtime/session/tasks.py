@@ -1,6 +1,7 @@
 """Register functions and submit calls of them. A function is pickled once for all its calls."""
 
 import threading
+import weakref
 from collections.abc import Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,9 @@ from zmesh.runtime.values import edits, serialization
 if TYPE_CHECKING:
     from zmesh.runtime.session.session import Session
 
+# Specs that are kept after their RemoteFunction, so that `f.options(...).remote()` does not send `f` again each time.
+RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
+
 
 class Tasks:
     """The functions and tasks of one session. Any thread."""
@@ -24,18 +28,33 @@ class Tasks:
     def __init__(self, session: "Session") -> None:
         self._session = session
         self._core, self._reactor = session.core, session.reactor
-        self._specs: dict[Any, Spec] = {}  # {(digest, options key): spec}
+        self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
+        self._recent: dict[Spec, None] = {}  # the last registered ones, oldest first
+        self._recent_bytes = 0
 
     def register(
-        self, function: Any, name: str, shape: dict[str, int], num_returns: int, options: dict[str, Any], key: Any
-    ) -> Spec:
-        """Register a function with its options, and return its spec: the same for the same content and options.
+        self,
+        function: Any,
+        name: str,
+        shape: dict[str, int],
+        num_returns: int,
+        options: dict[str, Any],
+        key: Any,
+        previous: edits.Excerpt | None = None,
+    ) -> tuple[Spec, edits.Excerpt | None]:
+        """Register a function with its options.
+
+        Args:
+            previous: the excerpt of its last registration.
+
+        Returns:
+            Its spec, which is the same for the same content and options, and the excerpt that detects changes.
 
         Raises:
             SerializationError: the function captures something that cannot be pickled.
         """
         session, environments = self._session, self._session.environments
-        excerpt = edits.Excerpt()
+        excerpt = edits.Excerpt(previous)
         blob, refs = serialization.dumps_function((function, options.pop("retry_classes", ())), name, excerpt)
         digest = blake2b(blob, digest_size=16).digest()
         held = [ref._entry for ref in refs]
@@ -62,10 +81,23 @@ class Tasks:
                     **options,
                 )
             spec.held = tuple(held)
-            spec.excerpt = excerpt
-            excerpt.key = full
+            spec.defined = excerpt.defined
             spec.modules = modules
-        return spec
+            self._keep(spec)
+        return spec, excerpt
+
+    def _keep(self, spec: Spec) -> None:
+        """Make a spec the most recent one, and drop the oldest ones beyond the limits. Under the lock."""
+        recent = self._recent
+        if spec in recent:
+            del recent[spec]
+        else:
+            self._recent_bytes += len(spec.blob)
+        recent[spec] = None
+        while len(recent) > RECENT_MAX or (self._recent_bytes > RECENT_BYTES_MAX and len(recent) > 1):
+            oldest = next(iter(recent))
+            del recent[oldest]
+            self._recent_bytes -= len(oldest.blob)
 
     def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
         """Return new refs of the objects to which a function refers, for the caller to keep with the function."""
@@ -77,17 +109,6 @@ class Tasks:
             for entry in entries:
                 entry.refs += 1
         return [ObjectRef(entry, self._session) for entry in entries]
-
-    def excerpt_of(self, spec: Spec) -> edits.Excerpt:
-        """Return what was pickled with a function, for its RemoteFunction. The session keeps less of it."""
-        excerpt: edits.Excerpt = spec.excerpt
-        spec.excerpt = excerpt.without_variables()
-        return excerpt
-
-    def retire(self, excerpt: edits.Excerpt) -> None:
-        """Forget an older version of a function that was pickled again, if its variables have changed since."""
-        if excerpt.outdated():
-            self._specs.pop(excerpt.key, None)
 
     def submit(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Submit one call, and return a ref, refs or a generator for its results: see `handles_of`. Does not wait.

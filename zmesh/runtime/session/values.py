@@ -6,7 +6,7 @@ value that this process borrowed is registered at its home node here, before the
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import repeat
 from time import monotonic
 from typing import TYPE_CHECKING, Any
@@ -83,13 +83,16 @@ class Values:
             with self._reactor.turn():
                 self._core.effects.append(fx.Warn(text))
 
-    def pack(self, value: Any, what: str, *, inline: bool = True) -> tuple[int, Any, list[Entry], int]:
+    def pack(
+        self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
+    ) -> tuple[int, Any, list[Entry], int]:
         """Return (status, value for the wire, entries of refs inside, size in a message in bytes).
 
         Args:
             inline: small values may travel in messages. If False, they go to shared memory too.
+            known: {name: function or class} that the reader has in `__main__`.
         """
-        packed = serialization.pack(value, what)
+        packed = serialization.pack(value, what, known)
         inside: list[Entry] = []
         if packed.refs:
             inside = [ref._entry for ref in packed.refs]
@@ -118,9 +121,8 @@ class Values:
         call = (args, kwargs)
         if kwargs or any(map(isinstance, args, repeat(ObjectRef))):
             call = (tuple(map(place, args)), {name: place(value) for name, value in kwargs.items()})
-        known = spec.excerpt and spec.excerpt.defined
         try:
-            packed = serialization.pack(call, f"arguments of {spec.name}", known)
+            packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined)
         except SerializationError as error:
             raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
         held: list[Entry] = []

@@ -1,53 +1,58 @@
 """Pickles functions and classes that workers cannot import: those of a script or notebook, lambdas, local ones.
 
-cloudpickle does most of it. This module adds: classes keep their slots, their full name and the attributes of enum
-members. Functions with a cache arrive with an empty one. A class that comes back to the program that defined it is the
-program's own class. Functions and classes of `__main__` have the same names in the worker (see main_module.py).
+cloudpickle does most of it. This module records what was captured (edits.py), completes classes (classes.py), and gives
+functions and classes of `__main__` the same names in the worker (definitions.py). Functions with a cache arrive with an
+empty one. docs/design/values.md explains how the parts implement the rule for the script's variables.
 
 Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
 """
 
-import copyreg
+import contextlib
 import functools
 import io
 import operator
 import pickle
-import re
-import struct
 import sys
+import threading
 import types
-import typing
-import weakref
-from collections.abc import Callable, Mapping
-from enum import Enum
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from zmesh._digest import blake2b
-from zmesh.runtime.values import main_module, modules
+from zmesh.runtime.values import classes, definitions, main_module, modules, pool_globals, reducers
+from zmesh.runtime.values.code_names import global_names, lists_subclasses
 from zmesh.runtime.values.edits import Excerpt
 from zmesh.runtime.values.errors import reduce_error
 
-_ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
-_Cached = type(functools.cache(len))
-
-_classes: "weakref.WeakValueDictionary[str, type[Any]]" = weakref.WeakValueDictionary()  # {ID in all processes: class}
-_filled: "weakref.WeakKeyDictionary[type[Any], bytes]" = weakref.WeakKeyDictionary()  # {class: digest of its capsule}
-_capsules: dict[int, "_Capsule"] = {}  # {id() of a function or class: its capsule}
-_opened: dict[bytes, Any] = {}  # {digest of a capsule that arrived: the function or class in it}
-_sent_modules: list[bytes] = []  # modules that are pickled by value
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
-_FIXED = (
-    bool, int, float, complex, str, bytes, type(None), type, Enum, types.ModuleType, types.FunctionType, _Cached,
-    types.BuiltinFunctionType, staticmethod, classmethod, property, functools.cached_property,
-    types.DynamicClassAttribute, types.MemberDescriptorType, types.GetSetDescriptorType,
-)  # fmt: skip
-
+_Cached = type(functools.cache(len))
 _EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
-_PANDAS = {"query", "eval"}  # methods that take names of variables in a text
-_VARIABLE = r"(?<!\w)@([^\W\d]\w*)"
+_NOTHING_KNOWN: Mapping[str, Any] = {}
 
-_made: "weakref.WeakSet[type[Any]]" = weakref.WeakSet()  # classes that another process has defined
+_capsules: dict[tuple[int, bool], "_Capsule"] = {}  # {(id() of a function or class, for a pool): its capsule}
+_opened: dict[bytes, tuple[Any, definitions.Definitions]] = {}  # {digest of a capsule that arrived: what was in it}
+_sent_modules: list[bytes] = []  # modules that are pickled by value
+
+# Names under which stored pickles refer to these functions.
+_make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
+
+
+class _Destination(threading.local):
+    is_pool = False
+
+
+_destination = _Destination()
+
+
+@contextlib.contextmanager
+def for_pool() -> Iterator[None]:
+    """Have this thread pickle for the workers of an Executor: see pool_globals.py."""
+    before, _destination.is_pool = _destination.is_pool, True
+    try:
+        yield
+    finally:
+        _destination.is_pool = before
 
 
 def dumps(
@@ -61,17 +66,46 @@ def dumps(
 
     Args:
         known: {name: function or class of `__main__`} that the reader has already under this name.
-        excerpt: is filled with the globals of the script that are pickled with the value.
+        excerpt: is filled with the variables of the script that are pickled with the value.
         reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
     """
-    pickler = _pickler()
+    given = buffer_callback is not None, known, excerpt, reducer
+    data, buffers, pickler = _dump(_Pickler, value, *given)
+    if pickler.lists_subclasses:
+        subclasses = _subclasses_of(pickler.classes, excerpt)
+        if subclasses:
+            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *given)
+    for buffer in buffers:
+        buffer_callback(buffer)
+    return data
+
+
+def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
+    """Pickle a value without the functions and classes that travel by value, and return these. See `join`."""
+    data, buffers, pickler = _dump(_Splitter, value, True)
+    for buffer in buffers:
+        buffer_callback(buffer)
+    return data, pickler.left_out
+
+
+@contextlib.contextmanager
+def join(left_out: list[Any]) -> Iterator[None]:
+    """Let this thread unpickle what `split` returned."""
+    before, _joining.left_out = _joining.left_out, left_out
+    try:
+        yield
+    finally:
+        _joining.left_out = before
+
+
+def _dump(kind: type, value: Any, out_of_band: bool, *given: Any) -> tuple[bytes, list[Any], Any]:
     if len(modules.unimportable()) > len(_sent_modules):
         _send_modules()
+    buffers: list[Any] = []
     with io.BytesIO() as file:
-        pickler(file, buffer_callback, {} if known is None else known, excerpt, reducer).dump(value)
-        if excerpt is not None:
-            excerpt.complete()
-        return file.getvalue()
+        pickler = _with_cloudpickle(kind)(file, buffers.append if out_of_band else None, *given)
+        pickler.dump(value)
+        return file.getvalue(), buffers, pickler
 
 
 def _send_modules() -> None:
@@ -84,78 +118,175 @@ def _send_modules() -> None:
 
 
 @functools.cache
-def _pickler() -> Any:
-    """Return cloudpickle's pickler with more reducers. Its import takes 20 ms, and few processes need it."""
+def _with_cloudpickle(kind: type) -> Any:
+    """Return the pickler class. Importing cloudpickle takes 20 ms, and few processes need it."""
     import cloudpickle
 
-    reduce = cloudpickle.Pickler.reducer_override
-    table = cloudpickle.Pickler.dispatch_table
+    return type(kind.__name__, (kind, cloudpickle.Pickler), {})
 
-    def reduce_code(code: types.CodeType) -> Any:
-        """Keep the file name. cloudpickle 3.1.3 drops it, and tracebacks would show no source lines."""
-        make, fields, *rest = table[types.CodeType](code)
-        return (make, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
 
-    def reducer_override(self: Any, value: Any) -> Any:
-        if self.reducer is not None and (reduced := self.reducer(value)) is not NotImplemented:
+class _Pickler:
+    """The methods that are added to cloudpickle's pickler."""
+
+    def __init__(
+        self,
+        file: io.BytesIO,
+        buffer_callback: Any,
+        known: Mapping[str, Any] | None = None,
+        excerpt: Excerpt | None = None,
+        reducer: Callable[[Any], Any] | None = None,
+    ) -> None:
+        self.dispatch_table = reducers.table()
+        self._known = known or _NOTHING_KNOWN
+        self._excerpt = excerpt
+        self._reducer = reducer
+        self._is_for_pool = _destination.is_pool and reducer is None
+        self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
+        self._namespaces: dict[int, _Call] = {}  # {id() of globals: what stands for them in a pool}
+        self._versions: dict[int, tuple[Any, bytes]] = {}  # {id() of a variable's value: (value, version)}
+        self.classes: list[type[Any]] = []
+        self.lists_subclasses = False
+        super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
+
+    def reducer_override(self, value: Any) -> Any:
+        if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
             return reduced
         cls = type(value)
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
-            return reduce_error(value)
+            reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
+            return reduce_error(value) if reduced is NotImplemented else reduced
         name = getattr(value, "__qualname__", "")
-        if self.known.get(name) is value or _is_everywhere(value, name):
+        if self._known.get(name) is value or _is_everywhere(value, name):
             return NotImplemented  # pickle refers to it by name
-        if self.excerpt is None and self.reducer is None and not (self.shares and cls is types.FunctionType):
+        if issubclass(cls, type):
+            self.classes.append(value)
+            parametrized = classes.reduce_parametrized(value)
+            if parametrized is not None:
+                return parametrized
+        return self._reduce_definition(value, name)
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        shares = self._shares and type(value) is types.FunctionType
+        if self._excerpt is None and self._reducer is None and not shares:
             capsule = _wrapped(value, name)
             if capsule is not None:
                 return _open, capsule
-        reduced = _reduce_cached(value) if cls is _Cached else reduce(self, value)
-        if reduced is NotImplemented or len(reduced) < 6:
+        reduced = self._cloudpickle(value)
+        if not _is_by_value(reduced):
             return reduced
-        of_module = modules.reduce_wrapped(value, self.excerpt)
+        of_module = modules.reduce_wrapped(value, self._excerpt)
         if of_module is not None:
             return of_module
-        if issubclass(cls, type):
-            reduced = _reduce_class(value, *reduced)
-            if self.excerpt is not None:
-                self.excerpt.classes.append(value)
+        if isinstance(value, type):
+            reduced = self._reduce_class(value, reduced)
         else:
-            if cls is types.FunctionType:
-                used = reduced[2][1]["__globals__"]
-                space = value.__globals__
-                used |= {name: space[name] for name in _queried(value.__code__) if name in space}
-                if self.excerpt is not None:
-                    self.excerpt.refers(value, used)
-            self.shares = self.shares or not _is_bound(value)
+            if type(value) is types.FunctionType:
+                reduced = self._reduce_function(value, reduced)
+            self._shares = self._shares or not _is_bound(value)
             if "." in name:
                 return reduced  # a method needs no name in `__main__`
         if value.__module__ == "__main__" and _is_bound(value):
-            if self.excerpt is not None:
-                self.excerpt.defined[name] = value
+            if self._excerpt is not None:
+                self._excerpt.defined[name] = value
             make, given, state, _, _, setter = reduced
             return make, given, (setter, state), None, None, _define
         return reduced
 
-    def start(self: Any, file: Any, buffer_callback: Any, known: Any, excerpt: Any, reducer: Any) -> None:
-        # A plain dict, as pickle looks up each object, which takes 8 us in the ChainMap of cloudpickle.
-        self.dispatch_table = copyreg.dispatch_table | reducers
-        tempfile = sys.modules.get("tempfile")
-        if tempfile is not None:
-            self.dispatch_table[tempfile._TemporaryFileWrapper] = _reduce_temporary
-        self.known, self.excerpt, self.reducer = known, excerpt, reducer
-        self.shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
-        cloudpickle.Pickler.__init__(self, file, 5, buffer_callback=buffer_callback)
+    def _cloudpickle(self, value: Any) -> Any:
+        """Return cloudpickle's recipe for a function or class."""
+        if type(value) is _Cached:
+            return _reduce_cached(value)
+        return super().reducer_override(value)  # type: ignore[misc]
 
-    reducers = {cls: how for cls, how in table.items() if copyreg.dispatch_table.get(cls) is not how}
-    reducers |= {
-        types.CodeType: reduce_code,
-        functools.cached_property: lambda lazy: (_make_lazy, (lazy.func, lazy.attrname)),
-        typing.NewType: lambda new: (typing.NewType, (new.__name__, new.__supertype__), vars(new)),
-        struct.Struct: lambda layout: (struct.Struct, (layout.format,)),
-        weakref.WeakKeyDictionary: lambda weak: (weakref.WeakKeyDictionary, (dict(weak),)),
-        weakref.WeakValueDictionary: lambda weak: (weakref.WeakValueDictionary, (dict(weak),)),
-    }
-    return type("Pickler", (cloudpickle.Pickler,), {"__init__": start, "reducer_override": reducer_override})
+    def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
+        make, given, (attributes, slots), _, _, setter = reduced
+        space, names = function.__globals__, global_names(function.__code__)
+        used = slots["__globals__"] = {name: space[name] for name in names if name in space}
+        self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
+        if self._excerpt is not None:
+            self._excerpt.add_function(function, names)
+        if not self._is_for_pool:
+            return reduced
+        code, initial, *rest = given
+        if id(space) not in self._namespaces:
+            self._namespaces[id(space)] = _Call(pool_globals.namespace, (space.get("__name__"), id(space)), initial)
+        state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
+        return make, (code, self._namespaces[id(space)], *rest), state, None, None, pool_globals.fill_function
+
+    def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
+        recipe = classes.recipe_of(cls, reduced[1], reduced[2][0])
+        if self._excerpt is not None:
+            self._excerpt.add_class(cls)
+        state = recipe.attributes, recipe.members, self._versions_of(recipe.attributes) if self._is_for_pool else None
+        return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
+
+    def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
+        for value in variables.values():
+            if id(value) not in self._versions:
+                data, buffers, _ = _dump(_Versioner, value, True)
+                digest = blake2b(data, digest_size=16)
+                for buffer in buffers:
+                    digest.update(buffer.raw())
+                self._versions[id(value)] = value, digest.digest()
+        return {name: self._versions[id(value)][1] for name, value in variables.items()}
+
+
+class _Versioner(_Pickler):
+    """Pickles the value of one variable for a digest. Globals and class attributes have their own, and are left out."""
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        reduced = self._cloudpickle(value)
+        if not _is_by_value(reduced) or type(value) is _Cached:
+            return reduced
+        if isinstance(value, type):
+            return str, (reduced[1][-2],)  # its identity
+        cells = [cell for cell in value.__closure__ or () if cell != types.CellType()]
+        return list, (), (value.__code__, value.__defaults__, value.__kwdefaults__, vars(value), cells)
+
+
+class _Splitter(_Pickler):
+    """Replaces each function and class that travels by value with its index in `left_out`."""
+
+    def __init__(self, file: io.BytesIO, buffer_callback: Any) -> None:
+        super().__init__(file, buffer_callback)
+        self.left_out: list[Any] = []
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        module = str(value.__module__)
+        if module != "__main__" and module.encode() not in modules.unimportable() and _is_bound(value):
+            return NotImplemented
+        self.left_out.append(value)
+        return _left_out, (len(self.left_out) - 1,)
+
+
+class _Joining(threading.local):
+    left_out: list[Any] = []  # noqa: RUF012  # never changed
+
+
+_joining = _Joining()
+
+
+def _left_out(index: int) -> Any:
+    return _joining.left_out[index]
+
+
+class _Call:
+    """Is unpickled as `function(*arguments)`."""
+
+    def __init__(self, function: Any, *arguments: Any) -> None:
+        self._reduced = function, arguments
+
+    def __reduce__(self) -> Any:
+        return self._reduced
+
+
+def _after(first: Any, value: Any) -> _Call:
+    """Return what is unpickled as `value`, after `first`."""
+    return _Call(operator.getitem, (first, value), 1)
+
+
+def _is_by_value(reduced: Any) -> bool:
+    return reduced is not NotImplemented and len(reduced) == 6
 
 
 def _is_everywhere(thing: Any, name: str) -> bool:
@@ -167,51 +298,37 @@ def _is_everywhere(thing: Any, name: str) -> bool:
 # Classes.
 
 
-def _reduce_class(cls: type[Any], make: Any, given: tuple[Any, ...], state: Any, _: Any, __: Any, setter: Any) -> Any:
-    """Return how to pickle a class: as cloudpickle does, with the parts that it leaves out.
-
-    Args:
-        make, given, state, setter: what cloudpickle returns. `given` ends with (ID of the class, None). Before these,
-            unless the class is an enum, stands a dict of attributes that the class needs when it is made.
-    """
-    *facts, identity, more = given
-    body, slots = state
-    members: dict[str, Any] = {}
-    if typing.is_typeddict(cls) and cls.__bases__ == facts[2]:
-        facts[2] = (typing.TypedDict,)  # dict, which Python 3.11 refuses for one that has a TypedDict as its base
-    if issubclass(cls, Enum):
-        members = {one.name: {k: v for k, v in vars(one).items() if k not in _ENUM_MEMBER} for one in cls}
-    else:
-        facts[-1] = {**facts[-1], "__qualname__": cls.__qualname__}
-        declared = vars(cls).get("__slots__")
-        if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):  # it makes its own
-            names = (declared,) if isinstance(declared, str) else tuple(declared)
-            facts[-1]["__slots__"] = names
-            # Making the class also makes its slots. A descriptor that has replaced one since must be pickled.
-            body |= {name: vars(cls)[name] for name in names if name in vars(cls) and name[:2] != "__"}
-            body = {name: value for name, value in body.items() if getattr(value, "__objclass__", None) is not cls}
-    _classes[identity] = cls
-    return _make_class, (make, (*facts, identity, more)), (setter, (body, slots), members), None, None, _fill_class
+def _subclasses_of(bases: list[type[Any]], excerpt: Excerpt | None) -> list[type[Any]]:
+    """Return the script's classes that derive from these, so that `__subclasses__()` finds them in the worker too."""
+    found: list[type[Any]] = []
+    todo = [cls for cls in bases if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
+    for cls in todo:
+        subclasses = [one for one in type.__subclasses__(cls) if one.__module__ == "__main__" and _is_bound(one)]
+        if excerpt is not None:
+            excerpt.add_base(cls)
+        new = [one for one in subclasses if one not in found]
+        found += new
+        todo += new
+    return found
 
 
-def _make_class(make: Callable[..., type[Any]], given: tuple[Any, ...]) -> type[Any]:
-    """Return the class with this ID. If it is unknown, make it without methods, as these may refer to the class."""
-    identity = given[-2]
-    cls = _classes.get(identity)
-    if cls is None:
-        cls = _classes[identity] = make(*given)
-        _made.add(cls)
-    return cls
+def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, dict[str, Any]], dict[str, bytes] | None]) -> None:
+    """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
+    attributes, members, versions = state
+    if classes.is_received(cls):
+        classes.note_sent(cls, attributes)
+        if versions is None:
+            definitions.fill_class(cls, attributes)
+        else:
+            pool_globals.fill_class(cls, attributes, versions)
+        for name, own in members.items():
+            vars(cls.__members__[name]).update(own)
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
-    """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
-    if cls in _made:
-        _filled.pop(cls, None)
-        setter, attributes, members = state
-        setter(cls, attributes)
-        for name, own in members.items():
-            vars(cls[name]).update(own)  # members of an enum
+    """Do the same for a pickle of format version 1."""
+    _, (attributes, _), members = state
+    _set_class_state(cls, (attributes, members, None))
 
 
 # Capsules: pickling a class of the script takes 0.2 ms, and its instances often travel in great numbers. So the class
@@ -222,74 +339,63 @@ class _Capsule:
     """A function or class of the script that is pickled once for many values, as long as it does not change.
 
     Attributes:
-        content: (digest, bytes, name); None if changes could not be noticed, so that it is pickled with each value.
+        content: (digest, bytes, name); None if it uses a mutable value, so that it is pickled with each value.
     """
 
-    __slots__ = ("_bodies", "_excerpt", "content", "thing")
+    __slots__ = ("_excerpt", "content", "thing")
 
     def __init__(self, thing: Any) -> None:
         self.thing = thing  # kept alive, so that no other object gets its id()
         self.content: tuple[bytes, bytes, str] | None = None
         excerpt = Excerpt()
-        blob = dumps(thing, None, None, excerpt)
-        classes = [one for one in excerpt.defined.values() if isinstance(one, type)]
-        self._bodies = [(cls, tuple(vars(cls).values())) for cls in classes]
-        held = [item for cls in classes for item in vars(cls).items()]
+        blob, _, pickler = _dump(_Pickler, thing, False, None, excerpt)
         # A value with ObjectRefs must be pickled each time, to count them.
         small = len(blob) <= CAPSULE_BYTES_MAX and b"_borrow" not in blob
-        if small and all(map(_is_fixed, (*held, *excerpt.used.items()))):
+        if small and not pickler.lists_subclasses and excerpt.is_constant():
+            excerpt.complete()
             self._excerpt = excerpt
             self.content = blake2b(blob, digest_size=16).digest(), blob, thing.__qualname__
 
     def outdated(self) -> bool:
         """Return whether the function or class has changed since it was pickled."""
-        if self.content is None:
-            return False
-        if self._excerpt.outdated():
-            return True
-        for cls, body in self._bodies:
-            now = vars(cls).values()
-            if len(now) != len(body) or not all(map(operator.is_, now, body)):
-                return True
-        return False
-
-
-def _is_fixed(item: tuple[str, Any]) -> bool:
-    """Return whether an attribute cannot change in place, or is one that Python itself sets."""
-    name, value = item
-    return (name[0] == name[-1] == "_") or name == "_abc_impl" or isinstance(value, _FIXED)
+        return self.content is not None and self._excerpt.outdated()
 
 
 def _wrapped(thing: Any, name: str) -> tuple[bytes, bytes, str] | None:
     """Return the content of the capsule of a function or class of the script; None if it has none."""
-    capsule = _capsules.get(id(thing))
+    key = id(thing), _destination.is_pool
+    capsule = _capsules.get(key)
     if capsule is None or capsule.outdated():
         is_method = "." in name and not isinstance(thing, type)
         if thing.__module__ != "__main__" or is_method or not _is_bound(thing):
             return None
         if len(_capsules) >= CAPSULES_MAX:
             _capsules.clear()
-        capsule = _capsules[id(thing)] = _Capsule(thing)
+        capsule = _capsules[key] = _Capsule(thing)
     return capsule.content
 
 
 def _open(digest: bytes, blob: bytes, name: str) -> Any:
     """Return the function or class in a capsule. Each capsule is unpickled once. Equal functions are made once."""
-    thing: Any = _opened.get(digest)
-    if thing is None or (thing in _made and _filled.get(thing) != digest):
-        if len(_opened) >= CAPSULES_MAX:
-            _opened.clear()
-        here = vars(sys.modules["__main__"]).get(name)
+    if definitions.is_loading_private():
+        return pickle.loads(blob)
+    opened = _opened.get(digest)
+    if opened is not None:
+        opened[1].install()
+        return opened[0]
+    if len(_opened) >= CAPSULES_MAX:
+        _opened.clear()
+    here = vars(sys.modules["__main__"]).get(name)
+
+    def read() -> Any:
         thing = pickle.loads(blob)
         if type(thing) in (types.FunctionType, _Cached) and _alike(here, thing, set()):
-            thing = here
-            main_module.define(name, here)
-        _opened[digest] = thing
-        if thing in _made:
-            _filled[thing] = digest
-    elif thing.__module__ == "__main__":
-        main_module.define(thing.__qualname__, thing)
-    return thing
+            definitions.define(name, here)
+            return here
+        return thing
+
+    opened = _opened[digest] = definitions.load(read, is_private=False)
+    return opened[0]
 
 
 def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
@@ -307,55 +413,16 @@ def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
         theirs, ours = other.__globals__, one.__globals__
         parts = [(one.__defaults__, other.__defaults__), (one.__kwdefaults__, other.__kwdefaults__)]
         parts.append((vars(one), vars(other)))
-        parts += [(ours.get(name), theirs.get(name)) for name in _names(one.__code__)]
+        parts += [(ours.get(name), theirs.get(name)) for name in global_names(one.__code__)]
         return all(_alike(*part, seen) for part in parts)
     if isinstance(one, dict):
-        return one.keys() == other.keys() and all(_alike(one[key], other[key], seen) for key in one)
-    return isinstance(one, bool | int | float | complex | str | bytes | tuple) and bool(one == other)
-
-
-def _names(code: types.CodeType) -> set[str]:
-    """Return all names that code looks up, also in functions inside it."""
-    inner = [_names(constant) for constant in code.co_consts if isinstance(constant, types.CodeType)]
-    return set(code.co_names).union(_queried(code), *inner)
-
-
-def _queried(code: types.CodeType) -> list[str]:
-    """Return the globals that code names only in texts for pandas, such as `limit` in `frame.query("a > @limit")`.
-
-    Other texts are not searched: `frame["price"]` would send a global `price` that is not needed.
-    """
-    texts = [text for text in code.co_consts if isinstance(text, str)] if _PANDAS & set(code.co_names) else []
-    names = [name for text in texts for name in re.findall(_VARIABLE, text) if name not in code.co_varnames]
-    return names + [name for inner in code.co_consts if isinstance(inner, types.CodeType) for name in _queried(inner)]
-
-
-# Temporary files. A copy of one, as pickle would make it, removes the file when it goes.
-
-
-def _reduce_temporary(wrapper: Any) -> Any:
-    """Return how to open a NamedTemporaryFile again, where it is."""
-    wrapper.flush()
-    mode = "r+b" if "b" in wrapper.file.mode else "r+"
-    return _open_temporary, (wrapper.name, mode, getattr(wrapper.file, "encoding", None), wrapper.tell())
-
-
-def _open_temporary(name: str, mode: str, encoding: str | None, place: int) -> Any:
-    import tempfile
-
-    file = open(name, mode, encoding=encoding)  # noqa: SIM115  # its wrapper closes it
-    file.seek(place)
-    return tempfile._TemporaryFileWrapper(file, name, delete=False)
+        return list(one) == list(other) and all(_alike(one[key], other[key], seen) for key in one)
+    if isinstance(one, tuple):
+        return len(one) == len(other) and all(_alike(*pair, seen) for pair in zip(one, other, strict=True))
+    return type(one) in main_module.PLAIN and bool(one == other)
 
 
 # Functions with a cache.
-
-
-def _make_lazy(function: Any, name: str | None) -> Any:
-    """Make a new cached_property. Before Python 3.12 it has a lock, which cannot be pickled."""
-    lazy = functools.cached_property(function)
-    lazy.attrname = name
-    return lazy
 
 
 def _reduce_cached(cached: Any) -> Any:
@@ -390,5 +457,4 @@ def _define(thing: Any, state: tuple[Any, Any]) -> None:
     """Set the state of a function or class, and in a worker define its name in `__main__`."""
     setter, state = state
     setter(thing, state)
-    main_module.complete(thing)
-    main_module.define(thing.__qualname__, thing)
+    definitions.define(thing.__qualname__, thing)

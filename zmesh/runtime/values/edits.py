@@ -1,21 +1,22 @@
 """Notices that the variables of a function have changed since it was pickled, so that it is pickled again.
 
-Each call compares the variables to which the function and its helpers refer by identity, and their contents with small
-copies (contents.py). In a notebook, where modules are edited too, each function is pickled again at its first call in a
-cell. If the bytes are the same, workers notice nothing.
+Each call compares the variables to which the function and its helpers refer by identity, and their contents with
+snapshots (snapshots.py). In a notebook, where modules are edited too, each function is pickled again at its first
+call in a cell. If the bytes are the same, workers notice nothing.
 """
 
-import contextlib
-import copy
+import builtins
 import functools
 import importlib
+import operator
 import os
 import sys
 import types
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from zmesh.runtime.program import notebook
-from zmesh.runtime.values.contents import Contents
+from zmesh.runtime.values.snapshots import Snapshot, is_constant
 
 _in_notebook = _noting = False
 _path = list(sys.path)  # sys.path at the last check
@@ -25,89 +26,138 @@ _stamps: dict[str, int] = {}  # {module: modification time} of modules that this
 _OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
 _ALWAYS = notebook.Cell(None, over=True)
+_UNDEFINED = object()
 
 
 class Excerpt:
     """The parts of the script that are pickled with a function.
 
+    Args:
+        previous: the excerpt that this one replaces. Variables that changed in place there are always compared.
+
     Attributes:
         defined: {name: function or class} that workers define in `__main__`.
         used: {name: value} of the globals to which the function refers, directly or through other functions.
-        classes: classes that are pickled by value with it.
-        key: the key of the function in its session.
         since: if `since.over` is False, which takes 10 ns to read, `outdated` need not be called.
     """
 
     __slots__ = (
-        "_cell", "_cells", "_contents", "_pairs", "_settings", "_space", "classes", "defined", "key", "since", "used",
-    )  # fmt: skip
+        "_bindings",
+        "_cell",
+        "_changed",
+        "_readings",
+        "_snapshots",
+        "_values",
+        "defined",
+        "since",
+        "used",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, previous: "Excerpt | None" = None) -> None:
         self.defined: dict[str, Any] = {}
         self.used: dict[str, Any] = {}
-        self.classes: list[type[Any]] = []
-        self.key: Any = None
         _look_for_notebook()
         self._cell = changes()
         self.since = _ALWAYS
-        self._space = vars(sys.modules["__main__"])
-        self._pairs: tuple[tuple[str, Any], ...] = ()  # `defined` and `used` together, once they are complete
-        self._cells: list[tuple[types.CellType, Any]] = []  # (variable of an outer function, its value)
-        self._contents: Contents | None = None  # contents of all these values, if any can be changed in place
-        self._settings: list[tuple[dict[str, Any], str, Any]] = []  # (globals of another module, name, value)
+        self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
+        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (reads objects, these)
+        self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of all that may be changed in place
+        self._snapshots: list[Snapshot] = []
+        self._changed: set[str] = set() if previous is None else previous._changed
 
-    def refers(self, function: types.FunctionType, names: dict[str, Any]) -> None:
-        """Note the globals and outer variables of a function that is pickled by value."""
-        if function.__globals__ is self._space:
-            self.used |= names
-        else:  # of a console, of code that exec() runs, or of a module that workers cannot import
-            self.relies(function.__globals__, names)
-        for cell in function.__closure__ or ():
-            with contextlib.suppress(ValueError):  # it is not set yet
-                self._cells.append((cell, cell.cell_contents))
+    def add_callable(self, function: Any) -> None:
+        """Note what is called: it may be a partial, a bound method or an object with a state of its own."""
+        if type(function).__module__.startswith("zmesh."):  # of a library, which does not change it
+            function = getattr(function, "__wrapped__", None)
+        self.add_value(getattr(function, "__qualname__", type(function).__qualname__), function)
 
-    def relies(self, space: dict[str, Any], settings: dict[str, Any]) -> None:
-        """Note globals of another module that go with a function of it."""
-        self._settings += [(space, name, value) for name, value in settings.items()]
+    def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
+        """Note a function that is pickled by value, and the global names that it uses."""
+        space = function.__globals__
+        self.add_globals(space, [name for name in names if name in space or not hasattr(builtins, name)])
+        self.used |= {name: space[name] for name in names if name in space}
+        cells = {
+            name: cell
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+            if _is_set(cell)
+        }
+        if cells:
+            self._watch(lambda: [cell.cell_contents for cell in cells.values()], cells)
+        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        if defaults:
+            self._watch(lambda: (function.__defaults__, *(function.__kwdefaults__ or {}).values()))
+            for value in defaults:
+                self.add_value(f"a default argument of {function.__qualname__}", value)
+        if vars(function) or function.__name__ in names:
+            self._watch(vars(function).values, [f"{function.__qualname__}.{name}" for name in vars(function)])
+
+    def add_class(self, cls: type[Any]) -> None:
+        """Note a class that is pickled by value."""
+        self._watch(vars(cls).values)
+        for name, value in vars(cls).items():
+            if not (name[0] == name[-1] == "_" or name == "_abc_impl"):  # else Python or a library has set it
+                self.add_value(f"{cls.__qualname__}.{name}", value)
+
+    def add_base(self, cls: type[Any]) -> None:
+        """Note a class whose subclasses are pickled with it."""
+        self._watch(lambda: type.__subclasses__(cls))
+
+    def add_globals(self, space: Mapping[str, Any], names: Iterable[str]) -> None:
+        """Note global variables, including those that are not defined yet."""
+        for name in names:
+            value = space.get(name, _UNDEFINED)
+            self._bindings[id(space), name] = space, name, value
+            self.add_value(name, value)
+
+    def add_value(self, name: str, value: Any) -> None:
+        """Note a value that is pickled with the function."""
+        if id(value) not in self._values and not is_constant(value):
+            self._values[id(value)] = name, value
+
+    def _watch(self, read: Callable[[], Collection[Any]], names: Iterable[str] = ()) -> None:
+        """Note objects that may be replaced, and those with a name as values."""
+        objects = tuple(read())
+        self._readings.append((read, objects))
+        for name, value in zip(names, objects, strict=False):
+            self.add_value(name, value)
+
+    def is_constant(self) -> bool:
+        """Return whether none of the values can be changed in place."""
+        return not self._values
 
     def complete(self) -> None:
-        """Note the current contents of all variables: the function was pickled."""
-        defined = {name: thing for name, thing in self.defined.items() if "." not in name}
-        self._pairs = tuple((defined | self.used).items())
-        others = [value for _, value in self._cells] + [value for _, _, value in self._settings]
-        contents = Contents([*self.used.values(), *others], self.classes)
-        self._contents = contents or None
-        if not (self._pairs or self._cells or self._settings or contents):  # nothing can change before the next cell
+        """Note the current state of all values: the function was pickled."""
+        self.add_globals(vars(sys.modules["__main__"]), [name for name in self.defined if "." not in name])
+        self._snapshots = [Snapshot(name, value) for name, value in self._values.values()]
+        for snapshot in self._snapshots:
+            if snapshot.name in self._changed:
+                snapshot.compare_always()
+        if not (self._bindings or self._readings or self._snapshots):  # nothing can change before the next cell
             self.since = self._cell
 
-    def without_variables(self) -> "Excerpt":
-        """Return it without the variables of outer functions, so that the session does not keep them alive."""
-        if not self._cells and self._contents is None:
-            return self
-        kept = copy.copy(self)
-        kept._cells, kept._contents = [], None
-        return kept
-
     def outdated(self) -> bool:
-        """Return whether the function must be pickled again. Takes 40 ns, and 30 ns for each name."""
+        """Return whether the function must be pickled again. Takes 40 ns, and 40 ns for each name."""
         if self._cell.over or sys.path != _path:
             return True
-        space = self._space
-        try:
-            for name, value in self._pairs:
-                if space[name] is not value:
+        for space, name, value in self._bindings.values():
+            if space.get(name, _UNDEFINED) is not value:
+                return True
+        for read, before in self._readings:
+            try:
+                now = read()
+                if len(now) != len(before) or not all(map(operator.is_, now, before)):
                     return True
-            if self._cells:
-                for cell, value in self._cells:
-                    if cell.cell_contents is not value:
-                        return True
-            if self._settings:
-                for module, name, value in self._settings:
-                    if module[name] is not value:
-                        return True
-        except (KeyError, ValueError):  # it was deleted
-            return True
-        return self._contents is not None and self._contents.changed()
+            except (ValueError, RuntimeError):  # a variable was deleted, or another thread is changing a class
+                return True
+        for snapshot in self._snapshots:
+            if snapshot.changed():
+                self._changed.add(snapshot.name)
+                return True
+        return False
+
+
+def _is_set(cell: types.CellType) -> bool:
+    return cell != types.CellType()  # an empty cell is compared without looking at the contents of the other
 
 
 def _look_for_notebook() -> None:

@@ -12,13 +12,11 @@ import pickle
 import sys
 import types
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 PLAIN = (bool, int, float, complex, str, bytes, type(None))  # types of which two are alike if they are equal
 
 _main: types.ModuleType | None = None  # None in a program, which has its own __main__
-_found: dict[str, Any] | None = None  # {name: thing} that arrived with the function that is being unpickled
-_kept: dict[str, Any] = {}  # {global of the script: value here}, see `keep_globals`
 _known: dict[str, dict[str, Any]] = {}  # {module: {global: value}} as the program was last known to have them
 
 
@@ -39,8 +37,6 @@ def define(name: str, thing: Any) -> None:
     space: Any = _main
     if space is None:
         return
-    if _found is not None:
-        _found[name] = thing
     *outer, last = name.split(".")
     for one in outer:
         if not hasattr(space, one):
@@ -50,23 +46,31 @@ def define(name: str, thing: Any) -> None:
         setattr(space, last, thing)
 
 
-def keep_globals(function: Any) -> None:
-    """Give the globals of a function of the script to all functions that arrive later.
-
-    The initializer of a pool sets them here, for functions that arrive with the values of the program.
-    """
-    if getattr(function, "__module__", None) == "__main__" and _main is not None:
-        code = type | types.FunctionType | types.ModuleType
-        space = getattr(function, "__globals__", {}).items()
-        _kept.update({name: value for name, value in space if name[:2] != "__" and not isinstance(value, code)})
+def is_worker() -> bool:
+    """Return whether this process has the `__main__` of a worker, and not that of a program."""
+    return _main is not None
 
 
-def complete(thing: Any) -> None:
-    """Set the globals of a function or class that has arrived to those that are kept."""
-    if _kept:
-        for one in (thing, *vars(thing).values()):
-            if type(one) is types.FunctionType:
-                one.__globals__.update(_kept)
+def is_defined(name: str, thing: Any) -> bool:
+    """Return whether a function or class has this name in the `__main__` of a worker."""
+    return name in names() and names()[name] is thing
+
+
+def names() -> dict[str, Any]:
+    """Return the contents of `__main__` in a worker; nothing in a program."""
+    return {} if _main is None else vars(_main)
+
+
+def adopt(thing: Any, define: Callable[[str, Any], None]) -> None:
+    """Define a remote function or actor class, although in the program its name refers to the wrapper."""
+    name = getattr(thing, "__qualname__", None)
+    if _main is None or not name or getattr(thing, "__module__", None) != "__main__":
+        return
+    if "<locals>" not in name:
+        define(name, thing)
+    for one in (thing, *vars(thing).values()):
+        if type(one) is types.FunctionType and "__file__" in one.__globals__:
+            _main.__file__ = one.__globals__["__file__"]  # inspect finds the source of classes with it
 
 
 def settle(module: str, settings: dict[str, Any]) -> None:
@@ -80,8 +84,6 @@ def settle(module: str, settings: dict[str, Any]) -> None:
     space = vars(importlib.import_module(module))
     if _main is None:
         return
-    if _found is not None:
-        _found[f"import {module}"] = _Settings(module, settings)
     known = _known.setdefault(module, {})
     if is_new:
         known |= {name: value for name, value in space.items() if type(value) in PLAIN}
@@ -89,46 +91,6 @@ def settle(module: str, settings: dict[str, Any]) -> None:
         before = known.setdefault(name, space.get(name))
         if type(before) is not type(value) or before != value:
             known[name] = space[name] = value
-
-
-def define_all(names: dict[str, Any]) -> None:
-    """Define what arrived with a function, before it runs. Each function brings its own versions of what it calls."""
-    for name, thing in names.items():
-        if type(thing) is _Settings:
-            settle(*thing)
-        else:
-            define(name, thing)
-
-
-def load(read: Callable[[], tuple[Any, Any]]) -> tuple[Any, Any, dict[str, Any]]:
-    """Unpickle a function, and return it with the names that it defines. Main thread only.
-
-    Returns:
-        (function, or (class of an actor, description); exception classes to retry; {name: function or class}). The last
-        one has the function itself, although in the program its name refers to the RemoteFunction.
-    """
-    global _found
-    found = _found = {}
-    try:
-        function, retry = read()
-    finally:
-        _found = None
-    thing = function[0] if type(function) is tuple else function
-    name = getattr(thing, "__qualname__", None)
-    if _main is not None and name and getattr(thing, "__module__", None) == "__main__":
-        if "<locals>" not in name:
-            found.setdefault(name, thing)
-        for one in (thing, *vars(thing).values()):
-            if type(one) is types.FunctionType and "__file__" in one.__globals__:
-                _main.__file__ = one.__globals__["__file__"]  # inspect finds the source of classes with it
-    return function, retry, found
-
-
-class _Settings(NamedTuple):
-    """What came with a function for its module."""
-
-    module: str
-    settings: dict[str, Any]
 
 
 class _Spec(importlib.machinery.ModuleSpec):
@@ -161,20 +123,21 @@ def _packed_names() -> bytes:
     """Return the pickled contents of `__main__`, without what cannot be pickled, e.g. functions that refer to refs."""
     from zmesh.runtime.values import by_value
 
-    names = {name: thing for name, thing in vars(_main).items() if name[:2] != "__"}
+    defined = {name: thing for name, thing in names().items() if name[:2] != "__"}
     try:
-        return by_value.dumps(names)
+        return by_value.dumps(defined)
     except Exception:
         kept = {}
-        for name, thing in names.items():
+        for name, thing in defined.items():
             with contextlib.suppress(Exception):
                 by_value.dumps(thing)
                 kept[name] = thing
         return by_value.dumps(kept)
 
 
-def receive(names: bytes) -> str:
+def receive(packed: bytes) -> str:
     """Fill `__main__` in a process that multiprocessing has spawned from a worker. Return its name."""
     install()
-    define_all(pickle.loads(names))
+    for name, thing in pickle.loads(packed).items():
+        define(name, thing)
     return "__main__"

@@ -7,13 +7,14 @@ then share the globals, as in the program. What the program has set in these sin
 Source: `__wrapped__`, https://docs.python.org/3/library/functools.html#functools.update_wrapper
 """
 
+import contextlib
 import operator
 import os
 import sys
 import types
 from typing import Any
 
-from zmesh.runtime.values import main_module
+from zmesh.runtime.values import definitions, main_module
 from zmesh.runtime.values.edits import Excerpt
 
 _WRAPPERS_MAX = 32
@@ -43,7 +44,7 @@ def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | Non
                 return None
             settings = _settings(thing, vars(module))
             if excerpt is not None:
-                excerpt.relies(vars(module), settings)
+                excerpt.add_globals(vars(module), settings)
             return _unwrap, (thing.__module__, thing.__qualname__, depth, settings)
         found = getattr(found, "__wrapped__", None)
     return None
@@ -69,14 +70,15 @@ def _look_for(name: str) -> bool:
     if name not in _can_be_found:
         _can_be_found[name] = True  # those that are none, and packages that import themselves
         module = sys.modules.get(name)
-        if isinstance(module, types.ModuleType):
+        if issubclass(type(module), types.ModuleType):  # the `lib` of cffi only claims to be one
             # Not by its attributes: a lazy module would be loaded.
             facts = object.__getattribute__(module, "__dict__")
             own = facts.get("__name__", name)
             # multiprocessing names the script so, and in the processes that it spawns nothing else has that name. What
             # a module holds is pickled under its own name, whatever others it has: `sys.modules["ray"] = zmesh`.
             is_alias = own != name and sys.modules.get(own) is module
-            _can_be_found[name] = own == "__main__" or is_alias or _is_found(name, facts)
+            with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
+                _can_be_found[name] = own == "__main__" or is_alias or _is_found(name, facts)
     return _can_be_found[name]
 
 
@@ -138,7 +140,7 @@ def _settings(thing: Any, space: dict[str, Any]) -> dict[str, Any]:
 
 def _unwrap(module: str, name: str, depth: int, settings: dict[str, Any]) -> Any:
     """Return what is under so many wrappers at that name, and set in the module what the program has set there."""
-    main_module.settle(module, settings)
+    definitions.step(main_module.settle, module, settings)
     thing = operator.attrgetter(name)(sys.modules[module])
     for _ in range(depth):
         thing = getattr(thing, "__wrapped__", thing)

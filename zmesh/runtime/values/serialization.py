@@ -24,7 +24,7 @@ from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh.exceptions import LocalProtocolError, SerializationError
-from zmesh.runtime.values import by_value, edits, modules, slices
+from zmesh.runtime.values import by_value, edits, modules, reducers, slices
 from zmesh.runtime.values.edits import Excerpt
 from zmesh.runtime.values.errors import clip, holds_errors, reduce_error, text_of
 
@@ -120,6 +120,21 @@ def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None
     return Packed(data, buffers, refs, len(data) + sum([view.nbytes for view in buffers]))
 
 
+def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
+    """Do the same as `pack`, but leave out the functions and classes that travel by value: see `by_value.split`."""
+    found: list[pickle.PickleBuffer] = []
+    refs: list[Any] = []
+    _packing.stack.append(refs)
+    try:
+        data, left_out = by_value.split(value, found.append)
+        buffers = [buffer.raw() for buffer in found]
+    except Exception as error:
+        raise _unpicklable(value, what, error) from error
+    finally:
+        _packing.stack.pop()
+    return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
+
+
 def _dump(
     value: Any,
     refs: list[Any],
@@ -147,7 +162,11 @@ def _dump(
                 found.clear()
             data = _dumps_errors(value, 5, keep)
         unimportable = modules.unimportable()
-        if b"__main__" not in data and not (unimportable and any(name in data for name in unimportable)):
+        if not (
+            b"__main__" in data
+            or (unimportable and any(name in data for name in unimportable))
+            or (_CLASS in data and reducers.may_hold_global_generator(data))
+        ):
             return data
     except (RecursionError, MemoryError):
         raise
@@ -253,17 +272,22 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
         SerializationError: it refers to something that cannot be pickled.
     """
     refs: list[Any] = []
+    first = function
+    while type(first) is tuple:
+        first = first[0]
     edited = edits.edited_modules()
     _packing.stack.append(refs)
     try:
-        return _dump(edits.Renewed(edited, function) if edited else function, refs, None, excerpt=excerpt), refs
+        data = _dump(edits.Renewed(edited, function) if edited else function, refs, None, excerpt=excerpt)
     except Exception as error:
-        while type(function) is tuple:
-            function = function[0]
-        name = what or getattr(function, "__qualname__", None) or type(function).__qualname__
-        raise _unpicklable(function, name, error) from error
+        name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
+        raise _unpicklable(first, name, error) from error
     finally:
         _packing.stack.pop()
+    if excerpt is not None:
+        excerpt.add_callable(first)
+        excerpt.complete()
+    return data, refs
 
 
 def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:

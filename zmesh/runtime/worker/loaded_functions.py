@@ -1,4 +1,4 @@
-"""The functions that a worker has unpickled. They are kept for later calls, until the program has a newer version."""
+"""The functions that a worker has unpickled. They are kept for later calls, as long as their program has them."""
 
 import gc
 from collections.abc import Callable
@@ -9,13 +9,14 @@ from zmesh.core.roles.worker import WorkerCore
 from zmesh.core.tasks.execution import WorkSpec
 from zmesh.runtime.reactor.reactor import Reactor
 from zmesh.runtime.session.values import Values
+from zmesh.runtime.values.definitions import Definitions
 
-BIG_FUNCTION_BYTES = 1 << 20
+COLLECT_BYTES = 8 << 20  # garbage is collected after functions of this total size were dropped
+# Limits for functions of earlier leases, about which the worker hears nothing more.
+EARLIER_MAX, EARLIER_BYTES_MAX = 256, 16 << 20
 CAPTURED_S = 10.0  # a function that refers to ObjectRefs is dropped this time after its last call
 
-Loaded = tuple[
-    Any, Any, dict[str, Any]
-]  # (function, classes to retry, {name in __main__: what came with the function})
+Loaded = tuple[Any, Any, Definitions | None]  # (function, exception classes to retry, what came with the function)
 
 
 class LoadedFunctions:
@@ -32,6 +33,8 @@ class LoadedFunctions:
         self._values = values
         self._load = load
         self._loaded: dict[bytes, Loaded] = {}  # {digest: function}
+        self._sizes: dict[bytes, int] = {}  # {digest: bytes of its pickle}, oldest first
+        self._dropped_bytes = 0  # since the last garbage collection
         self._capturing: dict[bytes, float] = {}  # {digest of a function that captured refs: last used}
         self._forget_timer = 0  # set while there are any
 
@@ -56,6 +59,7 @@ class LoadedFunctions:
         borrows = self._values.borrows
         self._forget_gone()
         loaded = self._loaded[spec.digest] = self._load(spec)
+        self._sizes[spec.digest] = len(spec.blob)
         if self._values.borrows != borrows:
             self._capturing[spec.digest] = monotonic()
             with self._reactor.lock:
@@ -64,12 +68,20 @@ class LoadedFunctions:
         return loaded
 
     def _forget_gone(self) -> None:
-        """Let go of functions that their program has defined anew."""
+        """Drop the functions that their program has dropped, and the oldest ones of earlier leases."""
         with self._reactor.lock:
-            gone = self._core.thief.take_forgotten()
-        for spec in gone:
-            self._loaded.pop(spec.digest, None)
-        if any(len(spec.blob) > BIG_FUNCTION_BYTES for spec in gone):
+            gone = [spec.digest for spec in self._core.thief.take_forgotten()]
+            current = self._core.thief.digests()
+        earlier = [digest for digest in self._sizes if digest not in current and digest not in gone]
+        size = sum(self._sizes[digest] for digest in earlier)
+        while len(earlier) > EARLIER_MAX or (size > EARLIER_BYTES_MAX and len(earlier) > 1):
+            gone.append(earlier.pop(0))
+            size -= self._sizes[gone[-1]]
+        for digest in gone:
+            self._loaded.pop(digest, None)
+            self._dropped_bytes += self._sizes.pop(digest, 0)
+        if self._dropped_bytes > COLLECT_BYTES:
+            self._dropped_bytes = 0
             gc.collect()  # a function and its globals hold each other
 
     def _forget_unused(self, now: float) -> None:

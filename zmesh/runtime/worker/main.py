@@ -28,7 +28,7 @@ from zmesh.runtime.host.rundir import RunDir
 from zmesh.runtime.network.local_sockets import ClientSockets
 from zmesh.runtime.output.detached_log import DetachedLog
 from zmesh.runtime.output.worker_streams import WorkerOutput
-from zmesh.runtime.program import loggers, preload  # noqa: F401  # loggers: as above
+from zmesh.runtime.program import generators, loggers, preload  # noqa: F401  # loggers, preload: as above
 from zmesh.runtime.reactor.reactor import Reactor
 from zmesh.runtime.reactor.waiter import Waiter
 from zmesh.runtime.session import session
@@ -36,7 +36,7 @@ from zmesh.runtime.session.session import Session
 from zmesh.runtime.session.values import INLINE_BYTES_MAX
 from zmesh.runtime.store.client import Store
 from zmesh.runtime.values import arguments as calls
-from zmesh.runtime.values import edits, main_module, serialization, task_errors
+from zmesh.runtime.values import definitions, edits, main_module, pool_globals, serialization, task_errors
 from zmesh.runtime.values.errors import TaskInterrupt
 from zmesh.runtime.watching import series, told
 from zmesh.runtime.watching.debugger import Debugger, end_at_user
@@ -80,7 +80,7 @@ class Worker:
     has_terminal = False  # whether tasks can use the program's terminal
 
     def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
-        self._defined: dict[str, Any] = {}  # names that came with a function and are defined in `__main__` now
+        self._defined: definitions.Definitions | None = None  # what came with the last function, and is in effect
         self._in_user_code: tuple[PeerID, int, int] | None = (
             None  # (owner, seq, attempt) while an interrupt may be raised
         )
@@ -147,7 +147,7 @@ class Worker:
 
     def run(self, start: WorkerStart) -> None:
         """Work until told to stop. Called in the new process."""
-        preload.part_ways()
+        generators.reseed()
         self.begin(start)
         self.sockets.open(start.peer)
         self._main_thread = get_ident()
@@ -266,13 +266,14 @@ class Worker:
         function, _, defined = self._functions.of(spec)
         if defined is not self._defined:
             self._defined = defined
-            main_module.define_all(defined)
+            definitions.run_with(defined)
         try:
             args, kwargs = self._arguments.read(running)
         except ArgumentLost as lost:  # counts as no attempt: the owner may know another copy, or make it again
             return LOST, [lost.named], [], 64
         plan = spec.options.get("actor")
         if plan is not None:
+            definitions.run_with(None)
             self.actor = self.actor_class(self, running, plan)
             return self.actor.live(function, args, kwargs)
         if spec.num_returns == -1:
@@ -287,17 +288,24 @@ class Worker:
             plain = calls.pack_plain_value(value)
             if plain is not None and len(plain) <= INLINE_BYTES_MAX:
                 return INLINE, plain, [], len(plain)
-            status, packed, inside, size = self.session.values.pack(value, f"result of {spec.name}")
+            known = pool_globals.known_to_caller()
+            status, packed, inside, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
             oids = self._give(running, inside)
             del value  # not before `_give`: it may hold the last ref to an object, which would then be deleted
             return status, packed, oids, size
         return self._many(running, spec, value)
 
     def _load(self, spec: WorkSpec) -> Loaded:
-        loaded = main_module.load(lambda: serialization.loads(spec.blob))
+        def read() -> tuple[Any, Any]:
+            function, retry = serialization.loads(spec.blob)
+            main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
+            return function, retry
+
+        self._defined = None  # loading puts the new function's classes and names into effect
+        (function, retry), defined = definitions.load(read, is_private=True)
         if self.interrupted:
             raise KeyboardInterrupt
-        return loaded
+        return function, retry, defined
 
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Set up the directory, the import path and the environment of a task, if they differ from the last one's."""

@@ -2,7 +2,6 @@
 
 import gc
 import os
-import random
 import socket
 import sys
 import threading
@@ -22,6 +21,8 @@ from zmesh.object_ref import ObjectRef
 from zmesh.runs.checkpoints import LENT
 from zmesh.runs.interrupt import interrupt, is_good_exit
 from zmesh.runs.settings import CheckpointConfig
+from zmesh.runtime.program import generators
+from zmesh.runtime.values import definitions
 from zmesh.runtime_context import get_runtime_context
 from zmesh.tune.execution.log_files import LogFiles
 from zmesh.tune.reporting import DEAF, IDLE, PAUSED, REPORTED, SPENT, Given, Row, Running, TrialStopped, enter
@@ -225,8 +226,17 @@ class Slot:
 
     def _call(self, trial: Running) -> None:
         """Run the function. What a trial changes of its parameters, as the weights of a model, no other one sees."""
-        function = self.function if self._original is None else api.get(self._original)
-        call(trial, function, {name: api.get(ref) for name, ref in self._parameters.items()})
+
+        def read() -> tuple[Callable[..., Any], dict[str, Any]]:
+            function = self.function if self._original is None else api.get(self._original)
+            return function, {name: api.get(ref) for name, ref in self._parameters.items()}
+
+        if self._original is None:
+            call(trial, *read())
+        else:
+            given, defined = definitions.load(read, is_private=True)
+            definitions.run_with(defined)
+            call(trial, *given)
 
     def error(self, trial_id: str) -> None:
         """Raise the error of a trial, so that the driver gets it with its traceback."""
@@ -253,11 +263,7 @@ def _renew() -> None:
     """Have the next trial draw what a new process would, and choose how it starts others."""
     if "multiprocessing" in sys.modules:
         sys.modules["multiprocessing"].set_start_method(None, force=True)
-    random.seed()
-    if "numpy.random" in sys.modules:
-        sys.modules["numpy.random"].seed(random.getrandbits(32))
-    if "torch" in sys.modules:
-        sys.modules["torch"].default_generator.seed()
+    generators.reseed()
 
 
 def _may_report(frame: FrameType) -> bool:

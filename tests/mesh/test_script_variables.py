@@ -1,0 +1,481 @@
+"""The rule for the script's variables (docs/script-variables.md), on every route from a script to a worker."""
+
+import pathlib
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+GENERATOR = pathlib.Path(__file__).with_name("generated_scripts.py")
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Run a script that checks itself, and return what it wrote to stderr."""
+
+    def run(script, **modules):
+        for name, text in modules.items():
+            (tmp_path / f"{name}.py").write_text(textwrap.dedent(text))
+        (tmp_path / "script.py").write_text("import zmesh\n" + textwrap.dedent(script))
+        done = subprocess.run(
+            [sys.executable, "script.py"], cwd=tmp_path, capture_output=True, text=True, timeout=200, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    return run
+
+
+def agree(kind, first, count, *routes):
+    command = [sys.executable, str(GENERATOR), kind, str(first), str(count), *routes]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
+    assert done.stdout.endswith(f"{count} of {count} agree\n"), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("first", "count"), [(0, 10), pytest.param(10, 120, marks=pytest.mark.slow)])
+def test_calls_see_what_the_script_would_when_they_are_submitted(first, count):
+    agree("readers", first, count)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("library", "count"), [("joblib", 15), ("data", 10), ("tune", 3)])
+def test_libraries_see_what_the_script_would(library, count):
+    pytest.importorskip({"joblib": "joblib", "data": "polars", "tune": "pandas"}[library])
+    agree("readers", 1000, count, library)
+
+
+@pytest.mark.parametrize(("first", "count"), [(0, 4), pytest.param(4, 50, marks=pytest.mark.slow)])
+def test_an_executor_shares_variables_between_calls_as_process_pool_executor_does(first, count):
+    agree("pools", first, count)
+
+
+def test_what_a_call_changes_in_the_callable_of_an_executor_is_private(run):
+    run("""
+        import functools
+
+        class Counter:
+            count = 0
+            def __call__(self):
+                self.count += 1
+                return self.count
+
+        def push(items):
+            items.append(1)
+            return len(items)
+
+        with zmesh.Executor(1) as executor:
+            for function in Counter(), Counter().__call__, functools.partial(push, []):
+                assert [executor.submit(function).result() for _ in range(3)] == [1, 1, 1]
+    """)
+
+
+def test_what_an_initializer_sets_wins_and_never_travels_back(run):
+    run("""
+        import threading
+
+        lock, rate, cache, check = None, 1, {}, None
+
+        class Job:
+            limit = None
+            def run(self):
+                with lock:
+                    return self, (rate, cache, Job.limit, json.dumps(check(1)))
+
+        def start():
+            global lock, check, json
+            import json
+            lock, check, Job.limit = threading.Lock(), lambda x: x + rate, 7
+            cache["warm"] = rate
+
+        with zmesh.Executor(1, initializer=start) as executor:
+            job, seen = executor.submit(Job().run).result()
+            assert type(job) is Job and seen == (1, {"warm": 1}, 7, "2")
+            rate, check, Job.limit = 2, "of the program", 0
+            cache["cold"] = 0
+            assert executor.submit(Job().run).result()[1] == (2, {"warm": 1}, 7, "3")
+    """)
+
+
+def test_each_remote_function_keeps_its_own_copy_of_a_class(run):
+    run("""
+        class Model:
+            loads, rate = 0, 1
+
+        def load():
+            Model.loads += 1
+            return Model.loads
+
+        @zmesh.remote
+        def first():
+            return load()
+
+        @zmesh.remote
+        def second():
+            return load()
+
+        @zmesh.remote
+        def rate_of(model):
+            return Model.rate, model.rate
+
+        zmesh.init(num_cpus=1)
+        assert [zmesh.get(task.remote()) for task in (first, first, second, first, second)] == [1, 2, 1, 3, 2]
+        old = zmesh.put(Model())
+        Model.rate = 2
+        assert zmesh.get([rate_of.remote(old), rate_of.remote(Model())]) == [(2, 2), (2, 2)]
+    """)
+
+
+def test_a_global_that_is_defined_after_the_first_call_is_sent(run):
+    run("""
+        @zmesh.remote
+        def read():
+            try:
+                class Local:
+                    value = late
+            except NameError:
+                return None
+            return Local.value
+
+        zmesh.init(num_cpus=1)
+        assert zmesh.get(read.remote()) is None
+        late = 5
+        assert zmesh.get(read.remote()) == 5
+    """)
+
+
+@pytest.mark.slow
+def test_changes_to_tables_and_tensors_are_sent(run):
+    pytest.importorskip("pandas")
+    pytest.importorskip("torch")
+    run("""
+        import pandas, torch
+
+        table, model = pandas.DataFrame({"a": range(500_000)}), torch.nn.Linear(1, 1)
+
+        @zmesh.remote
+        def read():
+            return int(table.a.iloc[-1]), model.bias.item()
+
+        zmesh.init(num_cpus=1)
+        refs = []
+        for value in range(5):
+            if value % 2:
+                table.iloc[-1, 0] = value
+            else:
+                torch.nn.init.constant_(model.bias, value)
+            refs.append(read.remote())
+        assert zmesh.get(refs) == [(499_999, 0), (1, 0), (1, 2), (3, 2), (3, 4)]
+        spec = read._spec
+        read.remote()
+        assert read._spec is spec
+    """)
+
+
+@pytest.mark.slow
+def test_a_trial_starts_with_the_variables_and_classes_of_the_script(run):
+    run("""
+        import functools, numpy
+        from zmesh import tune
+
+        model, weights, steps = {"steps": 0}, numpy.zeros(100_000), 0
+
+        class State:
+            history = []
+
+        def step():
+            global steps
+            steps += 1
+            weights[-1] += 1
+            return steps
+
+        def train(config, helper):
+            model["steps"] += 1
+            State.history.append(1)
+            State.added = getattr(State, "added", 0) + 1
+            tune.report({"seen": [model["steps"], helper(), len(State.history), State.added, step(), weights[-1]]})
+
+        def count():
+            count.calls += 1
+            return count.calls
+
+        count.calls = 0
+        zmesh.init(num_cpus=1)
+        run = tune.RunConfig(storage_path=".", verbose=0)
+        trainable = tune.with_parameters(train, helper=count)
+        results = tune.Tuner(trainable, param_space={"a": tune.grid_search([1, 2, 3])}, run_config=run).fit()
+        assert [result.metrics["seen"] for result in results] == [[1] * 6] * 3
+    """)
+
+
+def test_global_generators_are_those_of_the_worker(run):
+    run("""
+        import functools, random as module
+        from random import Random, gauss, random
+        from numpy.random import normal
+
+        own = Random(1)
+
+        @zmesh.remote
+        def call(function):
+            return function()
+
+        @zmesh.remote
+        def seeded():
+            module.seed(1)
+            return random()
+
+        zmesh.init(num_cpus=2)
+        for draw in lambda _: random(), lambda _: normal(), normal, functools.partial(gauss, sigma=1):
+            assert len(set(zmesh.map(draw, [0] * 6, chunksize=1))) == 6
+            with zmesh.Executor(2, max_tasks_per_child=1) as executor:
+                assert len(set(executor.map(draw, [0] * 3))) == 3
+        assert len(set(zmesh.get([call.remote(draw) for draw in (random, random, normal, normal)]))) == 4
+        assert zmesh.get(seeded.remote()) == Random(1).random()
+        assert zmesh.get([call.remote(own.random), call.remote(own.random)]) == [own.random()] * 2
+    """)
+
+
+def test_classes_behave_as_in_the_script(run):
+    pytest.importorskip("pydantic")
+    run(
+        """
+        import dataclasses, datetime, enum, pydantic, typing
+        from library import UNSET, Plugin
+
+        class Code(bytes, enum.Enum):
+            def __new__(cls, number, label):
+                member = bytes.__new__(cls, [number])
+                member._value_, member.label = number, label
+                cls._value2member_map_[label] = member
+                return member
+            STOP = 3, "stop"
+
+        class Colour(enum.Enum):
+            GREY = GRAY = 1
+            @classmethod
+            def _missing_(cls, value):
+                return cls.GREY
+
+        class Mode(enum.IntFlag, boundary=enum.STRICT):
+            NONE, READ, WRITE, BOTH = 0, 1, 2, 3
+
+        class Day(datetime.date, enum.Enum):
+            FIRST = 2020, 1, 2
+
+        class Numbered(enum.Enum):
+            def __new__(cls):
+                member = object.__new__(cls)
+                member._value_ = len(cls.__members__) + 1
+                return member
+
+        class Step(Numbered):
+            ONE = TWO = ()
+            THREE = ()
+
+        class Name(enum.StrEnum):
+            ANN = enum.auto()
+
+        readers = []
+
+        class Reader:
+            def __init_subclass__(cls, *, suffix):
+                cls.suffix = suffix
+                readers.append(cls.__name__)
+
+        class Csv(Reader, suffix=".csv"): ...
+        class Json(Reader, suffix=".json"): ...
+
+        class Checked(type):
+            count = 0
+            def __new__(meta, name, bases, body, *, table):
+                Checked.count += 1
+                return super().__new__(meta, name, bases, body | {"table": table + body["suffix"]})
+
+        class Row(metaclass=Checked, table="rows"):
+            suffix, zebra, apple = "!", 1, 2
+
+        class Parent:
+            size = 1
+
+        class Child(Parent):
+            size = 1
+
+        class First(Plugin): ...
+        class Second(Plugin): ...
+
+        @dataclasses.dataclass
+        class Point:
+            x: int
+            y: list = dataclasses.field(default_factory=list)
+
+        T = typing.TypeVar("T")
+
+        class Box(pydantic.BaseModel, typing.Generic[T]):
+            value: T
+
+        box = Box[int](value=1)
+
+        def overridden():
+            Parent.size = 2
+            return Child.size
+
+        def is_unset(value=UNSET):
+            import library
+            return value is library.UNSET
+
+        checks = [
+            lambda: (bytes(Code.STOP), Code(3).label, Code("stop").value),
+            lambda: (Colour["GRAY"].name, list(Colour.__members__), len(Colour), Colour(9)),
+            lambda: (Mode(3), Mode.READ | Mode.WRITE is Mode.BOTH, ~Mode.READ, list(Mode), Mode._boundary_),
+            lambda: (Day.FIRST.isoformat(), [step.value for step in Step], Name.ANN.upper(), Name("ann")),
+            lambda: (Csv.suffix, Json.suffix, readers),
+            lambda: [cls.suffix for cls in Reader.__subclasses__()],
+            lambda: [cls.__name__ for cls in Plugin.__subclasses__()],
+            lambda: (Row.table, Checked.count, type(Row) is Checked, [name for name in vars(Row) if name[0] != "_"]),
+            lambda: [field.default is dataclasses.MISSING for field in dataclasses.fields(Point)] + [Point(1)],
+            lambda: (isinstance(box, Box[int]), Box[int](value="2").value),
+            is_unset,
+            overridden,
+        ]
+        zmesh.init(num_cpus=1)
+        for index, check in enumerate(checks):
+            with zmesh.Executor(1) as executor:
+                found = [zmesh.get(zmesh.remote(check).remote()), executor.submit(check).result()]
+            assert found == [check()] * 2, (index, found, check())
+        """,
+        library="UNSET = object()\nclass Plugin: ...",
+    )
+
+
+def test_a_class_that_cannot_be_rebuilt_is_refused_with_advice(run):
+    run(
+        """
+        from library import Reader
+
+        class Csv(Reader, suffix=".csv"): ...
+
+        zmesh.init(num_cpus=1)
+        try:
+            zmesh.get(zmesh.remote(lambda: Csv.suffix).remote())
+        except zmesh.exceptions.SerializationError as error:
+            assert "class Csv" in str(error) and "move the class into a module" in str(error), error
+        else:
+            raise AssertionError("no error")
+        """,
+        library="class Reader:\n    def __init_subclass__(cls, *, suffix):\n        cls.suffix = suffix",
+    )
+
+
+@pytest.mark.slow
+def test_functions_and_classes_that_are_defined_per_request_are_freed(run):
+    run("""
+        import gc, os
+
+        def resident_megabytes():
+            gc.collect()
+            with open("/proc/self/statm") as file:
+                return int(file.read().split()[1]) * os.sysconf("SC_PAGESIZE") >> 20
+
+        def handle(upload, with_actor):
+            @zmesh.remote
+            def size():
+                return len(upload) and resident_megabytes()
+
+            @zmesh.remote(num_cpus=0)
+            class Holder:
+                def size(self):
+                    return len(upload)
+
+            if with_actor:
+                zmesh.get(Holder.remote().size.remote())
+            worker = zmesh.get(size.remote())
+            return resident_megabytes(), worker
+
+        zmesh.init(num_cpus=1)
+        sizes = [handle(os.urandom(4 << 20), number % 2) for number in range(70)]
+        growth = [max(late) - max(early) for early, late in zip(zip(*sizes[:20]), zip(*sizes[20:]))]
+        assert max(growth) < 50, growth  # of 200 MB and more that were sent meanwhile
+    """)
+
+
+def test_a_stop_iteration_of_the_function_is_an_error_and_not_the_end(run):
+    run("""
+        from zmesh.util.multiprocessing import Pool
+
+        def find(number):
+            return next(one for one in range(8) if one == number != 3)
+
+        def error_of(results):
+            seen = []
+            try:
+                seen.extend(results)
+            except RuntimeError as error:
+                assert "StopIteration" in str(error)
+                return seen, error
+            raise AssertionError(seen)
+
+        zmesh.init(num_cpus=2)
+        for size in 1, 8:
+            seen, error = error_of(zmesh.map(find, range(8), chunksize=size))
+            assert seen == [0, 1, 2] and "item 3" in error.__notes__[0]
+            with Pool(1) as pool, zmesh.Executor(1) as executor:
+                error_of(pool.imap(find, range(8), size))
+                error_of(pool.imap_unordered(find, range(8), size))
+                error_of(executor.map(find, range(8), chunksize=size))
+    """)
+
+
+def test_an_object_that_only_claims_to_be_a_module_does_not_break_pickling(run):
+    """The `lib` of a cffi module is such an object; importing cryptography.x509 puts one into sys.modules."""
+    run("""
+        import sys, types
+
+        class Library:
+            __slots__ = ()
+            __class__ = types.ModuleType
+
+        sys.modules["_openssl.lib"] = Library()
+        assert zmesh.get(zmesh.remote(lambda: 1).remote()) == 1
+    """)
+
+
+def test_memo_accepts_a_function_that_captures_a_module(run):
+    pytest.importorskip("joblib")
+    run("""
+        def make():
+            import os
+
+            @zmesh.remote(memo="memo")
+            def draw(size):
+                return os.urandom(size)
+
+            return draw
+
+        assert zmesh.get(make().remote(8)) == zmesh.get(make().remote(8))
+    """)
+
+
+@pytest.mark.slow
+def test_a_process_that_a_task_has_spawned_spawns_another(run):
+    run("""
+        import concurrent.futures, multiprocessing
+
+        def spawned(function, *args):
+            with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+                return pool.submit(function, *args).result()
+
+        seen = []
+
+        def inner():
+            return len(seen) + 7
+
+        def middle():
+            return spawned(inner)
+
+        @zmesh.remote
+        def outer():
+            return spawned(middle)
+
+        assert zmesh.get(outer.remote()) == 7
+    """)
