@@ -26,6 +26,7 @@ from zmesh.util._dask_shuffle import Shuffle, replace_partds
 __all__ = ["get", "persist"]
 
 _BOOKED = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource of an annotation: option of a task}
+_COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
 _STORE_WARNING = (
     "dask.array.store into a numpy array or memmap leaves it unchanged, as workers write to their own copies. Use "
     "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
@@ -129,6 +130,8 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
     if any(_stores_into_memory(node, graph) for node in graph.values()):
         warnings.warn(_STORE_WARNING, RuntimeWarning, stacklevel=2)
     replace_partds(graph)
+    # A shuffle starts further workers, for its actor and for tasks that wait for it. These are forked with the imports.
+    _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
     if not told:  # it would hold for other keys
         graph = fuse_linear_task_spec(graph, keys)  # a chain is one task: no value passes between its parts
     users = Counter(needed for node in graph.values() for needed in node.dependencies)
