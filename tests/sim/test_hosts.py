@@ -576,3 +576,23 @@ def test_later_programs_reach_all_hosts_of_a_mesh_with_partial_views():
 
 def test_a_backlog_expires_if_its_end_is_lost():
     assert hosts_reached_by_programs_in_turn(LosesEndsOfBacklogs(0, hosts=36, cpus=1), pause_s=4.0) == [36] * 5
+
+
+def test_a_host_that_comes_between_two_bursts_of_tasks_is_asked_for_workers():
+    sim = Simulation(0, hosts=2, cpus=1)
+    driver = sim.driver("d")
+    sim.run(1.0)
+    victim, spec = driver.core.victim, sim.spec(driver)
+    both = victim.totals
+
+    def burst():
+        tasks = [sim.submit(driver, spec, program("work", seconds=0.02, value=1)) for _ in range(10)]
+        sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 4.0)
+
+    victim.know(both[:1])
+    burst()
+    assert len(started_on(sim)) == 1
+    driver.core.receive(driver.core.node, m.MembersChanged(both), sim.now)
+    for _ in range(10):
+        burst()
+    assert len(started_on(sim)) == 2

@@ -305,6 +305,7 @@ class Victim:
     def ask_anew(self, now: float) -> None:
         """Members came or went: the node looks for workers again when it is asked again."""
         for queue in self.queues.values():
+            queue.most = self._workers_max(queue)  # also of an empty queue: else its next tasks would not ask for more
             if queue.count:
                 queue.told = 0
                 self.ask(queue, now)
