@@ -131,8 +131,9 @@ def interrupt():  # as the button does
 
 @zmesh.remote
 def stay():
-    pathlib.Path("began").touch()
-    try: time.sleep(600)
+    try:
+        pathlib.Path("began").touch()
+        time.sleep(600)
     finally: pathlib.Path("ended").touch()
 threading.Thread(target=interrupt).start()
 zmesh.get(stay.remote())
