@@ -233,9 +233,10 @@ class Executor(futures.Executor):
         if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
         self._max_workers = max_workers  # dask reads this name
-        with by_value.for_pool():
+        self._destination = by_value.Pool()
+        with by_value.for_pool(self._destination, is_initializer=True):
             initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
-        self._capturer = Capturer()
+        self._capturer = Capturer(self._destination)
         self._initial = bytes(process.current_process().authkey), initial
         self._calls_max = max_tasks_per_child
         make: Any = remote(Worker)
@@ -410,7 +411,7 @@ class Executor(futures.Executor):
         sent: dict[int, _Call] = {}  # {id of a ref: its call}
         lives = True
         try:
-            with by_value.for_pool():
+            with by_value.for_pool(self._destination):
                 refs = self._send(line, calls, sent)
             if self._settle_all(refs, sent):
                 refs = []

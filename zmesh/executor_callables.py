@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from zmesh.runtime.session.session import get_current
 from zmesh.runtime.values import by_value, serialization
-from zmesh.runtime.values.edits import Excerpt
+from zmesh.runtime.values.edits import Excerpt, edited_modules
 from zmesh.runtime.values.snapshots import is_constant
 
 CODES_MAX = 32  # the most sets of functions and classes whose pickles an executor keeps
@@ -53,7 +53,8 @@ class _Code(NamedTuple):
 class Capturer:
     """Captures the callables of one executor. Any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, pool: by_value.Pool) -> None:
+        self._pool = pool
         self._codes: dict[tuple[int, ...], _Code] = {}  # {id() of each part: code}
         # (the last callable with a `rest` if it is pickled as a name, else None; its capture)
         self._last: tuple[Any, Captured] = None, Captured(None, None)
@@ -84,8 +85,8 @@ class Capturer:
     def _capture(self, function: Callable[..., Any]) -> Captured:
         name = getattr(function, "__qualname__", type(function).__qualname__)
         packed, parts = serialization.pack_split(function, name)
-        code = self._code_of(parts, name) if parts else None
-        if code is not None and parts[0] is function:
+        code = self._code_of(parts, name) if parts or edited_modules() else None
+        if code is not None and parts and parts[0] is function:
             return code.alone
         pickled = code and code.alone.code
         rest = Pickled(serialization.to_inline(packed), packed.refs)
@@ -96,12 +97,12 @@ class Capturer:
         return captured
 
     def _code_of(self, parts: list[Any], name: str) -> _Code:
-        key = tuple(map(id, parts))
+        key = tuple(map(id, parts)) or (0, *edited_modules().values())
         before = self._codes.get(key)
         if before is not None and not before.excerpt.outdated():
             return before
         excerpt = Excerpt(before and before.excerpt)
-        with by_value.for_pool():
+        with by_value.for_pool(self._pool):
             pickled = Pickled(*serialization.dumps_function(tuple(parts), name, excerpt))
         for other, code in list(self._codes.items()):
             if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):

@@ -479,3 +479,102 @@ def test_a_process_that_a_task_has_spawned_spawns_another(run):
 
         assert zmesh.get(outer.remote()) == 7
     """)
+
+
+def test_a_global_that_the_initializer_assigns_may_be_unpicklable_in_the_script(run):
+    run("""
+        import sqlite3, threading
+
+        connection, lock = sqlite3.connect(":memory:"), threading.Lock()
+
+        def connect():
+            global connection
+            connection = sqlite3.connect(":memory:")
+
+        def ask(number):
+            return connection.execute("select ?", (number,)).fetchone()[0]
+
+        with zmesh.Executor(1, initializer=connect) as executor:
+            assert list(executor.map(ask, [1, 2])) == [1, 2]
+            assert executor.submit(lambda function: function(3), ask).result() == 3
+            assert "lock" in str(executor.submit(lambda: lock.locked()).exception())
+        with zmesh.Executor(1) as executor:
+            assert "connection" in str(executor.submit(ask, 1).exception())
+    """)
+
+
+@pytest.mark.slow
+def test_jax_pytrees_and_64_bit_arrays_arrive_unchanged(run):
+    pytest.importorskip("jax")
+    run("""
+        import dataclasses, jax
+
+        zmesh.init(num_cpus=1)
+        assert zmesh.get(zmesh.remote(lambda: str(jax.numpy.ones(1).dtype)).remote()) == "float32"
+        jax.config.update("jax_enable_x64", True)
+
+        @jax.tree_util.register_pytree_node_class
+        class Pair:
+            def __init__(self, *both):
+                self.both = both
+            def tree_flatten(self):
+                return self.both, None
+            @classmethod
+            def tree_unflatten(cls, _, both):
+                return cls(*both)
+
+        @jax.tree_util.register_dataclass
+        @dataclasses.dataclass
+        class Model:
+            weights: Pair
+            name: str = dataclasses.field(metadata={"static": True})
+
+        def leaves(tree):
+            doubled = jax.tree.map(lambda leaf: 2 * leaf, tree)
+            return [(str(path), leaf.tolist()) for path, leaf in jax.tree.leaves_with_path(doubled)]
+
+        model = Model(Pair(jax.numpy.array([2**40 + 5]), jax.numpy.ones(2)), "name")
+        assert zmesh.get([zmesh.remote(leaves).remote(model) for _ in range(2)]) == [leaves(model)] * 2
+    """)
+
+
+def test_an_extension_module_outside_the_import_path_is_found(run):
+    """pyximport builds such modules. Here it is a copy of one that msgpack ships."""
+    run("""
+        import importlib.util, os, shutil, sys
+        from msgpack import _cmsgpack
+
+        os.mkdir("built")
+        path = os.path.abspath(shutil.copy(_cmsgpack.__file__, "built"))
+        spec = importlib.util.spec_from_file_location("_cmsgpack", path)
+        built = sys.modules["_cmsgpack"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(built)
+        assert zmesh.get(zmesh.remote(lambda: (built.__file__, built.unpackb(b"1"))).remote()) == (path, 49)
+    """)
+
+
+def test_workers_reload_a_module_that_the_script_has_imported_again(run):
+    run("""
+        import importlib, pathlib, sys
+
+        def write(folder, value):
+            pathlib.Path(folder).mkdir(exist_ok=True)
+            pathlib.Path(folder, "plugin.py").write_text(f"def read(_): return {value}")
+
+        @zmesh.remote
+        def indirect():
+            return plugin.read(0)
+
+        zmesh.init(num_cpus=1)
+        for value in 1, 2:
+            write(str(value), value)
+            sys.path.insert(0, str(value))
+            sys.modules.pop("plugin", None)
+            import plugin
+            assert [*zmesh.map(plugin.read, [0]), zmesh.get(indirect.remote())] == [value] * 2
+        with zmesh.Executor(1) as executor:
+            for value in 30, 400:
+                write("2", value)
+                importlib.reload(plugin)
+                assert [zmesh.get(indirect.remote()), executor.submit(plugin.read, 0).result()] == [value] * 2
+    """)

@@ -57,7 +57,16 @@ def test_what_is_stored_today_names_no_internal_module_and_opens(name, tmp_path)
 
 def test_every_loader_of_values_has_a_stable_name():
     """A module of runtime/values whose functions pickles call needs an entry in stored.MODULES; list others here."""
-    never_stored = ("arguments", "code_names", "definitions", "pool_globals", "serialization", "slices", "snapshots")
+    never_stored = (
+        "arguments",
+        "code_names",
+        "definitions",
+        "pool_globals",
+        "registrations",
+        "serialization",
+        "slices",
+        "snapshots",
+    )
     package = zmesh.runtime.values
     names = [one.name for one in pkgutil.iter_modules(package.__path__) if one.name not in never_stored]
     listed = {modules[0] for modules in stored.MODULES.values()}

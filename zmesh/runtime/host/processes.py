@@ -187,8 +187,10 @@ def start_node(
     order = resolved(settings) | {"name": None if private else name, "driver": os.getpid() if private else 0}
     order["libraries"] = libraries if private else []  # the workers of others do not need them
     places = {key: from_here(os.environ[key]) for key in PATH_VARIABLES if os.environ.get(key)}
-    # The node runs the same zmesh as this program: the directory of an editable install may not be on the import path.
-    path = [*import_path(), os.path.dirname(os.path.dirname(zmesh.__file__))]
+    # The node runs the same zmesh as this program, whose directory may have left the import path. An editable install
+    # needs none, and the other packages of its clone, such as `tests`, would hide those of the user.
+    is_editable = any("__editable___zmesh" in str(getattr(finder, "__module__", "")) for finder in sys.meta_path)
+    path = import_path() + ([] if is_editable else [os.path.dirname(os.path.dirname(zmesh.__file__))])
     ready_read, ready_write = _pipe()
     try:
         # Not -S: workers must import editable installs. Not -E: they need PYTHONHASHSEED.

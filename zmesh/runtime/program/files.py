@@ -13,7 +13,7 @@ from typing import Any
 from zmesh.options.limits import is_text
 from zmesh.runtime.host.machine import python_minor
 from zmesh.runtime.host.processes import current_directory, import_path
-from zmesh.runtime.program import state
+from zmesh.runtime.program import extensions, state
 
 
 def job_config() -> dict[str, Any]:
@@ -111,6 +111,8 @@ class ProgramFiles:
         self.elsewhere = told.get("files", "") != self._files
         os.umask(told.get("umask", 0o077))
         state.take_over(told, elsewhere=self.elsewhere)
+        if not self.elsewhere:
+            extensions.take_over(told.get("extensions", {}))
         self._import_first([path for path in paths if self._may_use(path)])
         if self._copy is not None:
             self.put_in_place(*self._copy)

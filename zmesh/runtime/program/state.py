@@ -16,6 +16,7 @@ _OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
 # Paths that are valid only on the host of the program.
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # absolute in the environment of a node
 _OF_A_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
+_JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
 _WARNING = 30  # the level of the root logger, unless the program sets another
 
 _lacking: dict[bytes, bytes] = {}  # {variable: value} with which this program started, and its node did not
@@ -32,10 +33,16 @@ def process_state() -> dict[str, Any]:
     arguments = [os.fsencode(str(one)) for one in getattr(sys, "argv", ())]
     return {
         "argv": arguments,
-        "environment": _changed_variables(),
+        "environment": _changed_variables() | library_variables(),
         "inherited": dict(_lacking),
         "logging": logging_state(),
     }
+
+
+def library_variables() -> dict[bytes, bytes]:
+    """Return variables for settings that the program has made in code, and without which values would lose data."""
+    config = getattr(sys.modules.get("jax"), "config", None)
+    return {_JAX_X64: b"1"} if getattr(config, "jax_enable_x64", False) else {}
 
 
 def _changed_variables() -> dict[bytes, bytes | None]:
@@ -105,6 +112,8 @@ def take_over(told: dict[str, Any], *, elsewhere: bool) -> None:
             _before[name] = os.environb.get(name)
             _set(name, value)
     time.tzset()
+    if "jax" in sys.modules and told["environment"].get(_JAX_X64) == b"1":
+        sys.modules["jax"].config.update("jax_enable_x64", True)
     from zmesh.runtime.program import loggers
 
     loggers.take_over(told["logging"], elsewhere=elsewhere)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from zmesh.object_ref import ObjectRef
 from zmesh.options import environments as envs
 from zmesh.runtime.program.files import program_place, program_root
-from zmesh.runtime.program.state import logging_state
-from zmesh.runtime.values import edits
+from zmesh.runtime.program.state import library_variables, logging_state
+from zmesh.runtime.values import edits, modules
 
 if TYPE_CHECKING:
     from zmesh.runtime.session.session import Session
@@ -37,7 +37,7 @@ class Environments:
         self._program: Any = None  # in a worker: what `program_package` returned in its program
         self._place: Any = None  # in a worker: what `place_of_tasks` returned in its program for the running task
         # In a program: (state of the process, `place_of_tasks` for it).
-        self._places: tuple[Any, Any] = (self._state() if began else None, None)
+        self._places: tuple[Any, Any] = (self._state() if began and not modules.extensions() else None, None)
         self._packages: dict[Any, tuple[list[envs.File], envs.Package]] = {}  # {(path, module?): (files, package)}
         self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}  # {digest: (package, ref of its zip)}
 
@@ -100,13 +100,15 @@ class Environments:
         before, place = self._places
         if now != before:
             found = program_place()
-            place = None if all(self.began[name] == value for name, value in found.items()) else found
+            if modules.extensions():
+                found["extensions"] = modules.extensions()
+            place = None if all(self.began.get(name) == value for name, value in found.items()) else found
             self._places = now, place
         return place
 
     @staticmethod
     def _state() -> list[Any]:
-        return [edits.changes(), list(sys.argv), logging_state()]
+        return [edits.changes(), list(sys.argv), logging_state(), library_variables(), modules.extensions()]
 
     def program_package(self) -> Any:
         """Return (digest, ObjectID, directory): the package for hosts that do not have the directory of the program.
@@ -115,10 +117,10 @@ class Environments:
         """
         if not self._far_workers:
             return self._program
-        modules = [getattr(module, "__file__", None) for module in list(sys.modules.values())]
+        paths = [getattr(module, "__file__", None) for module in list(sys.modules.values())]
         with _packing:
             root = program_root()
-            files = envs.files_beside(root, [path for path in modules if path]) if root else []
+            files = envs.files_beside(root, [path for path in paths if path]) if root else []
             return (*self._packed(root, files), root) if files else None
 
     def _packed(self, key: Any, files: list[envs.File]) -> envs.Package:

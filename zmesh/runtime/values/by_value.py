@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from zmesh._digest import blake2b
-from zmesh.runtime.values import classes, definitions, main_module, modules, pool_globals, reducers
-from zmesh.runtime.values.code_names import global_names, lists_subclasses
+from zmesh.runtime.values import classes, definitions, main_module, modules, pool_globals, reducers, registrations
+from zmesh.runtime.values.code_names import assigned_names, global_names, lists_subclasses
 from zmesh.runtime.values.edits import Excerpt
 from zmesh.runtime.values.errors import reduce_error
 
@@ -30,7 +30,7 @@ _Cached = type(functools.cache(len))
 _EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
-_capsules: dict[tuple[int, bool], "_Capsule"] = {}  # {(id() of a function or class, for a pool): its capsule}
+_capsules: dict[tuple[int, "Pool | None"], "_Capsule"] = {}  # {(id() of a function or class, destination): capsule}
 _opened: dict[bytes, tuple[Any, definitions.Definitions]] = {}  # {digest of a capsule that arrived: what was in it}
 _sent_modules: list[bytes] = []  # modules that are pickled by value
 
@@ -38,21 +38,35 @@ _sent_modules: list[bytes] = []  # modules that are pickled by value
 _make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
 
 
+class Pool:
+    """The workers of one Executor, as the destination of pickles: see pool_globals.py.
+
+    Attributes:
+        initialized: (id() of a namespace, name) of the globals that its initializer assigns. One that cannot be pickled
+            is left out, as the workers have their own.
+    """
+
+    def __init__(self) -> None:
+        self.initialized: set[tuple[int, str]] = set()
+
+
 class _Destination(threading.local):
-    is_pool = False
+    pool: Pool | None = None
+    is_initializer = False
 
 
 _destination = _Destination()
 
 
 @contextlib.contextmanager
-def for_pool() -> Iterator[None]:
-    """Have this thread pickle for the workers of an Executor: see pool_globals.py."""
-    before, _destination.is_pool = _destination.is_pool, True
+def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
+    """Have this thread pickle for the workers of an Executor."""
+    before = _destination.pool, _destination.is_initializer
+    _destination.pool, _destination.is_initializer = pool, is_initializer
     try:
         yield
     finally:
-        _destination.is_pool = before
+        _destination.pool, _destination.is_initializer = before
 
 
 def dumps(
@@ -140,7 +154,7 @@ class _Pickler:
         self._known = known or _NOTHING_KNOWN
         self._excerpt = excerpt
         self._reducer = reducer
-        self._is_for_pool = _destination.is_pool and reducer is None
+        self._pool = _destination.pool if reducer is None else None
         self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
         self._namespaces: dict[int, _Call] = {}  # {id() of globals: what stands for them in a pool}
         self._versions: dict[int, tuple[Any, bytes]] = {}  # {id() of a variable's value: (value, version)}
@@ -167,7 +181,7 @@ class _Pickler:
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
         shares = self._shares and type(value) is types.FunctionType
-        if self._excerpt is None and self._reducer is None and not shares:
+        if self._excerpt is None and self._reducer is None and not (shares or _destination.is_initializer):
             capsule = _wrapped(value, name)
             if capsule is not None:
                 return _open, capsule
@@ -201,11 +215,13 @@ class _Pickler:
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
         make, given, (attributes, slots), _, _, setter = reduced
         space, names = function.__globals__, global_names(function.__code__)
+        if self._pool is not None:
+            names = self._without_initialized(function, names, self._pool.initialized)
         used = slots["__globals__"] = {name: space[name] for name in names if name in space}
         self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
         if self._excerpt is not None:
             self._excerpt.add_function(function, names)
-        if not self._is_for_pool:
+        if self._pool is None:
             return reduced
         code, initial, *rest = given
         if id(space) not in self._namespaces:
@@ -213,11 +229,29 @@ class _Pickler:
         state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
         return make, (code, self._namespaces[id(space)], *rest), state, None, None, pool_globals.fill_function
 
+    def _without_initialized(
+        self, function: types.FunctionType, names: tuple[str, ...], initialized: set[tuple[int, str]]
+    ) -> tuple[str, ...]:
+        space = function.__globals__
+        if _destination.is_initializer:
+            initialized.update((id(space), name) for name in assigned_names(function.__code__))
+
+        def is_needed(name: str) -> bool:
+            try:
+                if (id(space), name) in initialized and name in space:
+                    self._versions_of({name: space[name]})
+            except Exception:
+                return False
+            return True
+
+        return tuple(filter(is_needed, names))
+
     def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
         recipe = classes.recipe_of(cls, reduced[1], reduced[2][0])
         if self._excerpt is not None:
             self._excerpt.add_class(cls)
-        state = recipe.attributes, recipe.members, self._versions_of(recipe.attributes) if self._is_for_pool else None
+        versions = self._versions_of(recipe.attributes) if self._pool is not None else None
+        state = recipe.attributes, recipe.members, versions, registrations.registration_of(cls)
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
@@ -312,9 +346,9 @@ def _subclasses_of(bases: list[type[Any]], excerpt: Excerpt | None) -> list[type
     return found
 
 
-def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, dict[str, Any]], dict[str, bytes] | None]) -> None:
+def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
     """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
-    attributes, members, versions = state
+    attributes, members, versions, registration = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
         if versions is None:
@@ -323,12 +357,14 @@ def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, dict[str, Any]]
             pool_globals.fill_class(cls, attributes, versions)
         for name, own in members.items():
             vars(cls.__members__[name]).update(own)
+        if registration is not None:
+            registrations.register(cls, *registration)
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
     """Do the same for a pickle of format version 1."""
     _, (attributes, _), members = state
-    _set_class_state(cls, (attributes, members, None))
+    _set_class_state(cls, (attributes, members, None, None))
 
 
 # Capsules: pickling a class of the script takes 0.2 ms, and its instances often travel in great numbers. So the class
@@ -363,7 +399,7 @@ class _Capsule:
 
 def _wrapped(thing: Any, name: str) -> tuple[bytes, bytes, str] | None:
     """Return the content of the capsule of a function or class of the script; None if it has none."""
-    key = id(thing), _destination.is_pool
+    key = id(thing), _destination.pool
     capsule = _capsules.get(key)
     if capsule is None or capsule.outdated():
         is_method = "." in name and not isinstance(thing, type)

@@ -34,6 +34,13 @@ def global_names(code: types.CodeType) -> tuple[str, ...]:
     return tuple(dict.fromkeys(names))
 
 
+def assigned_names(code: types.CodeType) -> list[str]:
+    """Return the globals that code itself assigns."""
+    import dis
+
+    return [one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL"]
+
+
 def lists_subclasses(code: types.CodeType) -> bool:
     """Return whether code uses `__subclasses__`."""
     inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))

@@ -6,6 +6,7 @@ call in a cell. If the bytes are the same, workers notice nothing.
 """
 
 import builtins
+import contextlib
 import functools
 import importlib
 import operator
@@ -16,12 +17,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from zmesh.runtime.program import notebook
+from zmesh.runtime.program.files import is_installed
 from zmesh.runtime.values.snapshots import Snapshot, is_constant
 
 _in_notebook = _noting = False
 _path = list(sys.path)  # sys.path at the last check
 _modules: dict[str, int] = {}  # {module of the user: modification time of its file when this program first saw it}
-_stamps: dict[str, int] = {}  # {module: modification time} of modules that this worker has reloaded or not yet imported
+_specs: dict[str, tuple[Any, int]] = {}  # {module of the user: (its spec, how often the program has imported it again)}
+_searched: set[str] = set()  # modules that are in `_specs`, or not of the user
+_stamps: dict[str, int] = {}  # {module: its version} of modules that this worker has reloaded or not yet imported
 
 _OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
@@ -108,6 +112,8 @@ class Excerpt:
             value = space.get(name, _UNDEFINED)
             self._bindings[id(space), name] = space, name, value
             self.add_value(name, value)
+            if _file_of(name, value):  # a module keeps its identity when the program reloads it
+                self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
 
     def add_value(self, name: str, value: Any) -> None:
         """Note a value that is pickled with the function."""
@@ -208,19 +214,38 @@ def _wrap(name: str) -> None:
 
 
 def edited_modules() -> dict[str, int]:
-    """Return {module of the user: modification time} of those that were edited since the notebook started."""
-    edited = {}
-    if _in_notebook:
+    """Return {module of the user: its version} of those that workers must reload.
+
+    These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
+    """
+    if not _searched.issuperset(sys.modules):
         for name, module in list(sys.modules.items()):
-            path = getattr(module, "__file__", None)
-            if path and path.endswith(".py") and not path.startswith(_OURS) and not name.startswith("zmesh"):
-                try:
-                    changed = os.stat(path).st_mtime_ns
-                except OSError:
-                    continue
+            if name not in _searched and _file_of(name, module):
+                _specs[name] = module.__spec__, 0
+            _searched.add(name)
+    edited = {}
+    for name, (spec, count) in list(_specs.items()):
+        module = sys.modules.get(name)  # type: ignore[assignment]
+        path = _file_of(name, module)
+        if path and module.__spec__ is not spec:
+            count += 1
+            _specs[name] = module.__spec__, count
+        if path and count:
+            edited[name] = count
+        if path and _in_notebook:
+            with contextlib.suppress(OSError):
+                changed = os.stat(path).st_mtime_ns
                 if _modules.setdefault(name, changed) != changed:
-                    edited[name] = changed
+                    edited[name] = changed + count
     return edited
+
+
+def _file_of(name: str, module: Any) -> str:
+    """Return the source file of a module of the user; "" for other modules."""
+    if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
+        return ""
+    path = str(vars(module).get("__file__"))
+    return path if path.endswith(".py") and not (path.startswith(_OURS) or is_installed(path)) else ""
 
 
 class Renewed:
@@ -251,4 +276,6 @@ def _reload(modules: dict[str, int]) -> None:
         if _stamps.get(name) != changed:
             _stamps[name] = changed
             if name in sys.modules:
-                importlib.reload(sys.modules[name])
+                importlib.invalidate_caches()
+                with contextlib.suppress(ModuleNotFoundError):  # the program has left its directory
+                    importlib.reload(sys.modules[name])

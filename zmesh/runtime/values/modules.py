@@ -24,6 +24,7 @@ _INSTALLED = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_pref
 _count = 0  # of sys.modules, when they were looked at last
 _can_be_found = {"__main__": True}  # {module: whether an import finds it}
 _unimportable: tuple[bytes, ...] = ()
+_extensions: dict[str, str] = {}  # {extension module that no import finds: its file}
 
 
 def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | None:
@@ -65,6 +66,12 @@ def unimportable() -> tuple[bytes, ...]:
     return _unimportable
 
 
+def extensions() -> dict[str, str]:
+    """Return {name: file} of the extension modules that no import finds. They cannot travel by value."""
+    unimportable()
+    return dict(_extensions)
+
+
 def _look_for(name: str) -> bool:
     """Return whether an import would find a module, if it were not there yet."""
     if name not in _can_be_found:
@@ -79,6 +86,8 @@ def _look_for(name: str) -> bool:
             is_alias = own != name and sys.modules.get(own) is module
             with contextlib.suppress(Exception):  # of a finder, or of odd attributes: no reason to fail a pickle
                 _can_be_found[name] = own == "__main__" or is_alias or _is_found(name, facts)
+            if not _can_be_found[name] and str(facts.get("__file__")).endswith(".so"):
+                _can_be_found[name], _extensions[name] = True, facts["__file__"]
     return _can_be_found[name]
 
 

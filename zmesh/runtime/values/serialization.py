@@ -273,7 +273,7 @@ def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None
     """
     refs: list[Any] = []
     first = function
-    while type(first) is tuple:
+    while type(first) is tuple and first:
         first = first[0]
     edited = edits.edited_modules()
     _packing.stack.append(refs)

@@ -1,0 +1,23 @@
+"""Lets workers import extension modules that the program has loaded from outside its import path, as pyximport does."""
+
+import importlib.util
+import os
+import sys
+from importlib.machinery import ModuleSpec
+from typing import Any
+
+_paths: dict[str, str] = {}  # {module: its file}
+
+
+class _Finder:
+    @staticmethod
+    def find_spec(name: str, *_: Any) -> ModuleSpec | None:
+        path = _paths.get(name)
+        return importlib.util.spec_from_file_location(name, path) if path and os.path.exists(path) else None
+
+
+def take_over(paths: dict[str, str]) -> None:
+    """Find these modules in this worker, if its host has their files."""
+    _paths.update(paths)
+    if _paths and _Finder not in sys.meta_path:
+        sys.meta_path.append(_Finder)
