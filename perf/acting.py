@@ -1,4 +1,4 @@
-"""What do actors that step environments cost, and when do they pay? Needs zmesh[rl] and stable-baselines3.
+"""What do actors that step environments cost, and when do they pay? Needs the extra `rl` and stable-baselines3.
 
 python perf/acting.py
 """

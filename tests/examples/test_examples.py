@@ -204,7 +204,7 @@ def test_sentences_of_like_meaning_are_found(tmp_path: pathlib.Path) -> None:
 
 
 def test_a_dataset_of_lines_becomes_the_counts_of_their_words(tmp_path: pathlib.Path) -> None:
-    pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+    pytest.importorskip("polars", reason="in the extra `data`")
     done = run_example(tmp_path, "data_words.py", "--files", "100")
     assert done.returncode == 0, done.stderr
     assert len(re.findall(r"^ *[\d,]+  [a-z]+$", done.stdout, re.MULTILINE)) == 10
@@ -238,7 +238,7 @@ def test_the_manifests_for_kubernetes_have_its_schema() -> None:
 )
 def test_examples_of_datasets(tmp_path: pathlib.Path, command: tuple[str, ...], wanted: str, needs: str) -> None:
     pytest.importorskip(needs, reason="in the extra `libraries`")
-    pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+    pytest.importorskip("polars", reason="in the extra `data`")
     done = run_example(tmp_path, *command)
     assert done.returncode == 0, done.stderr
     assert re.search(wanted, done.stdout, re.MULTILINE), done.stdout

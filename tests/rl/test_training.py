@@ -160,7 +160,7 @@ def test_a_reward_that_is_no_number_is_an_error_that_names_the_place(reward: Any
 
 
 def test_a_film_of_an_environment_without_pictures_is_an_error_that_says_so(tmp_path: pathlib.Path) -> None:
-    pytest.importorskip("PIL", reason='needs Pillow: pip install "zmesh[rl-show]"')
+    pytest.importorskip("PIL", reason="in the extra `rl-show`")
     with pytest.raises(ConfigError, match="it must be an array of bytes"):
         config_of_corridor().build_algo().record(tmp_path / "film.gif")
     with pytest.raises(ConfigError, match=r"must end in \.gif"):

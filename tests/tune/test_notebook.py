@@ -19,7 +19,7 @@ results = tune.minimize(lambda config: config["x"], {"x": tune.uniform(0, 1)}, n
 
 
 def test_a_notebook_shows_one_line_and_the_picture() -> None:
-    pytest.importorskip("matplotlib", reason='needs matplotlib: pip install "zmesh[tune]"')
+    pytest.importorskip("matplotlib", reason="in the extra `tune`")
     cells = [nbformat.v4.new_code_cell(source) for source in (SEARCH, "results.plot()")]
     nbclient.NotebookClient(nbformat.v4.new_notebook(cells=cells), timeout=60, kernel_name="python3").execute()
     (line,) = cells[0].outputs

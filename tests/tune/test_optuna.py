@@ -16,7 +16,7 @@ from zmesh.tune.search import optuna as module
 from zmesh.tune.search.optuna import OptunaSearch
 
 pytestmark = pytest.mark.slow  # Optuna is in the extra `libraries`, too, which CI installs for slow tests
-optuna = pytest.importorskip("optuna", reason='needs Optuna: pip install "zmesh[tune]"')
+optuna = pytest.importorskip("optuna", reason="in the extra `tune`")
 
 
 @pytest.fixture(autouse=True)

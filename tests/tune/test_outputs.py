@@ -217,7 +217,7 @@ def test_an_interrupted_trial_goes_on_from_its_last_checkpoint() -> None:
 
 @pytest.mark.slow  # CI installs the extras for slow tests
 def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(tmp_path: pathlib.Path) -> None:
-    pytest.importorskip("fsspec", reason='needs fsspec: pip install "zmesh[tune]"')
+    pytest.importorskip("fsspec", reason="in the extra `tune`")
     broken = [True]
 
     def train(config: dict[str, Any]) -> None:
