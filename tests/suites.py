@@ -62,7 +62,7 @@ SAMPLES = {
         "tests/rl/test_training.py::test_actions_may_be_numbers",
         "tests/train/test_trainer.py::test_a_result_has_what_rank_0_reported",
         "tests/web/test_server.py::test_each_question_has_an_answer",
-        "tests/releases/test_stored.py::test_what_a_release_stored_opens[8ba8d941-store]",
+        "tests/releases/test_stored.py::test_what_a_release_stored_opens[8ba8d941-actor]",
         *(
             f"{GUIDE}[docs/{page}.md]"
             for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "lasting")
