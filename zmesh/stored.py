@@ -110,7 +110,7 @@ def pack(value: Any, what: str) -> serialization.Packed:
     return serialization.Packed(data, buffers, [], len(data) + sum(view.nbytes for view in buffers))
 
 
-def _dumps(base: type[pickle.Pickler], value: Any, buffer_callback: Any) -> bytes:
+def _dumps(base: Any, value: Any, buffer_callback: Any) -> bytes:
     with io.BytesIO() as file:
         file.write(HEADER)
         _with_stable_names(base)(file, 5, buffer_callback=buffer_callback).dump(value)

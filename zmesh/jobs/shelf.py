@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any
 
 from zmesh.jobs.record import Order, Record
@@ -49,7 +49,7 @@ class Shelf:
         for name in self.names():
             order, record = self._orders.load(name), self._states.load(name)
             if order is not None and record is not None:
-                self._saved[name] = Record(**_fields(record) | {"order": Order(**_fields(order))})
+                self._saved[name] = replace(Record(**_fields(record)), order=Order(**_fields(order)))
                 yield self._saved[name]
 
     def _move_former(self) -> None:
