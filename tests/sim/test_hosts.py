@@ -578,21 +578,15 @@ def test_a_backlog_expires_if_its_end_is_lost():
     assert hosts_reached_by_programs_in_turn(LosesEndsOfBacklogs(0, hosts=36, cpus=1), pause_s=4.0) == [36] * 5
 
 
-def test_a_host_that_comes_between_two_bursts_of_tasks_is_asked_for_workers():
+def test_a_host_that_joins_while_the_queue_is_empty_gets_the_next_tasks():
     sim = Simulation(0, hosts=2, cpus=1)
     driver = sim.driver("d")
-    sim.run(1.0)
-    victim, spec = driver.core.victim, sim.spec(driver)
-    both = victim.totals
-
-    def burst():
-        tasks = [sim.submit(driver, spec, program("work", seconds=0.02, value=1)) for _ in range(10)]
-        sim.run_until(lambda: all(task.status != m.PENDING for task in tasks), 4.0)
-
-    victim.know(both[:1])
-    burst()
-    assert len(started_on(sim)) == 1
+    quiet(sim, 1.0)
+    spec, both = sim.spec(driver), driver.core.victim.totals
+    driver.core.victim.know(both[:1])
+    tasks = [sim.submit(driver, spec, program("work", seconds=1.0, value=1))]
+    quiet(sim, 0.5)
     driver.core.receive(driver.core.node, m.MembersChanged(both), sim.now)
-    for _ in range(10):
-        burst()
-    assert len(started_on(sim)) == 2
+    tasks += [sim.submit(driver, spec, program("work", seconds=0.02, value=1)) for _ in range(3)]
+    quiet(sim, 0.4)
+    assert [task.status != m.PENDING for task in tasks] == [False, True, True, True]

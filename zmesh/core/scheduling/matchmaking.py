@@ -342,7 +342,8 @@ class Matchmaking:
             if not demand.needs and self._zero_cpu() >= self._limits.zero_cpu_workers_max:
                 demand.waits_for = f"the node runs {self._limits.zero_cpu_workers_max} tasks without resources already"
                 continue
-            elsewhere = demand.lacks if self._resources.missing(demand.needs) else 0
+            # A guest has no workers, not even for a task that needs no resources.
+            elsewhere = demand.lacks if self._resources.missing(demand.needs) or not self._limits.workers_max else 0
             lacks = demand.lacks - elsewhere
             while lacks > 0 and self._resources.fits(demand.needs, reserved):
                 if demand.grant is not None:
