@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from zmesh._version import __version__
+
 from .watch.text import size
 
 
@@ -11,6 +13,9 @@ def describe(name: str, told: dict[str, Any]) -> str:
     members = _that_matter(told.get("members") or [])
     address = next((f"  address {one['address']}" for one in members if one["node"] == told["node"]), "")
     lines = [f"node {name}  id {told['node']}  pid {told['pid']}{address}"]
+    versions = sorted({one["version"] for one in members if one["state"] != "dead"})
+    if set(versions) - {__version__}:
+        lines.append(f"  {'zmesh':10} {', '.join(versions)} (this command: {__version__})")
     for resource, amount in sorted(total.items()):
         used = amount - available.get(resource, 0)
         if resource == "memory":

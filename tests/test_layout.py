@@ -110,7 +110,7 @@ PUBLIC = ("zmesh", *(f"zmesh.{name}" for name in (
     "remote_function", "runtime_context", "stored", "testing", "util", "watch",
 )))  # fmt: skip
 MAY_IMPORT = {  # {package: the only packages it may import}
-    "zmesh.core": ("zmesh._dataclass", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
+    "zmesh.core": ("zmesh._dataclass", "zmesh._version", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
     "zmesh.util": (
         *PUBLIC,
         *("zmesh.executor_map", "zmesh.memo.folder", "zmesh.wire.constraints", "zmesh.runtime.values.serialization"),

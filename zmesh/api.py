@@ -316,10 +316,10 @@ def _described(value: Any) -> str:
 
 
 @overload
-def get(refs: "ObjectRef[T]", timeout: float | None = None) -> T: ...
+def get(refs: "ObjectRef[T]", timeout: float | None = None, *, writable: bool = True) -> T: ...
 @overload
-def get(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None) -> list[T]: ...
-def get(refs: Any, timeout: float | None = None) -> Any:
+def get(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None, *, writable: bool = True) -> list[T]: ...
+def get(refs: Any, timeout: float | None = None, *, writable: bool = True) -> Any:
     """Wait for the value of a ref and return it, or for a list of refs the list of their values.
 
     The caller may change what it gets: no other process or later `get` sees the change. Large arrays lie in shared
@@ -330,6 +330,7 @@ def get(refs: Any, timeout: float | None = None) -> Any:
     Args:
         refs: an ObjectRef, or an iterable of them.
         timeout: seconds to wait, from 0 (do not wait) on; None: without limit.
+        writable: if False, the contiguous arrays in the values are read-only.
 
     Raises:
         GetTimeoutError: not all values were ready in time. The tasks go on: call `get` again, or `zmesh.cancel`.
@@ -355,7 +356,7 @@ def get(refs: Any, timeout: float | None = None) -> Any:
             if not entries:
                 return []
             session = refs[0]._session
-        values = session.get(entries, timeout)
+        values = session.get(entries, timeout, read_only=not writable)
         return values[0] if one else values
     except SHOWN as error:
         shorten(error)

@@ -73,12 +73,13 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
                 if time.monotonic() >= deadline:
                     raise
                 time.sleep(0.02)
-    had = record["settings"]
+    had = record.get("settings")  # the first release does not record them
     # Only settings that were given must agree. A host or port may also agree with what the node chose by itself.
     asked = {
         key: value for key, value in processes.resolved(settings).items() if value not in (None, [], (), {}, "none")
     }
     asked = json.loads(json.dumps(asked))
+    had = had or asked | {key: record[key] for key in ("host", "port")}
     differs = {key: value for key, value in asked.items() if value not in (had.get(key), record.get(key))}
     if differs:
         wrong = "; ".join(f"{key} is {had.get(key)!r}, not {value!r}" for key, value in sorted(differs.items()))
@@ -87,7 +88,7 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
     from zmesh.runtime.connect import connect
 
     try:
-        connect.observe(name).shutdown()
+        connect.observe(name, any_release=True).shutdown()
     except NotRunningError:
         if rundir.find(name) is not None:
             raise
@@ -96,11 +97,12 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
 
 
 def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
+    from zmesh.runtime.host import rundir
+
     host, port = record["host"], record["port"]
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    return RunningNode(
-        name, record["node"], record["pid"], address, record["warning"], new, record.get("dashboard", "")
-    )
+    warning = rundir.mismatch(record, "this command") or record.get("warning", "")
+    return RunningNode(name, record["node"], record["pid"], address, warning, new, record.get("dashboard", ""))
 
 
 def parse_address(text: str, but: str = "") -> tuple[str, int]:
@@ -152,7 +154,7 @@ def stop(
             tell(f"node {name} (pid {record['pid']}) still runs: {doing}")
         last = doing
 
-    timeout_s = within_s or record["settings"].get("leave_within") or STOP_TIMEOUT_S
+    timeout_s = within_s or record.get("settings", {}).get("leave_within") or STOP_TIMEOUT_S
     return StoppedNode(name, **processes.stop_node(record, timeout_s, now=now, tell=pass_on))
 
 
@@ -176,7 +178,7 @@ def status(name: str) -> dict[str, Any]:
     """
     from zmesh.runtime.connect import connect
 
-    session = connect.observe(name)
+    session = connect.observe(name, any_release=True)
     try:
         return session.status()
     finally:

@@ -227,3 +227,9 @@ def test_a_guest_goes_on_when_its_relay_is_stopped(mesh: Nodes) -> None:
     assert (told.moved, told.lost, told.notes) == (1, 0, [])
     assert zmesh.get(double.remote(21), timeout=HANGS_S) == 42
     assert zmesh.get(ref, timeout=HANGS_S).sum() == 2 << 17
+
+
+@pytest.mark.slow
+def test_a_guest_runs_a_first_task_that_needs_no_resources(lasting):  # its own node has no workers
+    assert zmesh.init(lasting.all[0].address)["address"] == lasting.all[0].address
+    assert zmesh.get(double.options(num_cpus=0).remote(2), timeout=HANGS_S) == 4

@@ -169,3 +169,18 @@ def test_tensors_of_torch(mesh: Any, size: int) -> None:
     tensor = torch.from_numpy(zmesh.get(make.remote(size, frozen=True)))  # it warns of read-only arrays
     tensor += 1
     assert zmesh.get(call.remote(torch.Tensor.add_, tensor, 1)).sum() == 2 * size
+
+
+@pytest.mark.parametrize("size", [3, 100_000])  # in a message, and in shared memory
+def test_get_takes_writable(size):
+    @zmesh.remote
+    def flags(refs):
+        return [zmesh.get(refs, writable=writable)[0]["a"].flags.writeable for writable in (False, True)]
+
+    array = np.zeros(size)
+    array.flags.writeable = False
+    ref = zmesh.put({"a": array})
+    assert not zmesh.get(ref, writable=False)["a"].flags.writeable
+    assert zmesh.get(flags.remote([ref])) == [False, True]
+    zmesh.get(ref, writable=True)["a"][0] = zmesh.get(ref)["a"][1] = 1
+    assert not zmesh.get(ref)["a"].any()

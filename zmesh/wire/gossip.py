@@ -13,8 +13,9 @@ from typing import Annotated, Any
 from zmesh.wire.codec import Codec
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID
 from zmesh.wire.schema import AMOUNT_MAX, COUNT_MAX, is_shape, message
+from zmesh.wire.versions import PROTOCOL_MAJOR
 
-GOSSIP_MAJOR = 1  # nodes of another major are refused
+GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes of another major are refused
 GOSSIP_MINOR = 0  # told for display only: what a newer minor adds is ignored by an older one
 
 ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
@@ -124,12 +125,13 @@ class Join:
 
 @message(3, GOSSIP)
 class JoinRefused:
-    """The node `to` may not join, and why, in one line for the user."""
+    """The node `to` may not join, and why, in one line for the user. `version`: of zmesh on the sender."""
 
     cluster: bytes
     node: NodeID
     to: NodeID
     why: str
+    version: str = ""
 
 
 @message(4, GOSSIP)
@@ -303,6 +305,7 @@ _META: dict[str, Callable[[Any], bool]] = {
     "total": is_shape,
     "version": _text,
     "python": _text,
+    "numpy": _text,
     "pid": _count,
     "key": _text,
     "relay": lambda value: _id(value),

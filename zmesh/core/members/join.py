@@ -2,12 +2,14 @@
 
 import random
 
+from zmesh._version import __version__
 from zmesh.core.effects import Address, Effect, Joined
 from zmesh.core.members.gossip_sender import GossipSender
 from zmesh.core.members.limits import GossipLimits
 from zmesh.core.members.member_table import Members
 from zmesh.core.timers import Timers
 from zmesh.wire.gossip import Busy, Join, JoinRefused, parse_address
+from zmesh.wire.versions import FIRST_VERSION, different_release
 
 
 class Joiner:
@@ -63,7 +65,9 @@ class Joiner:
     def refused(self, message: JoinRefused) -> None:
         """A member refuses this node."""
         if message.to == self._members.me.node and not self.joined:
-            self._effects.append(Joined(refused=message.why))
+            # A member without a version has protocol 1, and its own explanation names no release.
+            why = message.why if message.version else different_release(__version__, FIRST_VERSION)
+            self._effects.append(Joined(refused=why))
 
     def busy(self, message: Busy, now: float) -> None:
         """A member has too many to answer: ask one of the others it names, in a while."""

@@ -13,6 +13,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._version import __version__
 from zmesh.core.effects import Address, Effect, MemberDown, MemberUp, Warn
 from zmesh.core.members.anti_entropy import AntiEntropy
 from zmesh.core.members.broadcast_queue import DEATH, DETAIL, DOUBT, GONE, LIFE
@@ -56,6 +57,7 @@ from zmesh.wire.gossip import (
 from zmesh.wire.ids import NodeID
 from zmesh.wire.messages.nodes import IT_LEFT
 from zmesh.wire.schema import malformed
+from zmesh.wire.versions import different_release
 
 SYNC_MEMBERS = 3
 
@@ -375,10 +377,7 @@ class Membership:
         if row is None or row.node != sender:
             self._warn("Join")
         elif message.major != GOSSIP_MAJOR:
-            self._refuse(
-                message, f"it speaks version {message.major} of the gossip protocol, this mesh {GOSSIP_MAJOR}: install "
-                "the same zmesh on both",
-            )  # fmt: skip
+            self._refuse(message, different_release(row.meta.get("version", ""), __version__))
         elif self._push_pulls >= self._limits.push_pulls_max:
             ask = [list(self.members[node].row.address) for node in self.view._nodes][: self._limits.busy_addresses]
             self._sender.say(sender, row.address, Busy(self._cluster, self.me.node, self._size, ask))
@@ -395,7 +394,9 @@ class Membership:
     def _refuse(self, message: Join, why: str) -> None:
         row = parse_row(message.row, self._limits.row_bytes_max) if not malformed(message) else None
         if row is not None:
-            self._sender.say(row.node, row.address, JoinRefused(message.cluster, self.me.node, row.node, why))
+            self._sender.say(
+                row.node, row.address, JoinRefused(message.cluster, self.me.node, row.node, why, __version__)
+            )
 
     def _rows(self, sender: NodeID, message: Rows, now: float) -> None:
         address: Address | None = None
@@ -416,13 +417,15 @@ class Membership:
             address = member.row.address
         if message.answer and address is not None:
             self._anti_entropy.tell_rows(sender, address, list(message.buckets), answer=False)
-        if not message.more and self._joiner.answered():
+        if not message.more and member is not None and self._joiner.answered():  # else it has another protocol
             self._anti_entropy.sync_soon(now)
 
     def _digest(self, sender: NodeID, message: Digest, now: float) -> None:
         row = parse_row(message.row, self._limits.row_bytes_max)
         if row is None or row.node != sender:
             self._warn("Digest")
+            return
+        if row_major(row) != GOSSIP_MAJOR:  # a guest would take the reply for a welcome; its Join is refused
             return
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:

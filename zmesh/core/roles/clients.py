@@ -12,6 +12,7 @@ from zmesh.core.timers import Timers
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh.wire.messages import PROTOCOL_MAJOR, Hello, MembersChanged, Welcome
 from zmesh.wire.messages.nodes import HostLeaves
+from zmesh.wire.versions import incompatible
 
 MEMBERS_WINDOW_S = 0.05  # clients hear of members that come and go within this time in one message, as it tells of all
 
@@ -95,7 +96,8 @@ class Clients:
     def _refusal(self, message: Hello, worker: Worker | None) -> str:
         """Say why a process cannot be a client; "" if it can."""
         if message.major != PROTOCOL_MAJOR:
-            return f"the node speaks version {PROTOCOL_MAJOR} of the protocol, you {message.major}"
+            both = incompatible("this program", message.version, "the node")
+            return f"{both}: install the node's version, or restart the node with `zmesh down` and `zmesh up`"
         if message.kind not in ("driver", "worker", "observer"):
             return f"{message.kind!r} is no kind of client"
         if message.kind == "driver" and self._host.is_foreign(str(message.config.get("python", ""))):

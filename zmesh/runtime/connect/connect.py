@@ -7,7 +7,7 @@ import gc
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from zmesh.exceptions import NotRunningError
+from zmesh.exceptions import MeshError, NotRunningError
 from zmesh.runtime.host import processes, rundir
 
 if TYPE_CHECKING:
@@ -66,6 +66,8 @@ def connect(
     if record is None:
         node = processes.start_node(settings, private=True, meanwhile=_import_session)
         record = node.record
+    if why := rundir.mismatch(record, "this program"):
+        raise MeshError(why)
     _import_session(functions=False)
     from zmesh.options.actors import DEFAULT_NAMESPACE
     from zmesh.runtime.connect.driver import DriverSession
@@ -75,6 +77,8 @@ def connect(
     session = DriverSession(
         record, run_dir, node, "driver", log_to_driver=log_to_driver, namespace=namespace or DEFAULT_NAMESPACE
     )
+    if far is not None:
+        session.information["address"] = f"[{far[0]}]:{far[1]}" if ":" in far[0] else f"{far[0]}:{far[1]}"
     try:
         session.greet(preload)
     except BaseException:
@@ -84,15 +88,17 @@ def connect(
     return session
 
 
-def observe(name: str) -> "Session":
+def observe(name: str, *, any_release: bool = False) -> "Session":
     """Connect to a node as an observer, which submits nothing.
 
     Args:
         name: the name of a node of this host, or the address of a member elsewhere. Where no node was started,
             "default" is that of the only program that runs.
+        any_release: accept a node of another protocol. Only its status can be requested then.
 
     Raises:
         NotRunningError: there is no such node.
+        MeshError: the node has another protocol.
     """
     far = far_address(name)
     node = _start_guest(far, {}, None) if far is not None else None
@@ -107,6 +113,8 @@ def observe(name: str) -> "Session":
         record = next((one for one in running if one["private"] and len(running) == 1), None)
     if record is None:
         raise NotRunningError(_start_one(name))
+    if not any_release and (why := rundir.mismatch(record, "this command")):
+        raise MeshError(why)
     from zmesh.runtime.connect.driver import DriverSession
 
     session = DriverSession(record, rundir.RunDir(record["path"]), node, "observer")

@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Any
 
 from zmesh._log import Log
+from zmesh._version import __version__
 from zmesh.core import effects as fx
 from zmesh.core.roles.client import ClientCore
 from zmesh.core.timers import Timers
@@ -67,6 +68,7 @@ class DriverSession(Session):
         node_id = bytes.fromhex(record["node"])
         me = local_peer(node_id, os.urandom(TOKEN_BYTES))
         self._kind = kind
+        self._protocol = rundir.protocol_of(record)
         relay: str = record.get("relay", "")  # for a guest: ID of the member that it dialled first
         self._looks_at = relay if kind == "observer" else ""
         self._node = node
@@ -135,9 +137,9 @@ class DriverSession(Session):
         if is_driver:
             self.reactor.sockets.listen()
         self.reactor.start(handle_sigint=is_driver)
-        core = self.core
+        core, hello = self.core, Hello(self._kind, processes.program_pid(), config, self._protocol, __version__)
         with self.reactor.lock:
-            core.effects.append(fx.Send(core.node, Hello(self._kind, processes.program_pid(), config)))
+            core.effects.append(fx.Send(core.node, hello))
         answered = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
         self.reactor.wait(answered, monotonic() + HELLO_TIMEOUT_S)
         if core.welcome is None:

@@ -100,6 +100,15 @@ def python_minor() -> str:
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
+def numpy_version() -> str:
+    """Return the version of the installed NumPy, or "" if it is unknown. Importing it to ask would take 0.1 s."""
+    with contextlib.suppress(OSError, StopIteration):
+        folder = next(path for path in sys.path if os.path.isdir(os.path.join(path, "numpy")))
+        name = next(name for name in os.listdir(folder or ".") if name.startswith("numpy-") and name.endswith("-info"))
+        return name.rpartition(".")[0].split("-")[1]
+    return ""
+
+
 def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     """Return the resources of a node with these settings, in units of 1/10,000.
 

@@ -26,6 +26,7 @@ from typing import Any
 
 from zmesh.exceptions import AlreadyRunningError, ConfigError
 from zmesh.wire.ids import NODE_ID_BYTES, PeerID
+from zmesh.wire.versions import PROTOCOL_MAJOR, incompatible
 
 DETACHED_LOGS = ("detached.log", "detached.log.old")  # output of detached actors; the second is the older half
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
@@ -326,6 +327,24 @@ def running(path: str) -> dict[str, Any] | None:
     """Return the record of the node with this run directory; None if it does not run."""
     record = _record(path) if _is_held(path) else None
     return record if record is not None and record.get("born") == _born(record["pid"]) != 0 else None
+
+
+def protocol_of(record: dict[str, Any]) -> int:
+    """Return the major version of the protocol that a node speaks."""
+    return int(record.get("protocol", 1))
+
+
+def mismatch(record: dict[str, Any], who: str) -> str:
+    """Return why this release cannot work with a running node, and what to do; "" if it can.
+
+    Args:
+        who: "this program" or "this command".
+    """
+    if protocol_of(record) == PROTOCOL_MAJOR:
+        return ""
+    named = "" if record["name"] == "default" else f" --node {record['name']}"
+    both = incompatible(f"node {record['name']!r} (pid {record['pid']})", record["version"], who)
+    return f"{both}: stop the node with `zmesh down{named}` and start it again with this version"
 
 
 def absence(name: str) -> str:

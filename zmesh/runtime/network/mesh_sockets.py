@@ -27,7 +27,7 @@ from zmesh.core.links.direct_links import LINK_NAME
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host import descriptors
 from zmesh.runtime.host.machine import why_unreachable
-from zmesh.runtime.network import accept_guard
+from zmesh.runtime.network import accept_guard, first_release
 from zmesh.runtime.network.curve import CurveKeys, Gate, secure_client, secure_server
 from zmesh.runtime.network.link_frames import WORD, Heard, ack_head, hear, letter_head, parcel_head, read_letter
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID
@@ -211,6 +211,7 @@ class MeshSockets:
         self._relays: dict[NodeID, NodeID] = {}  # {guest: the member that it has dialled}
         self._monitored: dict[int, tuple[NodeID, Dialled]] = {}  # {descriptor of a monitor: (node, its connection)}
         self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
+        self._of_first_release = b""  # the last node of that release that has asked to join
         self.changed = True  # `descriptors` has changed since it was last called
         self._looks: dict[
             int, Callable[[], bool]
@@ -269,10 +270,12 @@ class MeshSockets:
 
     # Dialling.
 
-    def _dial(self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address) -> Dialled:
+    def _dial(
+        self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address, kind: bytes = ROUTING_ID
+    ) -> Dialled:
         host, port = address
         socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
-        socket.routing_id = ROUTING_ID + self._me + os.urandom(DIAL_BYTES)
+        socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
         socket.connect_timeout = HANDSHAKE_MS
         socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
@@ -287,10 +290,10 @@ class MeshSockets:
         self.changed = True
         return dialled
 
-    def _dial_seed(self, address: Address) -> Dialled:
+    def _dial_seed(self, address: Address, kind: bytes) -> Dialled:
         if len(self._seeds) >= SEEDS_MAX:
             self._hang_up(self._seeds, next(iter(self._seeds)))
-        return self._dial(self._seeds, address, b"", address)
+        return self._dial(self._seeds, address, b"", address, kind)
 
     def _hang_up(self, table: dict[Any, Dialled], key: Any) -> None:
         dialled = table.pop(key, None)
@@ -376,7 +379,8 @@ class MeshSockets:
             return
         dialled = self._to(node) if node in self._addresses else None
         if dialled is None:  # a seed, or a node that is not a member
-            dialled = self._seeds.get(address) or self._dial_seed(address)
+            kind = first_release.SEED_ID if node and node == self._of_first_release else ROUTING_ID
+            dialled = self._seeds.get(address) or self._dial_seed(address, kind)
         if not self._send(dialled, (WORD, frame)):
             dialled.later = [*dialled.later[-LATER_MAX + 1 :], frame]
 
@@ -480,7 +484,11 @@ class MeshSockets:
         kind, node = sender[:1], sender[1:]
         if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
             node = node[:NODE_ID_BYTES]
-        if len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
+        if kind == first_release.SEED_ID and rest[:1] == [WORD]:  # its request to join gets a refusal
+            kind, self._of_first_release = ROUTING_ID, node
+        if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
+            self._answer(sender, (WORD, refusal))
+        elif len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
             self._heard.bad(f"{len(frames)} frames from {sender[:20].hex()}")
         elif (ids := read_letter(rest[0])) is not None and kind != DIRECT_LINK_ID:
             self._letter(sender, *ids, rest)

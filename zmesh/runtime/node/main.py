@@ -47,6 +47,7 @@ from zmesh.wire.gossip import GUEST_ADDRESS
 from zmesh.wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh.wire.messages import Trim
 from zmesh.wire.messages.store import Unmap
+from zmesh.wire.versions import PROTOCOL_MAJOR
 
 if TYPE_CHECKING:
     from zmesh.runtime.node.mesh import Mesh
@@ -61,6 +62,7 @@ TELL_S = 0.1  # time for the last messages of a guest to arrive
 GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
 TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_LOOK_S = 2.0
+UNKNOWN_MAX = 256
 LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
 
 
@@ -91,7 +93,7 @@ class Node:
         self.node_id = node_id
         self._me = node_peer(self.node_id)
         self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
-        self.record |= {"path": run_dir.path, "name": os.path.basename(run_dir.path)}
+        self.record |= {"protocol": PROTOCOL_MAJOR, "path": run_dir.path, "name": os.path.basename(run_dir.path)}
         self.record["warning"] = descriptors.warning()
         self._run_dir = run_dir
         self._forks = forks
@@ -125,6 +127,7 @@ class Node:
             MemoryGauge(machine.memory_limit(settings)), settings.get("preload") or (), settings["libraries"],
             self._make_recordings(settings),
         )  # fmt: skip
+        self._unknown: set[str] = set()  # unknown message codes that were logged
         self._running = True
         self._handlers = self._handlers_of_effects()
         if not driver or settings.get("guest"):
@@ -267,6 +270,10 @@ class Node:
         self.core.receive(source, message, monotonic())
 
     def _complain(self, source: PeerID, error: RemoteProtocolError) -> None:
+        if isinstance(error, UnknownWordError):  # a later release may send many of these
+            if str(error) in self._unknown or len(self._unknown) >= UNKNOWN_MAX:
+                return
+            self._unknown.add(str(error))
         say(f"zmesh node: {source.hex()}: {error}")
 
     def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:

@@ -20,23 +20,25 @@ from zmesh.core.members.membership import Membership
 from zmesh.core.roles.node import NodeCore
 from zmesh.core.roles.status import labels, natural
 from zmesh.core.timers import Timers
-from zmesh.exceptions import ConfigError, RemoteProtocolError
+from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
 from zmesh.runtime.host import machine
 from zmesh.runtime.network.curve import CurveKeys, Gate, check_library, curve_keys
+from zmesh.runtime.network.first_release import Probe
 from zmesh.runtime.network.guest_sockets import NOBODY, GuestSockets
 from zmesh.runtime.network.keyring import Keyring
 from zmesh.runtime.network.link_frames import BULK, Heard
 from zmesh.runtime.network.local_sockets import new_context
-from zmesh.runtime.network.mesh_sockets import MeshSockets
+from zmesh.runtime.network.mesh_sockets import MeshSockets, endpoint
 from zmesh.runtime.node.fetched_copies import FetchedCopies
 from zmesh.runtime.node.log import say
 from zmesh.runtime.store.server import SegmentServer
 from zmesh.wire.gossip import ALIVE, GOSSIP_CODEC, Row
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh.wire.messages import PROTOCOL_MAJOR
+from zmesh.wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_release
 
 STATES = ("alive", "suspect", "dead", "leaving", "left")
 KEYRING_LOOK_S = 2.0
+PROBE_S = 0.5
 KEY_CHOICE_S = 0.05  # members that come within this time lead to one choice of a key, as each choice reads all members
 KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
 LOAD_S = 0.5  # the load in heartbeats is at most so old
@@ -79,6 +81,7 @@ class Mesh:
         self._me = node_peer(core.node)
         self.joined: bool | None = None  # once the first member answered, or refused
         self.refused = ""
+        self._probe: Probe | None = None
         self._load_s = self._told_s = 0.0
         self._versions: dict[str, bool] = {}  # {other version of Python: True} once a warning was logged
         host, port = settings["host"], settings["port"]
@@ -105,6 +108,7 @@ class Mesh:
             "version": __version__,
             "protocol": PROTOCOL_MAJOR,
             "python": platform.python_version(),
+            "numpy": machine.numpy_version(),
             "pid": os.getpid(),
             "key": self._key.id,
             "keys": [key.id for key in keys],
@@ -151,6 +155,19 @@ class Mesh:
         """Join the mesh, or start a new one. A guest first finds a relay."""
         if not self.guest:
             self.membership.start(now, self._seeds)
+        if self._seeds:
+            self._timers.set(now + PROBE_S, self._probe_seeds)
+
+    def _probe_seeds(self, now: float) -> None:
+        """While no seed replies, find out whether one is of the first release, which ignores requests to join."""
+        if self.joined is None and self._probe is None:
+            self._probe = Probe(self._context, {endpoint(*seed): seed for seed in self._seeds}, self._keys)
+        elif self.joined is None and self._probe is not None and self._probe.has_reply():
+            self.joined, self.refused = False, different_release(__version__, FIRST_VERSION)
+        if self.joined is None:
+            self._timers.set(now + PROBE_S, self._probe_seeds)
+        elif self._probe is not None:
+            self._probe.close()
 
     def _relay_found(self, relay: NodeID) -> None:
         first = self.membership.me.relay == NOBODY
@@ -234,6 +251,8 @@ class Mesh:
     def _word(self, node: NodeID, frame: bytes) -> None:
         try:
             message = GOSSIP_CODEC.decode(frame)
+        except UnknownWordError:  # of a later release, which must do without a reply
+            return
         except RemoteProtocolError as error:
             self._bad(f"from {node.hex()}: {error}")
             return
@@ -353,6 +372,7 @@ class Mesh:
                 "busy": loads[row.node].get("busy", 1),
                 "version": row.meta.get("version", ""),
                 "python": row.meta.get("python", ""),
+                "numpy": row.meta.get("numpy", ""),
                 "pid": row.meta.get("pid"),
                 "key": row.meta.get("key", ""),
                 "link": "" if row.node == membership.me.node else self._sockets.link_to(row.node),
@@ -412,6 +432,8 @@ class Mesh:
 
     def close(self) -> None:
         """Close everything at once."""
+        if self._probe is not None:
+            self._probe.close()
         self._bulk.close()
         self._sockets.close()
         self._gate.close()

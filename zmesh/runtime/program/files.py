@@ -11,14 +11,14 @@ import sys
 from typing import Any
 
 from zmesh.options.limits import is_text
-from zmesh.runtime.host.machine import python_minor
+from zmesh.runtime.host.machine import numpy_version, python_minor
 from zmesh.runtime.host.processes import current_directory, import_path
 from zmesh.runtime.program import extensions, state
 
 
 def job_config() -> dict[str, Any]:
     """Return what workers take over from this program, with the version of Python, which must be the same."""
-    return program_place() | {"python": python_minor()}
+    return program_place() | {"python": python_minor(), "numpy": numpy_version()}
 
 
 def program_place() -> dict[str, Any]:

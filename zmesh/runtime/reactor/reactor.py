@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh.core import effects as fx
 from zmesh.core.records import Entry
 from zmesh.core.roles.client import ClientCore
-from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError
+from zmesh.exceptions import InternalError, MeshError, NotRunningError, RemoteProtocolError, UnknownWordError
 from zmesh.runtime.host.interrupts import defer_if_entering
 from zmesh.runtime.network.local_sockets import ClientSockets
 from zmesh.runtime.reactor.spinning import Spinning
@@ -218,6 +218,8 @@ class Reactor:
         """Feed the core with a frame. Under the lock."""
         try:
             message = decode(frame)
+        except UnknownWordError:  # of a later release, which must do without a reply
+            return
         except RemoteProtocolError as error:
             self.core.effects.append(fx.Warn(str(error)))
             return

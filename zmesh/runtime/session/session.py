@@ -20,6 +20,7 @@ from zmesh.options.actors import DEFAULT_NAMESPACE
 from zmesh.runtime.output.unseen_errors import UnseenReport
 from zmesh.runtime.reactor.reactor import Reactor
 from zmesh.runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
+from zmesh.runtime.session import numpy_versions
 from zmesh.runtime.session.actors import Actors
 from zmesh.runtime.session.environments import Environments
 from zmesh.runtime.session.futures import Futures
@@ -134,7 +135,7 @@ class Session:
 
     # Waiting.
 
-    def get(self, entries: list[Entry], timeout: float | None) -> list[Any]:
+    def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
         """Wait for the values of entries and return them. The first error that happens is raised, of any entry.
 
         Raises:
@@ -150,7 +151,7 @@ class Session:
             self.reactor.nudge()
         if self.core.writers.unseen and not self._task_thread:
             self.output.show_first(deadline)
-        value = self.values.read
+        value = self.values.read_only if read_only else self.values.read
         if len(entries) > 1 or timeout is not None:
             for entry in pending:
                 if entry.status in (FAILED, ERROR):
@@ -165,8 +166,9 @@ class Session:
             if len(entries) == 1 or not self._task_thread:
                 return [value(entry) for entry in entries]
             return when_full(lambda: [value(entry) for entry in entries])
-        except Exception:
+        except Exception as error:
             self._looked_at(entries)
+            numpy_versions.add_note(error, self)
             raise
 
     def _looked_at(self, entries: list[Entry]) -> None:

@@ -173,7 +173,17 @@ class Values:
             raise task_errors.unpack_error(entry.value)
         raise build_error(entry.value)
 
-    def _open(self, entry: Entry) -> Any:
+    def read_only(self, entry: Entry) -> Any:
+        """Do what `read` does, but the arrays in the value are read-only."""
+        if entry.status not in (INLINE, STORED):
+            return self.read(entry)
+        if entry.share is None or entry.share.oid is None:
+            return self._open(entry, read_only=True)
+        return self._borrowed(entry, lambda: self._open(entry, read_only=True))
+
+    def _open(self, entry: Entry, *, read_only: bool = False) -> Any:
+        if entry.status == INLINE:
+            return serialization.unpack_inline(entry.value, read_only=read_only)
         references, unpinned, nudge = self._core.references, self._reactor.unpinned, self._reactor.nudge
         self.localize([entry])
         with self._reactor.lock:
@@ -181,7 +191,7 @@ class Values:
             if status == STORED:
                 references.pin(entry)
         if status == INLINE:  # it was lost and made again, and is small this time
-            return serialization.unpack_inline(place)
+            return serialization.unpack_inline(place, read_only=read_only)
         if status != STORED:
             raise build_error(place)
         segment, nbytes, _ = place
@@ -196,7 +206,7 @@ class Values:
             with self._reactor.lock:
                 references.unpin(entry)
             raise
-        return serialization.unpack_segment(view)
+        return serialization.unpack_segment(view.toreadonly() if read_only else view)
 
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
         """Copy the bytes of entries on other hosts to this host. Lost ones are made again first.

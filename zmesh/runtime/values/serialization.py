@@ -205,6 +205,7 @@ def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
     path, reason = find_unpicklable(value, what)
     if "cannot pickle" in reason.lower():  # e.g. a lock, an open file, a connection or a generator
         reason += ". Such an object cannot leave its process: make it inside the task, or keep it in an actor"
+        reason += ". If it belongs to a class of the script, move that class into a module"
     elif "through inheritance" in reason:  # a lock or queue of multiprocessing
         reason += ". Use one of a multiprocessing.Manager()"
     return SerializationError(f"{path}: {reason}", path)
@@ -232,7 +233,7 @@ def inline_parts(packed: Packed) -> list[bytes | memoryview]:
     return parts
 
 
-def unpack_inline(blob: bytes | bytearray) -> Any:
+def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
     """Return the value that `to_inline` packed. Any thread; runs user code.
 
     Its arrays are private copies; of a bytearray they are views.
@@ -242,7 +243,8 @@ def unpack_inline(blob: bytes | bytearray) -> Any:
     """
     if blob[:1] == b"\x80":
         return pickle.loads(blob)
-    return _load(memoryview(blob if isinstance(blob, bytearray) else bytearray(blob)), _INLINE_ALIGN)
+    view = memoryview(blob if isinstance(blob, bytearray) else bytearray(blob))
+    return _load(view.toreadonly() if read_only else view, _INLINE_ALIGN)
 
 
 def dumps_plain(value: Any) -> bytes:

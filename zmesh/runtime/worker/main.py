@@ -31,7 +31,7 @@ from zmesh.runtime.output.worker_streams import WorkerOutput
 from zmesh.runtime.program import generators, loggers, preload  # noqa: F401  # loggers, preload: as above
 from zmesh.runtime.reactor.reactor import Reactor
 from zmesh.runtime.reactor.waiter import Waiter
-from zmesh.runtime.session import session
+from zmesh.runtime.session import numpy_versions, session
 from zmesh.runtime.session.session import Session
 from zmesh.runtime.session.values import INLINE_BYTES_MAX
 from zmesh.runtime.store.client import Store
@@ -87,6 +87,7 @@ class Worker:
         self._interrupt: tuple[PeerID, int, int] | None = None  # the same of the task to interrupt
         self._import_ends = 0.0  # until then the interrupt waits for the end of an import
         self._exiting = False
+        self._numpy_of_program = ""
         # The node may have been started with some GPUs hidden, so its GPU 0 need not be GPU 0 of the machine.
         self._visible_gpus = [name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name.strip()]
         self.running: Running | None = None
@@ -398,6 +399,7 @@ class Worker:
                 f"The task ran on the host {socket.gethostname()}, not on the program's own. Install the module there, "
                 'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]})'
             )
+        numpy_versions.add_note(error, self.session, self._numpy_of_program)
         if type(error).__name__ == "BdbQuit":  # bdb is not imported for this
             end_at_user(error)
             if not (self.has_terminal or error.args):
@@ -442,6 +444,7 @@ class Worker:
         config = message.config
         if config:
             self.environment.join(config)
+            self._numpy_of_program = config.get("numpy", "")
         self.session.join(message.job, config.get("namespace"))
         self.recorder.belongs(message.job)
         self.debugger.join(message.job)
@@ -487,12 +490,12 @@ class WorkerSession(Session):
         super().__init__(worker.core, worker.reactor, worker.store, b"", information)
         self.worker = worker
 
-    def get(self, entries: list[Entry], timeout: float | None) -> list[Any]:
+    def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
         """As Session.get."""
         actor = self.worker.actor
         if actor is not None and any(entry.status == PENDING for entry in entries):
             actor.about_to_wait()
-        return super().get(entries, timeout)
+        return super().get(entries, timeout, read_only=read_only)
 
     def in_actor(self) -> "ActorProcess | None":
         """Return the actor this process is, if it is one."""

@@ -5,8 +5,8 @@ from typing import Annotated, Any
 
 from zmesh.wire.ids import NodeID, PeerID
 from zmesh.wire.schema import COUNT_MAX, Count, Empty, Shape, message
+from zmesh.wire.versions import PROTOCOL_MAJOR as PROTOCOL_MAJOR
 
-PROTOCOL_MAJOR = 1
 IT_LEFT = "it left"  # why a member is gone that was stopped in good order
 
 
@@ -15,13 +15,15 @@ class Hello:
     """Client to node, first of all. `kind`: "driver", "worker" or "observer" (status only: owns no tasks).
 
     `config`: what the workers of a driver's job take over before they run its code, `{"cwd", "sys_path", "owners",
-    "files", "argv", "environment", "inherited", "logging", "python", "namespace", "preload"}`.
+    "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace", "preload"}`. `major`: of
+    the protocol. `version`: of zmesh.
     """
 
     kind: str
     pid: Annotated[int, range(1, COUNT_MAX)]
     config: dict[str, Any] = field(default_factory=dict)
     major: int = PROTOCOL_MAJOR
+    version: str = ""
 
 
 @message(1)

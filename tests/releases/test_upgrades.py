@@ -1,0 +1,250 @@
+"""Real nodes and programs of other releases beside this one: the earlier ones from the history, and a later build."""
+
+import io
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from tests.until import until
+
+ROOT = Path(__file__).resolve().parents[2]
+CURRENT = ""  # stands for the directory of this release, which is installed
+BOTH = re.compile(rf"(?s)(?=.*zmesh 0\.1\.0\.dev0)(?=.*zmesh {re.escape(zmesh.__version__)})")
+PROGRAM = "import sys, zmesh; zmesh.init(*sys.argv[1:]); print(zmesh.get(zmesh.remote(abs).remote(-1)))"
+
+pytestmark = pytest.mark.slow
+
+
+class Host:
+    """Runs commands and programs of any release, with one runtime directory and one key."""
+
+    def __init__(self, home):
+        self.home = home
+        self._nodes = {}
+        Path(home, "run").mkdir(0o700)
+
+    def environment(self, release):
+        places = {"XDG_RUNTIME_DIR": f"{self.home}/run", "XDG_CONFIG_HOME": f"{self.home}/config"}
+        return os.environ | places | {"PYTHONPATH": str(release)}
+
+    def python(self, release, *arguments):
+        return subprocess.run(
+            [sys.executable, *arguments],
+            cwd=self.home,
+            env=self.environment(release),
+            capture_output=True,
+            text=True,
+            timeout=120,
+            check=False,
+        )
+
+    def zmesh(self, release, *arguments):
+        return self.python(release, "-c", "from zmesh_cli.main import main; main(prog_name='zmesh')", *arguments)
+
+    def up(self, release, name, *options):
+        """Start a node, and return its address."""
+        self._nodes[name] = release
+        done = self.zmesh(release, "up", "--name", name, "--num-cpus", "1", *options)
+        assert done.returncode == 0, done.stderr
+        return re.search(r"address (\S+:\d+)", done.stdout)[1]
+
+    def status(self, name):
+        done = self.zmesh(CURRENT, "status", "--node", name, "--json")
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    def close(self):
+        for name, release in self._nodes.items():
+            self.zmesh(release, "down", "--node", name, "--now")
+
+
+@pytest.fixture
+def host():
+    with tempfile.TemporaryDirectory(prefix="zt-") as home:
+        host = Host(home)
+        yield host
+        host.close()
+
+
+@pytest.fixture(scope="module", params=["b710b078", "8ba8d941"])
+def earlier(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp(request.param)
+    archive = subprocess.run(["git", "archive", request.param, "zmesh", "cli"], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        pytest.skip("needs the git history")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(folder, filter="data")
+    (folder / "cli").rename(folder / "zmesh_cli")
+    return folder
+
+
+def is_refused(done):
+    assert done.returncode != 0
+    assert BOTH.match(done.stderr), done.stderr
+    assert "firewall" not in done.stderr
+    return True
+
+
+def test_status_up_and_down_work_on_a_node_of_an_earlier_release(host, earlier):
+    host.up(earlier, "default")
+    pid = host.status("default")["pid"]
+    assert "0.1.0.dev0 (this command" in host.zmesh(CURRENT, "status").stdout
+    again = host.zmesh(CURRENT, "up", "--num-cpus", "1")
+    assert again.returncode == 0
+    assert "runs already" in again.stdout
+    assert BOTH.match(again.stderr)
+    assert is_refused(host.zmesh(CURRENT, "objects"))
+    assert is_refused(host.python(CURRENT, "-c", PROGRAM))
+    down = host.zmesh(CURRENT, "down")
+    assert (down.returncode, down.stdout, down.stderr) == (0, "node default is down\n", "")
+    host.up(CURRENT, "default")
+    assert host.status("default")["pid"] != pid
+    assert host.python(CURRENT, "-c", PROGRAM, "auto").stdout == "1\n"
+
+
+def test_joining_a_mesh_of_an_earlier_release_names_both_versions(host, earlier):
+    address = host.up(earlier, "old")
+    assert is_refused(host.zmesh(CURRENT, "up", "--name", "new", "--join", address))
+    assert is_refused(host.python(CURRENT, "-c", PROGRAM, address))
+    assert len(host.status("old")["members"]) == 1
+
+
+def test_nodes_and_programs_of_an_earlier_release_are_told_both_versions(host, earlier):
+    address = host.up(CURRENT, "default")
+    assert is_refused(host.zmesh(earlier, "up", "--name", "old", "--join", address))
+    assert is_refused(host.python(earlier, "-c", PROGRAM))
+    assert is_refused(host.python(earlier, "-c", PROGRAM, address))
+    assert len(host.status("default")["members"]) == 1
+
+
+# What the later build adds: (file, text, replacement). It sends its message to all members and with all results.
+LATER = [
+    ("_version.py", zmesh.__version__, "99.0.0"),
+    ("wire/messages/tasks.py", "\n@message(29)", '    added: str = "field"\n\n\n@message(29)'),
+    ("wire/messages/tasks.py", "\n@message(29)", "\n@message(999)\nclass Added:\n    pass\n\n\n@message(29)"),
+    ("wire/gossip.py", "\n@message(1, GOSSIP)", '    added: str = "field"\n\n\n@message(1, GOSSIP)'),
+    (
+        "runtime/reactor/reactor.py",
+        "        self.sockets.send(effect.to, encode(effect.message))\n",
+        "        self.sockets.send(effect.to, encode(effect.message))\n"
+        '        if type(effect.message).__name__ == "Done":\n'
+        '            self.sockets.send(effect.to, encode(__import__("zmesh").wire.messages.Added()))\n',
+    ),
+    (
+        "runtime/node/mesh.py",
+        "        if row.relay:  # a guest",
+        '        self._effects.append(fx.Send(node_peer(row.node), __import__("zmesh").wire.messages.Added()))\n'
+        "        if row.relay:  # a guest",
+    ),
+]
+WORK = """
+import os, pathlib, sys, time, numpy, zmesh
+
+@zmesh.remote(max_restarts=-1, max_task_retries=-1, num_cpus=0)
+class Doubler:
+    def double(self, number):
+        return 2 * number
+
+@zmesh.remote
+def block(number):
+    time.sleep(0.05)
+    return numpy.full(20_000, number)
+
+@zmesh.remote
+def total(array):
+    return int(array.sum()), zmesh.get_runtime_context().get_node_id()
+
+zmesh.init(sys.argv[1])
+doubler = Doubler.remote()
+while not os.path.exists("stop"):
+    refs = [total.remote(block.remote(doubler.double.remote(number))) for number in range(10)]
+    results = zmesh.get(refs, timeout=50)
+    assert [result for result, _ in results] == [40_000 * number for number in range(10)]
+    for _, node in results:
+        pathlib.Path(f"worked-{node}").touch()
+print("right")
+"""
+
+
+@pytest.fixture
+def later(tmp_path):
+    for source, target in ("zmesh", "zmesh"), ("cli", "zmesh_cli"):
+        shutil.copytree(ROOT / source, tmp_path / target, ignore=shutil.ignore_patterns("__pycache__"))
+    for name, text, replacement in LATER:
+        file = tmp_path / "zmesh" / name
+        assert file.read_text().count(text) == 1, (name, text)
+        file.write_text(file.read_text().replace(text, replacement))
+    return tmp_path
+
+
+def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, later):
+    def wait_for_work_on(name):
+        worked = Path(host.home, f"worked-{host.status(name)['node']}")
+        until(lambda: worked.exists() or program.poll() is not None)
+        assert program.poll() is None, program.communicate()[1]
+
+    def versions(name):
+        return sorted(one["version"] for one in host.status(name)["members"] if one["state"] == "alive")
+
+    address = host.up(CURRENT, "a")
+    host.up(CURRENT, "b", "--join", "a")
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    command = [sys.executable, "-c", WORK, address]
+    with subprocess.Popen(command, cwd=host.home, env=host.environment(CURRENT), **pipes) as program:
+        try:
+            wait_for_work_on("b")
+            for name, other, expected in ("a", "b", zmesh.__version__), ("b", "a", "99.0.0"):
+                assert host.zmesh(later, "down", "--node", name).returncode == 0
+                host.up(later, name, "--join", other)
+                wait_for_work_on(name)
+                assert versions(name) == [expected, "99.0.0"]
+                if name == "a":
+                    assert "code 999 is unknown" in Path(host.home, "run/zmesh/b/log").read_text()
+                    assert host.python(later, "-c", PROGRAM, "b").stdout == "1\n"
+                    assert host.python(CURRENT, "-c", PROGRAM, "a").stdout == "1\n"
+            Path(host.home, "stop").touch()
+            output, errors = program.communicate(timeout=120)
+        finally:
+            program.kill()
+    assert output == "right\n", errors
+    assert "unknown" not in errors
+
+
+NEWER_NUMPY = """
+import sys, zmesh
+
+class Array:
+    def __reduce__(self):  # as an array of a NumPy that has moved its modules
+        return __import__, ("numpy._moved",)
+
+zmesh.init(sys.argv[1])
+for ref in zmesh.remote(len).remote(Array()), zmesh.remote(lambda: Array()).remote():
+    try:
+        zmesh.get(ref)
+    except ImportError as error:
+        print(*error.__notes__)
+"""
+
+
+def test_an_error_of_unpickling_names_both_versions_of_numpy(host, tmp_path):
+    import numpy
+
+    (tmp_path / "numpy").mkdir()  # without __init__.py, so the real package is still imported
+    (tmp_path / "numpy-99.1.0.dist-info").mkdir()
+    address = host.up(CURRENT, "default")
+    in_task = host.python(tmp_path, "-c", NEWER_NUMPY, address).stdout.splitlines()[0]
+    assert f"NumPy has version {numpy.__version__} in this process" in in_task
+    assert "99.1.0 in the program" in in_task
+    newer = host.up(tmp_path, "newer", "--join", "default")
+    in_program = host.python(CURRENT, "-c", NEWER_NUMPY, "default").stdout.splitlines()[1]
+    assert f"NumPy has version {numpy.__version__} in this process" in in_program
+    assert f"99.1.0 on {newer}" in in_program
