@@ -85,13 +85,17 @@ def test_ctrl_c_in_a_loop_that_submits_is_raised_each_time(
     unraisable: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
     rng = random.Random(1)
+
+    def loop():  # not inside the `try`: in Python 3.13.0, an interrupt at the jump of a `while` loop escapes from it
+        deadline = time.monotonic() + 5
+        alarm(rng.uniform(2e-5, 5e-4))
+        while time.monotonic() < deadline:
+            submit(1)
+
     raised = 0
     for _ in range(INTERRUPTS):
-        deadline = time.monotonic() + 5
         try:
-            alarm(rng.uniform(2e-5, 5e-4))
-            while time.monotonic() < deadline:
-                submit(1)
+            loop()
         except KeyboardInterrupt:
             raised += 1
     assert (raised, unraisable) == (INTERRUPTS, [])
