@@ -35,6 +35,7 @@ MODULES = {
     "code": ("zmesh.runtime.values.by_value",),
     "code-classes": ("zmesh.runtime.values.classes",),
     "code-reducers": ("zmesh.runtime.values.reducers",),
+    "code-registrations": ("zmesh.runtime.values.registrations",),
     "code-edits": ("zmesh.runtime.values.edits",),
     "code-main": ("zmesh.runtime.values.main_module",),
     "code-modules": ("zmesh.runtime.values.modules",),

@@ -3,6 +3,7 @@
 import concurrent.futures
 import multiprocessing
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -99,3 +100,15 @@ def test_workers_of_gunicorn_share_one_named_actor(tmp_path):
                 server.terminate()
     assert sorted(counts) == list(range(1, 11))
     assert server.returncode == 0
+
+
+def test_an_inherited_handle_raises_even_if_the_fork_copied_a_held_lock(counter):
+    def call():
+        signal.alarm(int(HANGS_S))
+        try:
+            counter.add.options(name="not called before").remote()
+        except zmesh.exceptions.MeshError as error:
+            return str(error)
+
+    with counter._session.reactor.lock:
+        assert "forked" in in_fork(call)

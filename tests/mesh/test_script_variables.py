@@ -578,3 +578,84 @@ def test_workers_reload_a_module_that_the_script_has_imported_again(run):
                 importlib.reload(plugin)
                 assert [zmesh.get(indirect.remote()), executor.submit(plugin.read, 0).result()] == [value] * 2
     """)
+
+
+def test_changes_to_enum_members_builtins_and_virtual_subclasses_are_sent(run):
+    run("""
+        import abc, collections.abc, enum
+
+        class Kind(enum.Enum):
+            A = 1
+            def __init__(self, _):
+                self.rate = 1
+
+        class Shape(abc.ABC): ...
+        class Circle: ...
+        collections.abc.Sequence.register(Circle)
+
+        def look():
+            return Kind.A.rate, round(1.5), issubclass(Circle, Shape), issubclass(Circle, collections.abc.Sequence)
+
+        zmesh.init(num_cpus=1)
+        task = zmesh.remote(look)
+        for change in "pass", "Kind.A.rate = 2", "round = str", "Shape.register(Circle)":
+            exec(change)
+            assert zmesh.get(task.remote()) == look(), change
+    """)
+
+
+def test_pydantic_models_have_their_forward_references_and_current_validators(run):
+    pytest.importorskip("pydantic")
+    run("""
+        import pydantic, typing
+
+        T = typing.TypeVar("T")
+
+        class Order(pydantic.BaseModel):
+            items: "list[Item]"
+
+        class Item(pydantic.BaseModel):
+            count: int
+
+        class Price(pydantic.BaseModel, typing.Generic[T]):
+            amount: T
+
+            @pydantic.field_validator("amount")
+            @classmethod
+            def convert(cls, amount):
+                return amount * rate
+
+        @zmesh.remote
+        def parse():
+            return Price[int](amount=10).amount, Order(items=[{"count": "1"}]).items[0].count
+
+        zmesh.init(num_cpus=1)
+        for rate in 1, 2, 1:
+            assert zmesh.get(parse.remote()) == (10 * rate, 1)
+    """)
+
+
+@pytest.mark.slow
+def test_a_module_that_calls_its_own_task_when_imported_is_refused(run):
+    run(
+        """
+        zmesh.init(num_cpus=1)
+        try:
+            import web
+        except zmesh.exceptions.LocalProtocolError as error:
+            assert "module web submits its own task" in str(error), error
+        else:
+            raise AssertionError("no error")
+        """,
+        web="import zmesh\n@zmesh.remote\ndef one(): return 1\nzmesh.get(one.remote())",
+    )
+
+
+def test_errors_that_tasks_log_are_shown_beside_a_handler_for_the_null_device(run):  # which pytest installs
+    errors = run("""
+        import logging, os
+
+        logging.root.addHandler(logging.FileHandler(os.devnull))
+        zmesh.get(zmesh.remote(lambda: logging.getLogger("job").error("disk full")).remote())
+    """)
+    assert "disk full" in errors

@@ -62,7 +62,6 @@ def test_every_loader_of_values_has_a_stable_name():
         "code_names",
         "definitions",
         "pool_globals",
-        "registrations",
         "serialization",
         "slices",
         "snapshots",

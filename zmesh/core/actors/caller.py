@@ -493,7 +493,8 @@ def _died(actor: Actor, text: str, attributes: dict[str, Any]) -> tuple[int, Any
 def _failure_of(creation: Creation, actor: Actor) -> tuple[int, Any]:
     """Return what every call of an actor gets once its creation task is over."""
     if creation.status in (INLINE, STORED):
-        return _died(actor, "it ended in good order (exit_actor(), __zmesh_terminate__(), or no handle was left)", {})
+        causes = "exit_actor(), __zmesh_terminate__(), no handle was left, or the program that created it ended"
+        return _died(actor, f"it ended in good order ({causes})", {})
     if creation.status == FAILED:
         return FAILED, creation.value  # an argument of its __init__ could not be had
     name, text, attributes = creation.value

@@ -31,7 +31,8 @@ def _describe(handler: logging.Handler) -> list[Any]:
     for name in ("stderr", "stdout"):
         if stream is not None and stream in (getattr(sys, name), getattr(sys, f"__{name}__")):
             return [name, *how]
-    if isinstance(handler, logging.FileHandler):
+    # pytest's handler for os.devnull would keep Python from printing warnings and errors in the worker.
+    if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
         if stream is not None:  # so that neither overwrites what the other has written
             fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
         return [handler.baseFilename, *how]

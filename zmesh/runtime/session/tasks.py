@@ -1,5 +1,6 @@
 """Register functions and submit calls of them. A function is pickled once for all its calls."""
 
+import sys
 import threading
 import weakref
 from collections.abc import Sequence
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._digest import blake2b
 from zmesh.core.records import Entry, Inputs, Spec
+from zmesh.exceptions import LocalProtocolError
 from zmesh.object_ref import ObjectRef, handles_of
 from zmesh.runtime.program import preload
 from zmesh.runtime.reactor.reactor import LOOK_S
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 
 # Specs that are kept after their RemoteFunction, so that `f.options(...).remote()` does not send `f` again each time.
 RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
+IMPORT_DEPTH_MAX = 8  # of nested tasks, from which a module that calls its own task when imported counts as endless
 
 
 class Tasks:
@@ -54,6 +57,9 @@ class Tasks:
             SerializationError: the function captures something that cannot be pickled.
         """
         session, environments = self._session, self._session.environments
+        session.check_open()  # before the lock, which another thread may have held when this process was forked
+        if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
+            _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
         excerpt = edits.Excerpt(previous)
         blob, refs = serialization.dumps_function((function, options.pop("retry_classes", ())), name, excerpt)
         digest = blake2b(blob, digest_size=16).digest()
@@ -140,6 +146,16 @@ class Tasks:
         if reactor.signalled is not None:
             reactor.raise_signal()
         return handles
+
+
+def _refuse_endless_import(function: Any) -> None:
+    module = sys.modules.get(getattr(function, "__module__", ""))
+    if module is not None and getattr(module.__spec__, "_initializing", False):
+        raise LocalProtocolError(
+            f"module {module.__name__} submits its own task or actor when it is imported. A worker imports the module "
+            "to run that, and would submit another, without end. Move the call into a function, or under "
+            '`if __name__ == "__main__":`'
+        )
 
 
 def with_captured(spec: Spec, inputs: Inputs | None) -> Inputs:

@@ -174,9 +174,11 @@ class _Pickler:
             return NotImplemented  # pickle refers to it by name
         if issubclass(cls, type):
             self.classes.append(value)
-            parametrized = classes.reduce_parametrized(value)
-            if parametrized is not None:
-                return parametrized
+            origin = registrations.origin_of_model(value)
+            if origin is not None:
+                return operator.getitem, origin
+            if value.__module__ == "__main__":
+                registrations.complete_model(value)
         return self._reduce_definition(value, name)
 
     def _reduce_definition(self, value: Any, name: str) -> Any:
@@ -251,7 +253,7 @@ class _Pickler:
         if self._excerpt is not None:
             self._excerpt.add_class(cls)
         versions = self._versions_of(recipe.attributes) if self._pool is not None else None
-        state = recipe.attributes, recipe.members, versions, registrations.registration_of(cls)
+        state = recipe.attributes, recipe.members, versions, registrations.registrations_of(cls)
         return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
 
     def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
@@ -348,23 +350,23 @@ def _subclasses_of(bases: list[type[Any]], excerpt: Excerpt | None) -> list[type
 
 def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
     """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
-    attributes, members, versions, registration = state
+    attributes, members, versions, registered = state
     if classes.is_received(cls):
         classes.note_sent(cls, attributes)
         if versions is None:
             definitions.fill_class(cls, attributes)
         else:
             pool_globals.fill_class(cls, attributes, versions)
-        for name, own in members.items():
-            vars(cls.__members__[name]).update(own)
-        if registration is not None:
-            registrations.register(cls, *registration)
+        if members:
+            definitions.step(classes.set_members, cls, members)
+        for register, arguments in registered:
+            register(cls, *arguments)
 
 
 def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
     """Do the same for a pickle of format version 1."""
     _, (attributes, _), members = state
-    _set_class_state(cls, (attributes, members, None, None))
+    _set_class_state(cls, (attributes, members, None, ()))
 
 
 # Capsules: pickling a class of the script takes 0.2 ms, and its instances often travel in great numbers. So the class

@@ -8,7 +8,6 @@ A process has one class for each identity, so a class that returns to the proces
 
 import contextlib
 import enum
-import operator
 import threading
 import types
 import typing
@@ -17,6 +16,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
 
 from zmesh.exceptions import SerializationError
+from zmesh.runtime.values import registrations
 
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
@@ -100,12 +100,6 @@ def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
     if kind.__reduce__ is not object.__reduce__:  # such as a date or a Decimal
         return kind, kind.__reduce__(member)[1]
     return kind, member._value_ if type(member._value_) is tuple else (member._value_,)
-
-
-def reduce_parametrized(cls: type[Any]) -> Any:
-    """Return how to pickle `Box[int]` of a generic pydantic model, which is a cached subclass; None for others."""
-    generic = vars(cls).get("__pydantic_generic_metadata__")
-    return (operator.getitem, (generic["origin"], generic["args"])) if generic and generic["origin"] else None
 
 
 # In the receiver.
@@ -225,7 +219,7 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
         keep: attributes that are left as they are.
         replace: also remove the attributes that code here has added.
     """
-    current, metaclass = vars(cls), _importable(type(cls))
+    current, metaclass, is_changed = vars(cls), _importable(type(cls)), False
     for name in current.keys() - attributes.keys() - _received[cls]:
         if name not in keep and (replace or name in _sent_names.get(cls, ())):
             metaclass.__delattr__(cls, name)
@@ -235,3 +229,12 @@ def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[s
                 cls.register(subclass)
         elif name not in keep and (name not in current or current[name] is not value):
             metaclass.__setattr__(cls, name, value)
+            is_changed = True
+    if is_changed:
+        registrations.refresh_models(cls)
+
+
+def set_members(cls: Any, members: dict[str, dict[str, Any]]) -> None:
+    """Set the attributes of the members of a received enum."""
+    for name, attributes in members.items():
+        vars(cls.__members__[name]).update(attributes)

@@ -5,8 +5,9 @@ snapshots (snapshots.py). In a notebook, where modules are edited too, each func
 call in a cell. If the bytes are the same, workers notice nothing.
 """
 
-import builtins
+import abc
 import contextlib
+import enum
 import functools
 import importlib
 import operator
@@ -18,6 +19,7 @@ from typing import Any
 
 from zmesh.runtime.program import notebook
 from zmesh.runtime.program.files import is_installed
+from zmesh.runtime.values.registrations import virtual_subclasses
 from zmesh.runtime.values.snapshots import Snapshot, is_constant
 
 _in_notebook = _noting = False
@@ -78,7 +80,7 @@ class Excerpt:
     def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
         """Note a function that is pickled by value, and the global names that it uses."""
         space = function.__globals__
-        self.add_globals(space, [name for name in names if name in space or not hasattr(builtins, name)])
+        self.add_globals(space, names)
         self.used |= {name: space[name] for name in names if name in space}
         cells = {
             name: cell
@@ -98,6 +100,12 @@ class Excerpt:
     def add_class(self, cls: type[Any]) -> None:
         """Note a class that is pickled by value."""
         self._watch(vars(cls).values)
+        if isinstance(cls, abc.ABCMeta):
+            self._watch(lambda: virtual_subclasses(cls))
+        if isinstance(cls, enum.EnumType):
+            for member in cls.__members__.values():
+                own = [key for key in vars(member) if not key.startswith("_")]
+                self.add_globals(vars(member), own)
         for name, value in vars(cls).items():
             if not (name[0] == name[-1] == "_" or name == "_abc_impl"):  # else Python or a library has set it
                 self.add_value(f"{cls.__qualname__}.{name}", value)
@@ -107,7 +115,7 @@ class Excerpt:
         self._watch(lambda: type.__subclasses__(cls))
 
     def add_globals(self, space: Mapping[str, Any], names: Iterable[str]) -> None:
-        """Note global variables, including those that are not defined yet."""
+        """Note variables, including those that are not defined yet or are still builtins."""
         for name in names:
             value = space.get(name, _UNDEFINED)
             self._bindings[id(space), name] = space, name, value
