@@ -11,7 +11,7 @@ import pytest
 from zmesh.exceptions import SchemaError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from pyarrow import parquet  # noqa: E402
 

@@ -15,8 +15,8 @@ import zmesh
 from zmesh.exceptions import ConfigError, OwnerDiedError, SchemaError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
-pa = pytest.importorskip("pyarrow", reason='needs pyarrow: pip install "zmesh[data]"')
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from pyarrow import compute  # noqa: E402
 from pyarrow import csv as arrow_csv  # noqa: E402

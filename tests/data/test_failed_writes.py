@@ -19,7 +19,7 @@ import zmesh
 from zmesh.exceptions import WorkerDiedError
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from pyarrow import fs  # noqa: E402
 

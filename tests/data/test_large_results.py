@@ -10,7 +10,7 @@ import zmesh
 from tests.data.test_processes import growth_below
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
 from zmesh.data.expressions import col, lit  # noqa: E402

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
-pl = pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pl = pytest.importorskip("polars", reason="in the extra `data`")
 
 import pyarrow as pa  # noqa: E402
 

@@ -24,7 +24,7 @@ from zmesh.exceptions import ActorError, OwnerDiedError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`, which CI installs for slow tests
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh.data.expressions import col  # noqa: E402
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
-pa = pytest.importorskip("pyarrow", reason='needs pyarrow: pip install "zmesh[data]"')
-pytest.importorskip("polars", reason='needs polars: pip install "zmesh[data]"')
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
 
 from pyarrow import parquet  # noqa: E402
 

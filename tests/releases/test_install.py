@@ -48,3 +48,10 @@ def test_an_installed_package_has_all_files_counts_words_and_maps_commands(kind,
     shutil.copy(ROOT / "docs/examples/wordcount.py", tmp_path)
     assert "same answer: " in run(programs / "python", "wordcount.py", "--files", "50", cwd=tmp_path)
     assert run(programs / "zmesh", "map", "-k", "echo x{}", ":::", "1", "2", cwd=tmp_path) == "x1\nx2\n"
+
+
+def test_nothing_tells_the_reader_to_install_the_unrelated_package_of_this_name():
+    install = r"""\bpip3? install\s+(?:-\S+\s+)*["'`]*zmesh\b(?![/.]|(?:\[.*?\])? @)"""
+    by_name = re.compile(rf"{install}|\bzmesh\[[\w,-]+\](?! @)")
+    texts = {name: (ROOT / name).read_text(errors="replace") for name in tracked_files()}
+    assert [f"{name}: {found}" for name, text in texts.items() for found in by_name.findall(text)] == []

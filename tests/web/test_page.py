@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(chromium.PROGRAM is None, reason="needs Chromium: apt-get install chromium"),
 ]
-pytest.importorskip("uvicorn", reason='needs uvicorn: pip install "zmesh[watch]"')
+pytest.importorskip("uvicorn", reason="in the extra `watch`")
 
 SCREENS = ("", "tasks", "hosts", "memory", "logs", "jobs", "profile")
 

@@ -20,7 +20,7 @@ from zmesh.exceptions import NotRunningError
 from zmesh.watch.watch import Watch
 
 pytestmark = pytest.mark.slow  # its packages are in the extra `libraries`, too, which CI installs for slow tests
-pytest.importorskip("uvicorn", reason='needs uvicorn: pip install "zmesh[watch]"')
+pytest.importorskip("uvicorn", reason="in the extra `watch`")
 
 ZMESH = [sys.executable, "-m", "zmesh_cli.main"]
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/\?token=\S+")

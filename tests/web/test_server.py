@@ -15,7 +15,7 @@ from zmesh.web import assets, metrics, report, server
 from zmesh.web.guard import Application
 
 pytestmark = pytest.mark.slow  # its packages are in the extra `libraries`, too, which CI installs for slow tests
-pytest.importorskip("starlette", reason='needs starlette: pip install "zmesh[watch]"')
+pytest.importorskip("starlette", reason="in the extra `watch`")
 
 STATIC = pathlib.Path(assets.__file__).with_name("static")
 

@@ -203,7 +203,8 @@ class LocalActor(ActorProcess):
 
     def live(self, made_of: tuple[type[Any], Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
         """Make the instance. `take` runs the calls later."""
-        policy: Any = asyncio.get_event_loop_policy()
+        # The public function is deprecated since Python 3.14, where the private one was added.
+        policy: Any = getattr(asyncio.events, "_get_event_loop_policy", asyncio.get_event_loop_policy)()
         before = getattr(policy._local, "_loop", None)  # get_event_loop() would make one
         try:
             return self.make(made_of, args, kwargs) or LATER

@@ -24,6 +24,7 @@ import numpy as np
 import pytest
 
 from tests.until import HANGS_S, until
+from zmesh._linux import F_ADD_SEALS, memfd_create
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
 from zmesh.runtime.store import client as store
 from zmesh.runtime.store import mappings, slabs
@@ -607,7 +608,7 @@ def test_a_client_that_did_not_say_hello_is_cut_off(node: Node) -> None:
 
 @pytest.mark.slow
 def test_a_descriptor_that_is_no_sealed_memfd_is_refused_and_closed(node: Node, tmp_path: Path) -> None:
-    loose = os.memfd_create("loose", os.MFD_ALLOW_SEALING)
+    loose = memfd_create("loose")
     file = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     for fd in (loose, file):
         before = descriptors()
@@ -633,9 +634,9 @@ def test_descriptors_that_nobody_asked_for_are_closed(node: Node) -> None:
 
 def test_what_a_client_said_before_it_died_registers_nothing_after_its_death(node: Node) -> None:
     """The death of a process may be heard before its last words: nobody would ever drop that segment."""
-    fd = os.memfd_create("late", os.MFD_ALLOW_SEALING)
+    fd = memfd_create("late")
     os.ftruncate(fd, MIB)
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, store.SEALS)
+    fcntl.fcntl(fd, F_ADD_SEALS, store.SEALS)
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
         client.recv(100)

@@ -28,6 +28,7 @@ CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
 
 _Cached = type(functools.cache(len))
 _EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
+_SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")  # attributes that wrapping sets again
 _NOTHING_KNOWN: Mapping[str, Any] = {}
 
 _capsules: dict[tuple[int, "Pool | None"], "_Capsule"] = {}  # {(id() of a function or class, destination): capsule}
@@ -468,7 +469,7 @@ def _reduce_cached(cached: Any) -> Any:
     if cached.__module__ != "__main__" and _is_bound(cached):
         return NotImplemented
     limits = cached.cache_parameters()
-    own = {name: value for name, value in vars(cached).items() if name not in ("__wrapped__", "cache_parameters")}
+    own = {name: value for name, value in vars(cached).items() if name not in _SET_BY_CACHE}
     return _make_cached, (cached.__wrapped__, limits["maxsize"], limits["typed"]), own, None, None, _fill_cached
 
 

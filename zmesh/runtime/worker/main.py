@@ -23,6 +23,7 @@ from zmesh.core.watching import client_answers  # noqa: F401  # once in the fork
 from zmesh.core.watching.process_calls import ProcessCalls
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime.host import trace
+from zmesh.runtime.host.interrupts import defer_if_entering
 from zmesh.runtime.host.processes import describe_status
 from zmesh.runtime.host.rundir import RunDir
 from zmesh.runtime.network.local_sockets import ClientSockets
@@ -39,7 +40,7 @@ from zmesh.runtime.values import arguments as calls
 from zmesh.runtime.values import definitions, edits, main_module, pool_globals, serialization, task_errors
 from zmesh.runtime.values.errors import TaskInterrupt
 from zmesh.runtime.watching import series, told
-from zmesh.runtime.watching.debugger import Debugger, end_at_user
+from zmesh.runtime.watching.debugger import Debugger, as_bdb_quit, end_at_user
 from zmesh.runtime.watching.profiler import Profiles
 from zmesh.runtime.worker import end
 from zmesh.runtime.worker.actor import ActorProcess, stream_ended
@@ -400,6 +401,7 @@ class Worker:
                 'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]})'
             )
         numpy_versions.add_note(error, self.session, self._numpy_of_program)
+        error = as_bdb_quit(error)
         if type(error).__name__ == "BdbQuit":  # bdb is not imported for this
             end_at_user(error)
             if not (self.has_terminal or error.args):
@@ -437,7 +439,8 @@ class Worker:
         if _is_importing(frame) and monotonic() < self._import_ends:
             start_new_thread(_signal_later, (self._main_thread,))  # takes no lock that this thread may hold
             return
-        raise TaskInterrupt
+        if not defer_if_entering(number, frame):
+            raise TaskInterrupt
 
     def _attached(self, message: Attach) -> None:
         """Become a worker of a job: take over its directory and import path, and the GPUs that were assigned."""
