@@ -70,6 +70,20 @@ print(json.dumps(sorted([key, sorted(rows)] for key, rows in groups.compute(sche
 
 
 @pytest.mark.parametrize("method", [None, "tasks"])
+def test_dask_bag_with_keys_that_depend_on_the_hash_seed(two, method):
+    pytest.importorskip("dask")
+    code = f"""
+import dask.bag as db
+from zmesh.util.dask import get
+spread = spreader()
+key = lambda n: frozenset([str(n % 7), *"abcdef"])
+groups = db.range(300, npartitions=6).map(spread).groupby(key, shuffle={method!r})
+print(json.dumps(sorted(sorted(rows) for _, rows in groups.compute(scheduler=get))))
+"""
+    assert run(two, code) == [list(range(key, 300, 7)) for key in range(7)]
+
+
+@pytest.mark.parametrize("method", [None, "tasks"])
 def test_dask_dataframe(two, method):
     pytest.importorskip("dask")
     code = f"""

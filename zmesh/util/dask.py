@@ -19,6 +19,7 @@ from dask.tokenize import normalize_token
 from dask.utils import funcname, key_split
 
 from zmesh import api
+from zmesh.cluster import nodes
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, replace_partds
@@ -27,6 +28,7 @@ __all__ = ["get", "persist"]
 
 _BOOKED = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource of an annotation: option of a task}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
+_GROUPING = ("shuffle-group", "groupby-part")  # tasks of Bag.groupby that choose the partition of a key
 _STORE_WARNING = (
     "dask.array.store into a numpy array or memmap leaves it unchanged, as workers write to their own copies. Use "
     "`target[...] = array.compute()`, or store into a Zarr array that all hosts can reach"
@@ -129,6 +131,7 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
     graph = {key: _with_key(node, key) for key, node in graph.items()}
     if any(_stores_into_memory(node, graph) for node in graph.values()):
         warnings.warn(_STORE_WARNING, RuntimeWarning, stacklevel=2)
+    hashes_keys = _hashes_keys_on_several_hosts(graph)
     replace_partds(graph)
     # A shuffle starts further workers, for its actor and for tasks that wait for it. These are forked with the imports.
     _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
@@ -148,13 +151,24 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
         elif isinstance(node, _Persisted):
             (values[key],) = node.args
         else:
-            run = _runner(_name_of(node), bool(needs), tuple(resources.get(key, {}).items()), retries.get(key, 0))
+            booked = tuple(resources.get(key, {}).items())
+            run = _runner(_name_of(node), bool(needs), booked, retries.get(key, 0), hashes_keys)
             values[key], ends[key] = run.remote(node, needs, *(values[one] for one in needs))
         for one in needs:
             users[one] -= 1
             if not users[one]:
                 del values[one]
     return {key: values[key] for key in keys}, ends
+
+
+def _hashes_keys_on_several_hosts(graph: Mapping[Any, Any]) -> bool:
+    """Return whether a graph groups a bag in a mesh whose workers have different hash seeds, one for each host.
+
+    The partition of a key may depend on that seed, as the order of a frozenset does, which would split its group.
+    """
+    if "dask.bag" not in sys.modules or not any(key_split(key).startswith(_GROUPING) for key in graph):
+        return False
+    return len(members := nodes()) > 1 or members[0]["NodeManagerPort"] != 0  # only a private node stays alone
 
 
 def _with_key(node: GraphNode, key: Any) -> GraphNode:
@@ -190,12 +204,16 @@ def _name_of(node: Task) -> str:
 
 
 @lru_cache(1000)
-def _runner(name: str, needs: bool, resources: tuple[tuple[str, float], ...], retries: int) -> RemoteFunction[..., Any]:
+def _runner(
+    name: str, needs: bool, resources: tuple[tuple[str, float], ...], retries: int, hashes_keys: bool
+) -> RemoteFunction[..., Any]:
     """Return what runs a task. One with inputs goes first, as it frees them: so few inputs wait in memory."""
     options: dict[str, Any] = {_BOOKED[one]: amount for one, amount in resources if one in _BOOKED}
     options["resources"] = {one: amount for one, amount in resources if one not in _BOOKED}
     if retries:
         options |= {"max_retries": retries, "retry_exceptions": True}
+    if hashes_keys:
+        options["runtime_env"] = {"env_vars": {"PYTHONHASHSEED": "1"}}
     return remote(_run).options(name=name, num_returns=2, priority=int(needs), **options)
 
 
