@@ -659,3 +659,17 @@ def test_errors_that_tasks_log_are_shown_beside_a_handler_for_the_null_device(ru
         zmesh.get(zmesh.remote(lambda: logging.getLogger("job").error("disk full")).remote())
     """)
     assert "disk full" in errors
+
+
+def test_changes_to_a_module_that_is_sent_by_value_are_sent(run):
+    run("""
+        import types
+
+        settings = types.ModuleType("settings")
+        settings.rates = [1]
+        task = zmesh.remote(lambda: (settings.rates, getattr(settings, "added", None)))
+        zmesh.init(num_cpus=1)
+        for change in "pass", "settings.rates.append(2)", "settings.rates = 3", "settings.added = 4":
+            exec(change)
+            assert zmesh.get(task.remote()) == task.function(), change
+    """)

@@ -167,6 +167,8 @@ class _Pickler:
         if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
             return reduced
         cls = type(value)
+        if cls is types.ModuleType and self._excerpt is not None and modules.is_by_value(value):
+            self._excerpt.add_module(value)
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced

@@ -110,6 +110,13 @@ class Excerpt:
             if not (name[0] == name[-1] == "_" or name == "_abc_impl"):  # else Python or a library has set it
                 self.add_value(f"{cls.__qualname__}.{name}", value)
 
+    def add_module(self, module: types.ModuleType) -> None:
+        """Note a module that is pickled by value."""
+        self._watch(vars(module).values)
+        for name, value in vars(module).items():
+            if not name.startswith("__"):
+                self.add_value(f"{module.__name__}.{name}", value)
+
     def add_base(self, cls: type[Any]) -> None:
         """Note a class whose subclasses are pickled with it."""
         self._watch(lambda: type.__subclasses__(cls))

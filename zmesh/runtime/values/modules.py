@@ -66,6 +66,11 @@ def unimportable() -> tuple[bytes, ...]:
     return _unimportable
 
 
+def is_by_value(module: types.ModuleType) -> bool:
+    """Return whether a module is pickled with its contents, as no import would find it."""
+    return module.__name__ not in sys.modules or module.__name__.encode() in unimportable()
+
+
 def extensions() -> dict[str, str]:
     """Return {name: file} of the extension modules that no import finds. They cannot travel by value."""
     unimportable()
