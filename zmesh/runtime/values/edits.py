@@ -25,8 +25,9 @@ from zmesh.runtime.values.snapshots import Snapshot, is_constant
 _in_notebook = _noting = False
 _path = list(sys.path)  # sys.path at the last check
 _modules: dict[str, int] = {}  # {module of the user: modification time of its file when this program first saw it}
-_specs: dict[str, tuple[Any, int]] = {}  # {module of the user: (its spec, how often the program has imported it again)}
-_searched: set[str] = set()  # modules that are in `_specs`, or not of the user
+_specs: dict[str, Any] = {}  # {module of the user: its spec}, which each import and reload replaces
+_imports: dict[str, int] = {}  # {module of the user: how often the program has imported it again}
+_module_count = 0  # of sys.modules, when `_specs` was last completed
 _stamps: dict[str, int] = {}  # {module: its version} of modules that this worker has reloaded or not yet imported
 
 _OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
@@ -233,26 +234,23 @@ def edited_modules() -> dict[str, int]:
 
     These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
     """
-    if not _searched.issuperset(sys.modules):
+    global _module_count
+    if len(sys.modules) != _module_count:
+        _module_count = len(sys.modules)
         for name, module in list(sys.modules.items()):
-            if name not in _searched and _file_of(name, module):
-                _specs[name] = module.__spec__, 0
-            _searched.add(name)
-    edited = {}
-    for name, (spec, count) in list(_specs.items()):
-        module = sys.modules.get(name)  # type: ignore[assignment]
-        path = _file_of(name, module)
-        if path and module.__spec__ is not spec:
-            count += 1
-            _specs[name] = module.__spec__, count
-        if path and count:
-            edited[name] = count
-        if path and _in_notebook:
-            with contextlib.suppress(OSError):
-                changed = os.stat(path).st_mtime_ns
-                if _modules.setdefault(name, changed) != changed:
-                    edited[name] = changed + count
-    return edited
+            if name not in _specs and _file_of(name, module):
+                _specs[name] = module.__spec__
+    for name, known in list(_specs.items()):
+        spec = getattr(sys.modules.get(name), "__spec__", known)
+        if spec is not known:
+            _specs[name], _imports[name] = spec, _imports.get(name, 0) + 1
+    edited = dict(_imports)
+    for name in list(_specs) if _in_notebook else ():
+        with contextlib.suppress(OSError):
+            changed = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
+            if _modules.setdefault(name, changed) != changed:
+                edited[name] = changed + _imports.get(name, 0)
+    return edited | _stamps  # a worker passes on the versions that it was given
 
 
 def _file_of(name: str, module: Any) -> str:

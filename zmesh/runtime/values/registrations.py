@@ -31,7 +31,7 @@ def registrations_of(cls: type[Any]) -> list[Registration]:
 # Abstract base classes. One that travels by value brings its virtual subclasses itself.
 
 
-def virtual_subclasses(base: abc.ABCMeta) -> "set[weakref.ref[type[Any]]]":
+def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
     """Return the classes that were passed to `base.register`."""
     return abc._get_dump(base)[0]  # type: ignore[attr-defined, no-any-return]
 
