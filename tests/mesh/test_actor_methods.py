@@ -16,10 +16,8 @@ def any_mesh(request):
         yield request.param
 
 
-@pytest.fixture
-def mesh(any_mesh):
-    if any_mesh == "local":
-        pytest.skip("local mode runs all groups in one thread")
+# Local mode runs all concurrency groups in one thread.
+with_processes = pytest.mark.parametrize("any_mesh", ["processes"], indirect=True)
 
 
 def get(refs):
@@ -143,7 +141,8 @@ def in_group(method, group):
 
 @pytest.mark.parametrize(("blocked", "other"), [("", "health"), ("io", "health"), ("io", "")])
 @pytest.mark.parametrize("in_get", [False, True])
-def test_a_blocked_group_does_not_stop_another(mesh, blocked, other, in_get, tmp_path):
+@with_processes
+def test_a_blocked_group_does_not_stop_another(any_mesh, blocked, other, in_get, tmp_path):
     actor, began, go = Grouped.remote(), tmp_path / "began", tmp_path / "go"
     if in_get:
         ref = in_group(actor.block_in_get, blocked).remote(began, [zmesh.remote(until).remote(go.exists)])
@@ -155,14 +154,16 @@ def test_a_blocked_group_does_not_stop_another(mesh, blocked, other, in_get, tmp
     get(ref)
 
 
-def test_each_group_has_one_thread_and_one_loop(mesh):
+@with_processes
+def test_each_group_has_one_thread_and_one_loop(any_mesh):
     actor = Grouped.remote()
     places = get([in_group(actor.where, group).remote() for group in ("", "health", "io") * 200])
     assert len(set(places)) == len({thread for thread, _ in places}) == len({loop for _, loop in places}) == 3
 
 
 @pytest.mark.parametrize(("waits", "sets"), [("", "io"), ("io", ""), ("io", "health")])
-def test_an_event_that_another_group_sets_wakes_its_waiter(mesh, waits, sets, tmp_path):
+@with_processes
+def test_an_event_that_another_group_sets_wakes_its_waiter(any_mesh, waits, sets, tmp_path):
     actor = Grouped.remote()
     ref = in_group(actor.wait, waits).remote(tmp_path / "began")
     until((tmp_path / "began").exists)
@@ -171,7 +172,8 @@ def test_an_event_that_another_group_sets_wakes_its_waiter(mesh, waits, sets, tm
     assert get(ref)
 
 
-def test_calls_of_a_group_stream_are_cancelled_and_end_the_actor(mesh, tmp_path):
+@with_processes
+def test_calls_of_a_group_stream_are_cancelled_and_end_the_actor(any_mesh, tmp_path):
     actor = Grouped.remote()
     assert get(list(in_group(actor.count, "io").remote(3))) == [0, 1, 2]
     ref = in_group(actor.wait, "health").remote(tmp_path / "began")

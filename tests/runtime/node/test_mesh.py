@@ -32,8 +32,8 @@ from zmesh.wire.ids import node_peer
 ME, DRIVER = b"n" * 8, b"n" * 8 + b"driver.."
 OTHERS = [bytes([letter]) * 8 for letter in b"fgh"]
 META = {
-    "total": {"CPU": 4 * m.UNIT, "label:zone=a": 1 << 40}, "version": "0.1", "protocol": 1, "python": "3.11.2",
-    "pid": 7, "key": "k1", "keys": ["k1"], "major": 1, "minor": 0,
+    "total": {"CPU": 4 * m.UNIT, "label:zone=a": 1 << 40}, "version": "0.2", "protocol": 2, "python": "3.11.2",
+    "pid": 7, "key": "k1", "keys": ["k1"], "major": g.GOSSIP_MAJOR, "minor": 0,
 }  # fmt: skip
 LOAD = {
     "backlog": [({"CPU": m.UNIT}, 3)], "available": {"CPU": 1.5}, "held": {}, "workers": 2, "store": [10, 100],
@@ -156,7 +156,7 @@ def test_what_a_newer_version_adds_is_ignored(node: Node) -> None:
     """So hosts can be upgraded one after the other."""
     newer = [*row(OTHERS[0], new={"a": [1]}), "new"]
     load = LOAD | {"backlog": [({"CPU": m.UNIT}, 3, "new")], "store": [10, 100, "new"], "new": 1}
-    node.says(g.Join, OTHERS[0], newer, 1, 7)
+    node.says(g.Join, OTHERS[0], newer, g.GOSSIP_MAJOR, 7)
     node.hears(OTHERS[0], WORD, msgpack.packb([0, node.cluster, OTHERS[0], 1, 0, 0.0, load, "new"]))
     rumours = [[g.ROW, [*row(OTHERS[1]), "new"], b"", 0, False, "new"], [g.LOAD, OTHERS[1], 5, load, "new"]]
     rumours += [[9, b"of a kind", "that is", "new"], [g.VOUCH, OTHERS[1], 0, 1, 0.5, "new"]]
