@@ -137,7 +137,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
         *("zmesh.runtime.host.handover", "zmesh.runtime.host.processes"),  # for stand-ins
     ),
     "tests.sim": (
-        *("tests.sim", "zmesh._dataclass", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
+        *("tests.sim", "zmesh._dataclass", "zmesh._version", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
         "zmesh.runtime.node.table_sizes",
     ),
 }

@@ -15,7 +15,7 @@ from zmesh.core.members.limits import GossipLimits
 from zmesh.core.members.member_table import BaseTable
 from zmesh.core.members.membership import Membership
 from zmesh.core.timers import Timers
-from zmesh.wire.gossip import ALIVE, GOSSIP_CODEC, GUEST_ADDRESS, Row
+from zmesh.wire.gossip import ALIVE, GOSSIP_CODEC, GOSSIP_MAJOR, GUEST_ADDRESS, Row
 
 CLUSTER = b"cluster!"
 OVERHEAD_BYTES = 101  # ZMTP, CURVE, TCP, IP and Ethernet around one frame
@@ -130,7 +130,8 @@ class Mesh:
         names = [self.rng.randbytes(8) for _ in range(size)]
         for index, name in enumerate(names):
             address = (f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}", 27700)
-            rows.append(Row(name, 0, ALIVE, f"n{index}", *address, {"total": {"CPU": 10000}, "major": 1, "minor": 0}))
+            meta = {"total": {"CPU": 10000}, "major": GOSSIP_MAJOR, "minor": 0}
+            rows.append(Row(name, 0, ALIVE, f"n{index}", *address, meta))
         base = BaseTable(rows)
         for index, row in enumerate(rows):
             effects: list[Any] = []

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from tests.sim.mesh import CLUSTER, Mesh, Node
+from zmesh._version import __version__
 from zmesh.wire import gossip
-from zmesh.wire.gossip import ALIVE, DEAD, GOSSIP_CODEC, INC_MAX, ROW, SUSPECT, Heartbeat, Join, News, Row
+from zmesh.wire.gossip import ALIVE, DEAD, GOSSIP_CODEC, GOSSIP_MAJOR, INC_MAX, ROW, SUSPECT, Heartbeat, Join, News, Row
 
 
 def joined(seed: int, size: int, **options: float) -> Mesh:
@@ -367,14 +368,15 @@ def test_another_major_is_refused_with_a_line_and_another_minor_joins() -> None:
     newer = mesh.add([mesh.nodes[0]])
     assert newer.joined is None
     newer.effects.clear()
-    join = Join(CLUSTER, newer.name, list(newer.core.me.packed()), major=2)
+    *row, meta = newer.core.me.packed()
+    join = Join(CLUSTER, newer.name, [*row, meta | {"version": "9.0"}], major=GOSSIP_MAJOR + 1)
     mesh.nodes[0].core.receive(newer.name, received(join), mesh.now)
     (tell,) = [e for e in mesh.nodes[0].effects if type(e).__name__ == "SendGossip"]
     mesh.nodes[0].effects.clear()
     newer.core.receive(mesh.nodes[0].name, received(tell.message), mesh.now)
     mesh.carry_out_all(newer)
     assert newer.joined is False
-    assert "version 2" in newer.refused
+    assert f"this host runs zmesh 9.0 and the mesh runs zmesh {__version__}" in newer.refused
     minor = mesh.add([mesh.nodes[0]], minor=7)
     mesh.until(lambda: minor.joined is True, 5)
 
