@@ -94,6 +94,7 @@ OF_PROGRAMS = (
     "core.hold_reporter",
     "core.timers",
     "tasks._specs",
+    "tasks._recent",
     "actors.specs",
     "actors._killed",
     "store.",
