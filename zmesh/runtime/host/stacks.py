@@ -8,6 +8,7 @@ import contextlib
 import faulthandler
 import os
 import signal
+import sys
 import time
 
 from zmesh.runtime.host.processes import children_of
@@ -22,7 +23,9 @@ def listen(run_dir: RunDir) -> None:
     """Install the signal handlers in this process and its later forks. Main thread, before the first fork."""
     file = os.open(run_dir.stacks_path(), os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     faulthandler.register(SIGNAL, file, all_threads=True, chain=False)
-    faulthandler.enable(2, all_threads=False)  # each fork has a stderr of its own there
+    # The C stack that Python 3.14 adds would push the Python stack out of the error, which has the last 4 KiB.
+    options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
+    faulthandler.enable(2, all_threads=False, **options)  # each fork has a stderr of its own there
 
 
 def processes_of(node: int) -> list[tuple[int, str]]:
