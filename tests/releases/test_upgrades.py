@@ -29,7 +29,6 @@ class Host:
 
     def __init__(self, home):
         self.home = home
-        self._nodes = {}
         Path(home, "run").mkdir(0o700)
 
     def environment(self, release):
@@ -52,7 +51,6 @@ class Host:
 
     def up(self, release, name, *options):
         """Start a node, and return its address."""
-        self._nodes[name] = release
         done = self.zmesh(release, "up", "--name", name, "--num-cpus", "1", *options)
         assert done.returncode == 0, done.stderr
         return re.search(r"address (\S+:\d+)", done.stdout)[1]
@@ -63,8 +61,7 @@ class Host:
         return json.loads(done.stdout)
 
     def close(self):
-        for name, release in self._nodes.items():
-            self.zmesh(release, "down", "--node", name, "--now")
+        assert self.zmesh(CURRENT, "down", "--all", "--now").returncode == 0
 
 
 @pytest.fixture
