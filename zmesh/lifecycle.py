@@ -97,10 +97,9 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
 
 
 def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
-    from zmesh.runtime.host import rundir
+    from zmesh.runtime.host import machine, rundir
 
-    host, port = record["host"], record["port"]
-    address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    address = machine.format_address(record["host"], record["port"])
     warning = rundir.mismatch(record, "this command") or record.get("warning", "")
     return RunningNode(name, record["node"], record["pid"], address, warning, new, record.get("dashboard", ""))
 

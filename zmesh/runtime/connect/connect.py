@@ -78,7 +78,9 @@ def connect(
         record, run_dir, node, "driver", log_to_driver=log_to_driver, namespace=namespace or DEFAULT_NAMESPACE
     )
     if far is not None:
-        session.information["address"] = f"[{far[0]}]:{far[1]}" if ":" in far[0] else f"{far[0]}:{far[1]}"
+        from zmesh.runtime.host import machine
+
+        session.information["address"] = machine.format_address(*far)
     try:
         session.greet(preload)
     except BaseException:

@@ -235,6 +235,11 @@ def is_free(host: str, port: int) -> bool:
     return True
 
 
+def format_address(host: str, port: int) -> str:
+    """Return HOST:PORT as `parse_address` reads it, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def parse_address(text: str, port: int = DEFAULT_PORT) -> tuple[str, int]:
     """Return (host, port) of `host`, `host:port`, `[v6]:port` or a plain IPv6 address.
 

@@ -360,7 +360,7 @@ class Mesh:
                 "node": row.node.hex(),
                 "name": row.name,
                 "state": STATES[row.state],
-                "address": f"[{row.host}]:{row.port}" if ":" in row.host else f"{row.host}:{row.port}",
+                "address": machine.format_address(row.host, row.port),
                 "total": natural(row.meta.get("total", {})),
                 "labels": labels(row.meta.get("total", {})),
                 "available": loads[row.node].get("available", {}),
