@@ -39,7 +39,7 @@ from zmesh.wire.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, NodeID, ObjectID
 FRAME_BYTES_MAX = 2 * CHUNK_BYTES
 LOOK_S = 1.0
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
-SERVED_MAPS_MAX = 256  # or until so many others were mapped after it: each mapping takes a file descriptor
+SERVED_MAPS_MAX = 256  # limit on these mappings, as each takes a file descriptor
 # It counts as in use only for this time, and may then be moved to disk. If it counted longer, served objects would fill
 # the store, and no other could be read from disk to be served.
 IN_USE_S = 0.1

@@ -20,7 +20,7 @@ from zmesh.runtime.values import registrations
 
 _ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
 _ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
-_OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # made anew with each class
+_OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
 
 _by_identity: "weakref.WeakValueDictionary[str, type[Any]]" = weakref.WeakValueDictionary()
 _by_value: "weakref.WeakSet[type[Any]]" = weakref.WeakSet()  # classes that were sent or received by value

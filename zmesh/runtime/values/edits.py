@@ -158,7 +158,7 @@ class Excerpt:
             self.since = self._cell
 
     def outdated(self) -> bool:
-        """Return whether the function must be pickled again. Takes 40 ns, and 40 ns for each name."""
+        """Return whether the function must be pickled again."""
         if self._cell.over or sys.path != _path:
             return True
         for space, name, value in self._bindings.values():
