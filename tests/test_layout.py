@@ -24,6 +24,7 @@ RANKS = (
     "zmesh._digest",
     "zmesh._linux",
     "zmesh._log",
+    "zmesh._text",
     "zmesh.exceptions",
     "zmesh._formats",
     "zmesh._tracebacks",
@@ -105,6 +106,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
 PUBLIC = ("zmesh", *(f"zmesh.{name}" for name in (
     "_formats",  # shared by the libraries
     "_linux",  # stands for a part of the standard library
+    "_text",  # shared by every reader of user files
     "_tracebacks", "_version", "actor", "api", "cluster", "dashboard_process", "exceptions", "executor", "face_types",
     "hosts", "keys", "lifecycle", "object_ref", "observer", "options", "parallel_map", "pools", "progress_bar",
     "remote_function", "runtime_context", "stored", "testing", "util", "watch",

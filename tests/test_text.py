@@ -1,0 +1,42 @@
+"""Decoding of user files."""
+
+import pytest
+
+from zmesh import _text
+
+TEXT = "name;city\r\nJosé;Köln €\r\nAnn;Ulm\r\n"
+WIDE = ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
+
+
+@pytest.mark.parametrize("bom", ["", "\ufeff"])
+@pytest.mark.parametrize("encoding", ["utf-8", *WIDE])
+def test_unicode_encodings_are_detected_however_the_bytes_arrive(encoding, bom, caplog):
+    data = (bom + TEXT).encode(encoding)
+    assert _text.decode(data, "a") == TEXT
+    for size in (1, 3, 7, 100):
+        chunks = [data[start : start + size] for start in range(0, len(data), size)]
+        assert list(_text.iter_lines(chunks, "a")) == TEXT.splitlines()
+    assert not caplog.records
+
+
+def test_lines_that_are_not_utf8_are_cp1252_with_one_warning(caplog):
+    chunks = ["é\n".encode(), "„groß“\n".encode("cp1252"), b"\xe9\x81"]
+    assert list(_text.iter_lines(chunks, "a.txt")) == ["é", "„groß“", "é\x81"]
+    assert caplog.messages == ["a.txt is not valid UTF-8 and was read as Windows-1252 (cp1252)"]
+    assert _text.decode(b"".join(chunks), "a.txt") == "é\n„groß“\né\x81"
+
+
+def test_a_given_encoding_wins_and_is_strict():
+    assert _text.decode("é".encode(), "a", "latin-1") == "Ã©"
+    assert _text.decode("ab".encode("utf-16-be"), "a", "utf-16") == "ab"
+    with pytest.raises(UnicodeDecodeError, match=r"a\.txt"):
+        _text.decode(b"\xe9 ", "a.txt", "utf-8")
+
+
+def test_a_stray_zero_byte_is_not_utf16():
+    assert _text.decode(b"first\0second\nthird\n", "a") == "first\0second\nthird\n"
+
+
+def test_settings_survive_lines_appended_by_powershell(tmp_path):
+    (tmp_path / "ignore").write_bytes(b"*.log\rbuild\n" + "secret.txt\r\n".encode("utf-16-le"))
+    assert _text.read_settings(tmp_path / "ignore") == "*.log\nbuild\nsecret.txt\n"

@@ -1,0 +1,164 @@
+"""Decodes the text files that users bring, whichever program saved them.
+
+A byte order mark decides the encoding. Without one, UTF-16 and UTF-32 are recognized by their zero bytes. Anything else
+is UTF-8, and a line that is not valid UTF-8 is Windows-1252, with one warning. That choice is made for each line, so
+the text does not depend on how the bytes were split, and one damaged line does not garble the others.
+"""
+
+import codecs
+import io
+import os
+from collections.abc import Callable, Iterable, Iterator
+
+SAMPLE_BYTES = 4096  # examined for the zero bytes of UTF-16 and UTF-32
+_BOMS = (  # UTF-32 comes first: its little-endian mark begins with that of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32-le"),
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+    (codecs.BOM_UTF8, "utf-8"),
+)
+# Python's codec rejects five unassigned bytes; Windows maps them to the control characters of the same number.
+_CP1252 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
+
+
+def detect_encoding(head: bytes) -> str | None:
+    """Return the encoding that the first bytes of a file prove, or None if it is UTF-8 or a legacy encoding."""
+    for bom, encoding in _BOMS:
+        if head.startswith(bom):
+            return encoding
+    sample = head[:SAMPLE_BYTES]
+    if b"\0" not in sample:
+        return None
+    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
+        try:
+            text = codecs.getincrementaldecoder(encoding)().decode(sample)
+        except UnicodeDecodeError:
+            continue
+        # Read with the wrong width or byte order, text has next to no ASCII characters. UTF-8 to which UTF-16 was
+        # appended has some, but its first line end is a single byte.
+        is_wide = b"\n" not in sample or sample.find(b"\0") < sample.find(b"\n") + 2
+        if is_wide and text and "\0" not in text and 5 * len(text.encode("ascii", "ignore")) >= len(text):
+            return encoding
+    return None
+
+
+class Decoder:
+    """Decodes one file incrementally, and removes its byte order mark. Line ends are left as they are.
+
+    Args:
+        name: The file's name, for the warning and for errors.
+        encoding: Overrides detection; bytes that are invalid in it are an error.
+        warn: Called with the warning, at most once. By default it is logged to the `zmesh` logger.
+    """
+
+    def __init__(self, name: str, encoding: str | None = None, warn: Callable[[str], object] | None = None) -> None:
+        self._name = name
+        self._encoding = encoding
+        self._warn: Callable[[str], object] | None = warn or _log_warning
+        self._codec: codecs.IncrementalDecoder | None = None
+        self._pending = bytearray()
+        self._is_detected = False
+        self._at_start = True
+
+    def decode(self, data: bytes, final: bool = False) -> str:
+        """Return the text of the next bytes. An incomplete last line may be held back until `final`.
+
+        Raises:
+            UnicodeDecodeError: The bytes are invalid in the given encoding, or in the detected UTF-16 or UTF-32.
+        """
+        if not self._is_detected:
+            self._pending += data
+            if not final and len(self._pending) < 4 and (b"\n" not in self._pending or b"\0" in self._pending):
+                return ""
+            data, self._pending = bytes(self._pending), bytearray()
+            self._detect(data)
+        if self._codec is None:
+            text = self._decode_lines(data, final)
+        else:
+            try:
+                text = self._codec.decode(data, final)
+            except UnicodeDecodeError as error:
+                error.reason += f" (in {self._name})"
+                raise
+        if self._at_start and text:
+            self._at_start, text = False, text.removeprefix("\ufeff")
+        return text
+
+    def _detect(self, head: bytes) -> None:
+        detected = detect_encoding(head)
+        encoding = self._encoding or (None if detected == "utf-8" else detected)
+        if encoding and detected and detected.startswith(f"{codecs.lookup(encoding).name}-"):
+            encoding = detected  # "utf-16" leaves the byte order open
+        self._codec = codecs.getincrementaldecoder(encoding)() if encoding else None
+        self._is_detected = True
+
+    def _decode_lines(self, data: bytes, final: bool) -> str:
+        end = len(data) if final else max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
+        if not end and not final:
+            self._pending += data
+            return ""
+        lines, self._pending = bytes(self._pending) + data[:end], bytearray(data[end:])
+        if self._at_start:
+            lines = lines.removeprefix(codecs.BOM_UTF8)
+        try:
+            return lines.decode()
+        except UnicodeDecodeError:
+            if self._warn is not None:
+                self._warn(f"{self._name} is not valid UTF-8 and was read as Windows-1252 (cp1252)")
+                self._warn = None
+        if lines.decode(errors="ignore").isascii():  # no line is UTF-8
+            return _decode_cp1252(lines)
+        return "".join(map(_decode_line, lines.splitlines(keepends=True)))
+
+
+def decode(data: bytes, name: str, encoding: str | None = None, warn: Callable[[str], object] | None = None) -> str:
+    """Return the text of a whole file, with its line ends as they are. The arguments are those of `Decoder`."""
+    return Decoder(name, encoding, warn).decode(data, final=True)
+
+
+def decode_settings(data: bytes, name: str) -> str:
+    r"""Return the text of a file of settings, with `\n` for every line end.
+
+    Zero bytes and further byte order marks are dropped: PowerShell's `>>` appends UTF-16 to a file in any encoding.
+    """
+    text = decode(data, name).replace("\0", "").replace("\ufeff", "")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def read_settings(path: str | os.PathLike[str]) -> str:
+    """Read a file of settings; see `decode_settings`."""
+    with open(path, "rb") as file:
+        return decode_settings(file.read(), os.fspath(path))
+
+
+def iter_lines(chunks: Iterable[bytes], name: str, encoding: str | None = None) -> Iterator[str]:
+    """Yield each line of a binary stream as soon as it is complete, without its LF, CRLF or CR."""
+    decoder, newlines = Decoder(name, encoding), io.IncrementalNewlineDecoder(None, translate=True)
+    parts: list[str] = []
+    for chunk in chunks:
+        *complete, rest = newlines.decode(decoder.decode(chunk)).split("\n")
+        if complete:
+            complete[0], parts = "".join([*parts, complete[0]]), []
+            yield from complete
+        parts.append(rest)
+    last = "".join(parts) + newlines.decode(decoder.decode(b"", final=True), final=True)
+    if last:
+        yield from last.removesuffix("\n").split("\n")
+
+
+def _decode_line(line: bytes) -> str:
+    try:
+        return line.decode()
+    except UnicodeDecodeError:
+        return _decode_cp1252(line)
+
+
+def _decode_cp1252(data: bytes) -> str:
+    return codecs.charmap_decode(data, "strict", _CP1252)[0]  # type: ignore[arg-type]  # the stubs lack str tables
+
+
+def _log_warning(message: str) -> None:
+    import logging  # slow to import, and rarely needed
+
+    logging.getLogger("zmesh").warning("%s", message)
