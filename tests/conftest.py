@@ -30,6 +30,8 @@ def pytest_configure(config: pytest.Config) -> None:
     Ctrl-C works in the tests and in what they start, also if a shell that runs pytest in the background ignores it.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    # After `gc.freeze` below, Hypothesis on Python 3.14 cannot see what refers to its own generator.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     if hasattr(config, "workerinput"):
         config.option.basetemp = tempfile.mkdtemp(prefix="zt-")
         config.add_cleanup(lambda: shutil.rmtree(config.option.basetemp, ignore_errors=True))
