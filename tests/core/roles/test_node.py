@@ -30,11 +30,11 @@ CPU = {"CPU": m.UNIT}
 class Host:
     """A node core with its effects, boxes and workers in view."""
 
-    def __init__(self, cpus: int = 2, **limits: Any) -> None:
+    def __init__(self, cpus: int = 2, gpus: int = 1, **limits: Any) -> None:
         self.effects: list[Effect] = []
         self.timers = Timers()
         self.boxes: dict[int, Executing] = {}
-        total = {"CPU": cpus * m.UNIT, "GPU": m.UNIT}
+        total = {"CPU": cpus * m.UNIT, "GPU": gpus * m.UNIT}
         self.core = NodeCore(
             NODE,
             total,

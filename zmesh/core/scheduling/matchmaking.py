@@ -184,14 +184,20 @@ class Matchmaking:
 
     def free(self, worker: Worker, epoch: int, now: float) -> None:
         """A worker left its victim, or refuses to stop."""
-        if worker.state == DETACHING and epoch == worker.epoch:
+        detached = worker.state == DETACHING and epoch == worker.epoch
+        if not detached and worker.state != STOPPING:
+            return
+        # A process holds GPU memory until it exits, so its GPUs stay booked until then.
+        must_exit, successor = detached and bool(worker.gpus), worker.detached_for
+        if must_exit and not (successor is not None and successor.lacks > 0 and _alike(worker, successor)):
+            self._leave_demand(worker)
+            self.stop(worker)
+        else:
             self._unbook(worker)
             self._make_idle(worker, now)
-        elif worker.state == STOPPING:
-            self._make_idle(worker, now)
-        else:
-            return
         self.match(now)
+        if must_exit and worker.state == IDLE:  # the successor was given other GPUs
+            self.stop(worker)
 
     def _make_idle(self, worker: Worker, now: float) -> None:
         worker.state = IDLE
@@ -221,6 +227,9 @@ class Matchmaking:
         if worker.booking is not None:
             self._resources.release(worker.booking)
             worker.booking = None
+        self._leave_demand(worker)
+
+    def _leave_demand(self, worker: Worker) -> None:
         if worker.demand is not None:
             worker.demand.attached.pop(worker.peer, None)
             self._forget_empty(worker.demand)
@@ -386,7 +395,10 @@ class Matchmaking:
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker that may serve a demand: one of its job first, the last to become idle."""
         fit = [w for w in self._takers.values() if w.state == IDLE and _free_for(w, demand)]
-        return max(fit, key=lambda w: (w.job == demand.job, w.idle_s), default=None)
+        if demand.hardware[1]:  # CUDA reads the list of devices only once in a process
+            gpus = self._resources.gpus_for(demand.needs)
+            fit = [w for w in fit if not w.gpus or w.gpus == gpus]
+        return max(fit, key=lambda w: (bool(w.gpus), w.job == demand.job, w.idle_s), default=None)
 
     def _attach(self, worker: Worker, demand: ClientDemand, now: float) -> None:
         self._epochs += 1
@@ -397,6 +409,7 @@ class Matchmaking:
         worker.victims[demand.client] = True
         worker.epoch = self._epochs
         worker.booking = self._resources.book(demand.needs)
+        worker.gpus = list(worker.booking.gpus)
         worker.attached_s = now
         worker.demand = demand
         demand.claiming = False
@@ -465,7 +478,7 @@ class Matchmaking:
         """Verify the tables; for tests and the simulator."""
         for worker in self.workers.values():
             booked = worker.state in (ATTACHED, DETACHING, SERVING)
-            assert booked == (worker.booking is not None), worker
+            assert booked == (worker.booking is not None) or (worker.state == STOPPING and worker.gpus), worker
             assert (worker.peer in self._takers) == (worker.state != SERVING)
             if worker.demand is not None:
                 assert worker.demand.attached[worker.peer] is worker

@@ -108,6 +108,12 @@ class Resources:
                 return False
         return self._choose(shape) is not None
 
+    def gpus_for(self, shape: Shape) -> list[int]:
+        """Return the GPUs that a shape that fits would be given now."""
+        chosen = self._choose(shape)
+        assert chosen is not None
+        return chosen[1]
+
     def _choose(self, shape: Shape) -> tuple[Bundle | None, list[int]] | None:
         """Return the bundle a shape is to be taken from, and the GPUs; None if it does not fit."""
         inside = {name: amount for name, amount in shape.items() if amount and in_group(name)}

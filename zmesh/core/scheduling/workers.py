@@ -30,6 +30,7 @@ class Worker:
     job: PeerID = b""  # fixed by its first Attach: its modules are those of one program
     environment: str = ""  # fixed with it: what it has set up for one runtime environment is never undone
     hardware: Hardware = (1, False)  # fixed with it
+    gpus: Sequence[int] = ()  # fixed by its first Attach
     victim: PeerID = b""
     epoch: int = 0
     booking: Any = None

@@ -1,0 +1,70 @@
+"""A worker keeps its GPUs for life, and exits when it releases them."""
+
+import pytest
+
+from tests.core.roles.test_node import CPU, DRIVER, OTHER, Host
+from zmesh.wire import messages as m
+
+ONE, TWO = CPU | {"GPU": m.UNIT}, CPU | {"GPU": 2 * m.UNIT}
+
+
+def host_with_gpu_worker(gpus=1):
+    host = Host(4, gpus=gpus)
+    host.driver()
+    host.driver(OTHER)
+    host.demand(1, ONE)
+    (worker,) = host.born()
+    assert host.said(worker)[-1].gpus == [0]
+    host.demand(0, ONE)
+    return host, worker
+
+
+def release(host, worker):
+    assert [type(message) for message in host.said(worker)] == [m.Detach]
+    host.core.receive(worker, m.WorkerFree(host.core.matchmaking.workers[worker].epoch), host.now)
+
+
+def test_a_gpu_stays_booked_until_its_worker_has_exited():
+    host, worker = host_with_gpu_worker()
+    host.demand(1, ONE, OTHER)
+    release(host, worker)
+    assert [effect.message for effect in host.effects] == [m.Stop()]
+    host.core.worker_ended(worker, 0, host.now, "", "")
+    (second,) = host.born()
+    assert host.said(second)[-1].gpus == [0]
+
+
+def test_a_worker_exits_when_its_program_has_no_more_gpu_tasks():
+    host, worker = host_with_gpu_worker()
+    host.pass_time(2.5)
+    release(host, worker)
+    assert host.said(worker) == [m.Stop()]
+
+
+def test_the_same_program_reuses_a_worker_for_the_same_gpu():
+    host, worker = host_with_gpu_worker()
+    host.demand(1, {"CPU": m.UNIT, "GPU": m.UNIT // 2})
+    release(host, worker)
+    (attach,) = host.said()
+    assert (attach.victim, attach.gpus) == (DRIVER, [0])
+
+
+def test_a_worker_with_one_gpu_is_never_given_two():
+    host, worker = host_with_gpu_worker(gpus=2)
+    host.demand(1, TWO)
+    release(host, worker)
+    assert m.Stop() in [getattr(effect, "message", None) for effect in host.effects]
+    (second,) = host.born()
+    assert host.said(second)[-1].gpus == [0, 1]
+
+
+@pytest.mark.parametrize(("shape", "reused"), [(ONE, True), (TWO, False), (CPU, False)])
+def test_a_worker_that_must_stay_for_its_objects_serves_only_its_own_gpus(shape, reused):
+    host, worker = host_with_gpu_worker(gpus=2)
+    host.pass_time(2.5)
+    release(host, worker)
+    host.core.receive(worker, m.WorkerFree(1), host.now)
+    host.said()
+    host.demand(1, shape)
+    assert (host.core.matchmaking.workers[worker].victim == DRIVER) == reused
+    assert len(host.born()) == (not reused)
