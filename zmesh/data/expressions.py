@@ -4,13 +4,14 @@ import ast
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
 
 from zmesh.data.datatype import DataType
-from zmesh.data.engine import blocks, kernels
+from zmesh.data.engine import arithmetic, blocks, kernels
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc
 
@@ -41,14 +42,13 @@ class Expr:
         if self._function is _column:
             return column(self._parts[0])
         values = [part.compute(column) if isinstance(part, Expr) else part for part in self._parts]
-        if self._function in (*_in_bounds(), pc.not_equal):
+        is_comparison = self._function in (*_in_bounds(), pc.not_equal)
+        if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
         for one in values:
             if isinstance(one, pa.Array | pa.ChunkedArray) and pa.types.is_null(one.type):
                 return _without_type(self._function, values, one)
-        if self._function in (*_in_bounds(), pc.not_equal, _add, pc.subtract, pc.multiply, pc.divide):
-            values = [without_pandas.scalar(one) if type(one) in without_pandas.FILLERS else one for one in values]
-        return self._function(*values)
+        return _compare(self._function, *values) if is_comparison else self._function(*values)
 
     def may_hold(self, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
         """Return whether it may be true for a row, as far as that can be seen.
@@ -66,6 +66,8 @@ class Expr:
         if compare is None or one._function is not _column or two._function is not _same:
             return True
         found, value = bounds.get(one.name), two._parts[0]
+        if found is not None and {type(found[0]), type(value)} == {Decimal, float}:
+            found, value = (float(found[0]), float(found[1])), float(value)  # as `compute` compares them
         try:
             return found is None or isinstance(value, Expr) or bool(compare(*found, value))
         except TypeError:  # the column has another type, which is converted when it is compared
@@ -78,7 +80,7 @@ class Expr:
     def cast(self, target_type: Any, *, safe: bool = True) -> "Expr":
         """Return it converted to a type of Arrow, or to that of its name, such as "int64"."""
         kind = getattr(target_type, "to_arrow_dtype", lambda: target_type)()
-        return Expr(partial(pc.cast, target_type=kind, safe=safe), [self], f"{self._text}.cast({kind})")
+        return Expr(partial(arithmetic.cast, kind=kind, safe=safe), [self], f"{self._text}.cast({kind})")
 
     def is_null(self) -> "Expr":
         """Return whether the value is missing."""
@@ -89,12 +91,12 @@ class Expr:
         return self._call(pc.is_valid, "is_not_null")
 
     def fill_null(self, fill_value: Any) -> "Expr":
-        """Return it with another value where it is missing."""
-        return self._call(pc.fill_null, "fill_null", fill_value)
+        """Return it with another value where it is missing. Integers become floats if that value has a fraction."""
+        return self._call(arithmetic.fill_null, "fill_null", fill_value)
 
     def is_in(self, values: Sequence[Any]) -> "Expr":
         """Return whether the value is one of `values`."""
-        return self._call(_is_in, "is_in", tuple(values))
+        return self._call(arithmetic.is_in, "is_in", tuple(values))
 
     def not_in(self, values: Sequence[Any]) -> "Expr":
         """Return whether the value is none of `values`."""
@@ -108,6 +110,9 @@ class Expr:
         one, two = (other, self) if is_swapped else (self, other)
         return Expr(function, [one, two], f"({one._text} {sign} {two._text})")
 
+    def _calculate(self, other: Any, sign: str, *, is_swapped: bool = False) -> "Expr":
+        return self._with(other, partial(arithmetic.calculate, sign), sign, is_swapped=is_swapped)
+
     def __add__(self, other: Any) -> "Expr":
         return self._with(other, _add, "+")
 
@@ -115,36 +120,36 @@ class Expr:
         return self._with(other, _add, "+", is_swapped=True)
 
     def __sub__(self, other: Any) -> "Expr":
-        return self._with(other, pc.subtract, "-")
+        return self._calculate(other, "-")
 
     def __rsub__(self, other: Any) -> "Expr":
-        return self._with(other, pc.subtract, "-", is_swapped=True)
+        return self._calculate(other, "-", is_swapped=True)
 
     def __mul__(self, other: Any) -> "Expr":
-        return self._with(other, pc.multiply, "*")
+        return self._calculate(other, "*")
 
     __rmul__ = __mul__
 
     def __truediv__(self, other: Any) -> "Expr":
-        return self._with(other, pc.divide, "/")
+        return self._calculate(other, "/")
 
     def __rtruediv__(self, other: Any) -> "Expr":
-        return self._with(other, pc.divide, "/", is_swapped=True)
+        return self._calculate(other, "/", is_swapped=True)
 
     def __floordiv__(self, other: Any) -> "Expr":
-        return self._with(other, _floor_divide, "//")
+        return self._calculate(other, "//")
 
     def __rfloordiv__(self, other: Any) -> "Expr":
-        return self._with(other, _floor_divide, "//", is_swapped=True)
+        return self._calculate(other, "//", is_swapped=True)
 
     def __mod__(self, other: Any) -> "Expr":
-        return self._with(other, _modulo, "%")
+        return self._calculate(other, "%")
 
     def __rmod__(self, other: Any) -> "Expr":
-        return self._with(other, _modulo, "%", is_swapped=True)
+        return self._calculate(other, "%", is_swapped=True)
 
     def __neg__(self) -> "Expr":
-        return self._call(pc.negate, "negate")
+        return self._call(arithmetic.negate, "negate")
 
     def __gt__(self, other: Any) -> "Expr":
         return self._with(other, pc.greater, ">")
@@ -242,6 +247,7 @@ def _rounded(how: str, value: Any, unit: str) -> Any:
 
 _CASES = ("upper", "lower", "capitalize", "title", "swapcase")
 _SHAPES = ("reverse", "lpad", "rpad", "center", "replace_slice", "split_whitespace")
+_TRANSCENDENTAL = ("ln", "log10", "log2", "exp", "sin", "cos", "tan", "asin", "acos", "atan")
 _TESTS = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable", "space", "title", "upper")
 
 
@@ -277,10 +283,12 @@ def _of_lists() -> dict[str, Any]:
 @functools.cache
 def _of_numbers() -> dict[str, Any]:
     return {
-        "abs": pc.abs, "ceil": pc.ceil, "floor": pc.floor, "round": pc.round, "trunc": pc.trunc, "sign": pc.sign,
-        "negate": pc.negate, "power": pc.power, "ln": pc.ln, "log10": pc.log10, "log2": pc.log2, "exp": pc.exp,
-        "sin": pc.sin, "cos": pc.cos, "tan": pc.tan, "asin": pc.asin, "acos": pc.acos, "atan": pc.atan,
-    }  # fmt: skip
+        **{name: partial(arithmetic.unary, name) for name in ("ceil", "floor", "round", "trunc", "sign")},
+        **{name: partial(arithmetic.approximate, name) for name in _TRANSCENDENTAL},
+        "abs": partial(arithmetic.unary, "abs_checked"),
+        "negate": arithmetic.negate,
+        "power": arithmetic.power,
+    }
 
 
 def _column(name: str) -> Any:
@@ -307,11 +315,11 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
     """Call a function with a column of nulls, which has no type in this block: Arrow lacks many for that."""
     if function in (pc.and_kleene, pc.or_kleene):
         return function(*(pc.cast(one, pa.bool_()) for one in values))
-    if function is pc.fill_null:
-        filler = values[1] if hasattr(values[1], "type") else pa.scalar(values[1])
+    if function is arithmetic.fill_null:
+        filler = arithmetic.operand(values[1])
         return function(values[0].cast(filler.type), filler) if nulls is values[0] else values[0]
-    if function is _is_in:
-        return function(nulls.cast(pa.array(values[1]).type), values[1])
+    if function is arithmetic.is_in:
+        return pa.repeat(without_pandas.scalar(None in values[1]), len(nulls))
     try:
         return function(*values)
     except pa.ArrowNotImplementedError:
@@ -324,37 +332,25 @@ def _as_time(value: Any, other: Any) -> Any:
     return without_pandas.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 
-def _is_in(value: Any, values: Any) -> Any:
-    return pc.is_in(value, without_pandas.array(list(values)))
+def _compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+    try:
+        return arithmetic.compare(function, one, two)
+    except pa.ArrowNotImplementedError as error:
+        if any(_type_of(part) in (pa.string(), pa.large_string()) for part in (one, two)):
+            error.add_note(
+                "zmesh.data: the column holds strings; convert it with cast(). Columns from directories such as "
+                'year=2026 are strings unless you pass partitioning=Partitioning("hive", field_types={"year": int})'
+            )
+        raise
 
 
 def _add(one: Any, two: Any) -> Any:
     """Add numbers, or put texts together."""
-    one, two = (part.cast(pa.string()) if _type_of(part) == pa.large_string() else part for part in (one, two))
-    if any(isinstance(part, str) or pa.types.is_string(_type_of(part)) for part in (one, two)):
+    one, two = map(arithmetic.operand, (one, two))
+    one, two = (part.cast(pa.string()) if part.type == pa.large_string() else part for part in (one, two))
+    if pa.string() in (one.type, two.type):
         return pc.binary_join_element_wise(one, two, without_pandas.scalar(""))
-    return pc.add(one, two)
-
-
-def _floor_divide(one: Any, two: Any) -> Any:
-    if _is_float(one) or _is_float(two):
-        return pc.floor(pc.divide(one, two))
-    return pc.divide(pc.subtract(one, _modulo(one, two)), two)  # Arrow rounds whole numbers towards 0
-
-
-def _modulo(one: Any, two: Any) -> Any:
-    """Return what is left of a division, with the sign of the divisor, as Python does."""
-    rest = pc.subtract(one, pc.multiply(_truncated(one, two), two))
-    again = pc.add(rest, two)
-    return pc.subtract(again, pc.multiply(_truncated(again, two), two))
-
-
-def _truncated(one: Any, two: Any) -> Any:
-    return pc.trunc(pc.divide(one, two)) if _is_float(one) or _is_float(two) else pc.divide(one, two)
-
-
-def _is_float(value: Any) -> bool:
-    return isinstance(value, float) or pa.types.is_floating(_type_of(value))
+    return arithmetic.calculate("+", one, two)
 
 
 def _type_of(value: Any) -> Any:
@@ -432,6 +428,7 @@ _SIGNS: dict[type, Callable[[Any, Any], Any]] = {
     ast.Sub: lambda one, two: one - two,
     ast.Mult: lambda one, two: one * two,
     ast.Div: lambda one, two: one / two,
+    ast.FloorDiv: lambda one, two: one // two,
     ast.Mod: lambda one, two: one % two,
     ast.Eq: lambda one, two: one == two,
     ast.NotEq: lambda one, two: one != two,
@@ -454,6 +451,8 @@ def _of_node(node: ast.expr) -> Any:
             return ~_of_node(operand)
         case ast.UnaryOp(op=ast.USub(), operand=ast.Constant(value=value)):
             return lit(-value)  # type: ignore[operator]  # of another constant it is the user's mistake
+        case ast.UnaryOp(op=ast.USub(), operand=operand):
+            return -_of_node(operand)
         case ast.BinOp(left=left, op=sign, right=right) if type(sign) in _SIGNS:
             return _SIGNS[type(sign)](_of_node(left), _of_node(right))
         case ast.Compare(left=left, ops=[ast.In() | ast.NotIn() as sign], comparators=[values]):
@@ -498,10 +497,10 @@ def _for(table: Any, expression: Expr) -> Any:
     """Return an array with the value for each row."""
     try:
         value = expression.compute(partial(kernels.column, table))
-    except pa.ArrowException as error:
+    except (pa.ArrowException, OverflowError, TypeError) as error:
         error.add_note(f"zmesh.data: while computing {expression!r}")
         raise
     if isinstance(value, pa.Array | pa.ChunkedArray):
         return value
-    value = value if isinstance(value, pa.Scalar) else without_pandas.scalar(value)
+    value = value if isinstance(value, pa.Scalar) else arithmetic.operand(value)
     return pa.repeat(value, len(table))

@@ -15,11 +15,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data.engine import blocks
+from zmesh.data.engine import arithmetic, blocks, totals
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc, pl
-
-DIGITS_MAX = 38  # of a decimal in polars
 
 Key = tuple[Any, ...]  # the values of the key columns of a row
 
@@ -35,7 +33,8 @@ def as_frame(table: Any) -> Any:
         elif pa.types.is_dictionary(one.type):  # in each block the numbers mean other words
             one = one.cast(one.type.value_type)
         elif pa.types.is_decimal256(one.type):  # as blocks with unlike scales become
-            one = one.cast(pa.decimal128(DIGITS_MAX, one.type.scale))
+            with arithmetic.overflow_errors():
+                one = one.cast(pa.decimal128(totals.DIGITS_MAX, one.type.scale))
         elif _has_offset(one.type):
             one = one.cast(pa.timestamp(one.type.unit, "UTC"))
         columns.append(one)
@@ -238,23 +237,7 @@ def cut_by_hash(table: Any, keys: Sequence[str], parts: int) -> list[Any]:
 
 # Group
 
-PARTIAL: dict[str, Callable[[Any], dict[str, Any]]] = {  # {kind: what one block tells of a column}
-    "count": lambda value: {},
-    "sum": lambda value: {"sum": value.sum()},
-    "min": lambda value: {"min": value.min()},
-    "max": lambda value: {"max": value.max()},
-    "abs_max": lambda value: {"max": value.abs().max()},
-    "mean": lambda value: {"sum": value.cast(pl.Float64).sum()},
-    "std": lambda value: {"mean": value.mean(), "spread": ((value - value.mean()) ** 2).sum()},
-}
-MERGED: dict[str, Callable[[Any], Any]] = {  # {kind: the result, from what all blocks tell}
-    "count": lambda part: part("count").cast(pl.Int64).sum(),  # not unsigned: numpy would wrap differences
-    "sum": lambda part: part("sum").sum(),
-    "min": lambda part: part("min").min(),
-    "max": lambda part: part("max").max(),
-    "abs_max": lambda part: part("max").max(),
-    "mean": lambda part: part("sum").sum() / part("count").sum(),
-}
+MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
 WHOLE: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
     "quantile": lambda value, aggregate: value.quantile(aggregate.q, interpolation="linear"),
     "unique": lambda value, aggregate: value.unique(maintain_order=True),
@@ -271,7 +254,7 @@ def columns_with_nan(frame: Any) -> set[str]:
 
 
 def _values(aggregate: Any, frame: Any, with_nan: set[str]) -> Any:
-    """Return the column of an aggregate. What is not a number is null, and sums do not overflow."""
+    """Return the column of an aggregate. NaN becomes null."""
     value, kind = pl.col(aggregate.on), frame[aggregate.on].dtype
     is_time = kind.is_temporal() and aggregate.kind == "std"
     if is_time or (aggregate.kind in NUMERIC and (kind.is_nested() or kind in (pl.String, pl.Binary))):
@@ -281,10 +264,7 @@ def _values(aggregate: Any, frame: Any, with_nan: set[str]) -> Any:
     if kind.is_float():
         value = value.fill_nan(None) if aggregate.on in with_nan else value
         return value.cast(pl.Float64) if kind != pl.Float64 and aggregate.kind not in ("min", "max") else value
-    is_narrow = (kind.is_integer() or kind == pl.Boolean) and kind not in (pl.Int64, pl.UInt64)
-    if aggregate.kind in ("sum", "abs_max") and is_narrow:
-        return value.cast(pl.Int64)
-    return value
+    return value.cast(pl.Int64) if kind == pl.Boolean and aggregate.kind in ("sum", "abs_max") else value
 
 
 def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
@@ -294,8 +274,6 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     _check_values(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
     if not (len(table) or keys):
         return pa.table({})
-    if not keys and isinstance(table, pa.Table) and (sums := _sums(table, aggregates)):
-        return pa.table(sums)
     frame = as_frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
     wanted, with_nan = [], columns_with_nan(frame)
     for number, one in enumerate(aggregates):
@@ -306,34 +284,9 @@ def partial(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
                 told["count"] = value.count()
             if not one.ignore_nulls:
                 told["nulls"] = value.null_count()
-            told |= PARTIAL[one.kind](value)
-            if one.kind == "mean" and column.dtype.is_temporal():
-                told["like"] = value.first()  # the mean is a time, too
+            told |= totals.of_block(one.kind, value, column)
         wanted += [told_value.alias(f"{number}.{what}") for what, told_value in told.items()]
     return as_table(_grouped(frame, keys, wanted) if keys else frame.select(wanted))
-
-
-def _sums(table: Any, aggregates: Sequence[Any]) -> dict[str, Any] | None:
-    """Return the columns of `partial` for sums and means of all rows of a table; None if it is not that simple.
-
-    numpy needs a quarter of the time that the way to polars, its query and the way back take.
-    """
-    found: dict[str, Any] = {}
-    for number, one in enumerate(aggregates):
-        if one.kind not in ("sum", "mean") or not one.ignore_nulls:
-            return None
-        cells = table[one.on]
-        own = without_pandas.DTYPES.get(cells.type.id)
-        if own is None or own.kind == "u" or cells.null_count:
-            return None
-        dtype = "int64" if one.kind == "sum" and own.kind == "i" else "float64"
-        with np.errstate(all="ignore"):
-            each = [without_pandas.to_numpy(chunk).sum(dtype=dtype) for chunk in cells.chunks if len(chunk)]
-            total = np.sum(each, keepdims=True)
-        if np.isnan(total[0]):
-            return None
-        found |= {f"{number}.count": np.array([len(table)], "uint32"), f"{number}.sum": total}
-    return {name: without_pandas.array(values) for name, values in found.items()}
 
 
 def _counted(table: Any) -> Any:
@@ -348,31 +301,17 @@ def _grouped(frame: Any, keys: Sequence[str], wanted: list[Any]) -> Any:
 
 
 def merged(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
-    """Return the results of all groups, in the order of the keys, from what `partial` gave for all blocks."""
+    """Return the results of all groups, in the order of the keys, from what `partial` gave for all blocks.
+
+    Raises:
+        OverflowError: a result does not fit its type.
+    """
     if not table.num_columns:
         return table
-    wanted, frame, names = [], as_frame(table), set(table.column_names)
-    for number, one in enumerate(aggregates):
-
-        def part(what: str, number: int = number) -> Any:
-            return pl.col(f"{number}.{what}")
-
-        result = _spread(part, one.ddof) if one.kind == "std" else MERGED[one.kind](part)
-        if f"{number}.like" in names:
-            result = result.cast(pl.Int64).cast(frame[f"{number}.like"].dtype)
-        if one.kind != "count":
-            is_known = part("count").sum() > 0
-            result = pl.when(is_known if one.ignore_nulls else is_known & (part("nulls").sum() == 0)).then(result)
-        wanted.append(result.alias(one.name))
-    return as_table(_in_order(_grouped(frame, keys, wanted), keys))
-
-
-def _spread(part: Callable[[str], Any], ddof: int) -> Any:
-    """Return the standard deviation. Source: Chan, Golub, LeVeque 1979, for the merge of partial sums of squares."""
-    count = part("count").sum()
-    mean = (part("mean") * part("count")).sum() / count
-    squares = part("spread").sum() + (part("count") * (part("mean") - mean) ** 2).sum()
-    return pl.when(count > ddof).then((squares / (count - ddof)).sqrt()).otherwise(float("nan"))
+    frame = as_frame(table)
+    merges = [totals.Merge(one, f"{number}.", frame.schema) for number, one in enumerate(aggregates)]
+    found = _in_order(_grouped(frame, keys, [one for merge in merges for one in merge.expressions()]), keys)
+    return as_table(pl.DataFrame([*(found[key] for key in keys), *(merge.result(found) for merge in merges)]))
 
 
 def _in_order(frame: Any, keys: Sequence[str]) -> Any:
@@ -386,7 +325,7 @@ def whole(table: Any, keys: Sequence[str], aggregates: Sequence[Any]) -> Any:
     blocks.check_columns(table, [*keys, *(one.on for one in aggregates if getattr(one, "on", None) is not None)])
     ours = [one for one in aggregates if one.kind in WHOLE]
     _check_values(table, [*keys, *(one.on for one in ours)])
-    mergeable = [one for one in aggregates if one.kind in PARTIAL]
+    mergeable = [one for one in aggregates if one.kind in MERGEABLE]
     frame = as_frame(table)
     with_nan = columns_with_nan(frame)
     columns = [_grouped(frame, keys, [_of_all(one, frame, with_nan).alias(one.name) for one in ours])]
@@ -424,6 +363,10 @@ def _folded(table: Any, keys: Sequence[str], aggregate: Any) -> list[Any]:
         for row in blocks.to_rows(group):
             state = aggregate.accumulate_row(state, row)
         results.append(aggregate.finalize(state))
+    integers = [one for one in results if isinstance(one, int)] or [0]
+    least, most = min(integers), max(integers)
+    if least < -(2**63) or most >= 2 ** (63 if least < 0 else 64):  # polars would make nulls of some
+        raise OverflowError(f"overflow: {aggregate.name} does not fit 64 bits; return a float, a Decimal or a string")
     return results
 
 

@@ -1,0 +1,352 @@
+"""Expressions and aggregates return the right value or raise OverflowError. DuckDB computes the expected values."""
+
+import datetime
+import math
+import operator
+import random
+import statistics
+from decimal import Decimal
+from fractions import Fraction
+
+import numpy as np
+import pytest
+
+import zmesh
+
+pa = pytest.importorskip("pyarrow")
+duckdb = pytest.importorskip("duckdb")
+
+from zmesh.data import aggregate, expressions  # noqa: E402
+from zmesh.data.engine import blocks, kernels  # noqa: E402
+from zmesh.data.expressions import col, lit  # noqa: E402
+
+INTEGERS = [pa.type_for_alias(f"{sign}int{bits}") for sign in ("", "u") for bits in (8, 16, 32, 64)]
+FLOATS = [pa.float16(), pa.float32(), pa.float64()]
+DECIMALS = [pa.decimal32(5, 2), pa.decimal128(17, 4), pa.decimal256(9, 0)]
+NUMBERS = [*INTEGERS, *FLOATS, *DECIMALS]
+ROWS = 16
+MODULO = "(CASE WHEN a % b <> 0 AND (a % b < 0) <> (b < 0) THEN a % b + b ELSE a % b END)"  # SQL's has the sign of a
+COMPARISONS = {
+    operator.lt: "a < b", operator.le: "a <= b", operator.gt: "a > b", operator.ge: "a >= b", operator.eq: "a = b",
+    operator.ne: "a <> b",
+}  # fmt: skip
+ARITHMETIC = {operator.add: "a + b", operator.sub: "a - b", operator.mul: "a * b", operator.mod: MODULO}
+DIVISIONS = (operator.truediv, operator.floordiv, operator.mod)
+
+
+@pytest.fixture(scope="module")
+def database():
+    with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
+        yield connection
+
+
+def limits(kind):
+    found = np.iinfo(kind.to_pandas_dtype())
+    return int(found.min), int(found.max)
+
+
+def column(kind, draw, count=ROWS):
+    """Return random values, among them nulls and those at the edges of the type."""
+    if kind in INTEGERS:
+        least, most = limits(kind)
+        pool = [least, most, most - 1, most // 2 + 1, 0, 1, 2, 100, max(least, -1), max(least, -7)]
+        pool += [draw.randint(least, most) >> draw.randrange(kind.bit_width) for _ in range(8)]
+    elif kind in FLOATS:
+        pool = [
+            0.0,
+            0.1,
+            1.0,
+            -1.0,
+            2.5,
+            -7.0,
+            100.0,
+            *(draw.uniform(-1, 1) * 10 ** draw.randint(-2, 4) for _ in "1234"),
+        ]
+        pool += [] if kind == pa.float16() else [1e10, 1e-9, 2.0**63, 2.0**62]
+        pool = np.array(pool).astype(kind.to_pandas_dtype()).tolist()
+    else:
+        most = 10 ** min(kind.precision, 13) - 1
+        digits = [most, -most, 0, 1, 10**kind.scale, 250, *(draw.randint(-most, most) for _ in range(4))]
+        pool = [Decimal(one).scaleb(-kind.scale) for one in digits]
+    values = draw.choices([*pool, None], k=count)
+    return pa.array(values, pa.float32()).cast(kind) if kind == pa.float16() else pa.array(values, kind)
+
+
+def for_duckdb(table):
+    """Return a table without the types that DuckDB does not read."""
+    known = {pa.float16(): pa.float32(), **{one: pa.decimal128(one.precision, one.scale) for one in DECIMALS}}
+    return table.cast(pa.schema([field.with_type(known.get(field.type, field.type)) for field in table.schema]))
+
+
+def computed(expression, **columns):
+    return expressions.with_columns({"r": expression}, pa.table(columns), None)["r"]
+
+
+def in_sql(*kinds):
+    """Return the type of DuckDB that holds the operands, and the query for each operator."""
+    if any(kind in FLOATS for kind in kinds):
+        return "DOUBLE", {operator.truediv: "a / b", operator.floordiv: f"round((a - {MODULO}) / b)"}
+    if all(kind in INTEGERS for kind in kinds):
+        return "HUGEINT", {operator.truediv: "a // b", operator.floordiv: f"(a - {MODULO}) // b"}
+    digits = "(a * 10000)::HUGEINT", "(b * 10000)::HUGEINT", f"({MODULO} * 10000)::HUGEINT"
+    return "DECIMAL(28, 4)", {
+        operator.truediv: "a::DOUBLE / b::DOUBLE",
+        operator.floordiv: "({0} - {2}) // {1}".format(*digits),
+        operator.mul: "{} * {}".format(*digits),  # in units of 1e-8
+    }
+
+
+def integer_range(one, two):
+    """Return the least and the greatest result that an operator on two integer types can return."""
+    if pa.uint64() in (one, two) and (pa.types.is_signed_integer(one) or pa.types.is_signed_integer(two)):
+        return -(2**63), 2**64 - 1
+    return limits(pa.from_numpy_dtype(np.promote_types(one.to_pandas_dtype(), two.to_pandas_dtype())))
+
+
+def assert_close(got, wanted, kind, context):
+    if got is None or wanted is None or kind in INTEGERS or kind == pa.bool_():
+        assert got == wanted, context
+    elif pa.types.is_decimal(kind) and isinstance(wanted, float):  # a quotient, cut off at the scale of its type
+        assert float(got) == pytest.approx(wanted, abs=10**-kind.scale + 1e-15 * abs(wanted)), context
+    elif pa.types.is_decimal(kind):
+        assert got == wanted, context
+    else:
+        with np.errstate(over="ignore"):
+            wanted = float(np.array(float(wanted)).astype(kind.to_pandas_dtype()))
+        assert got == pytest.approx(wanted, rel=1e-6 if kind == pa.float32() else 1e-14, abs=0, nan_ok=True), context
+
+
+@pytest.mark.parametrize("left", NUMBERS, ids=str)
+@pytest.mark.parametrize("seed", range(6))
+def test_operators_agree_with_duckdb(database, left, seed):
+    draw = random.Random(f"{seed} {left}")
+    for right in NUMBERS:
+        table = pa.table({"a": column(left, draw), "b": column(right, draw)})
+        wide, own = in_sql(left, right)
+        queries = COMPARISONS | ARITHMETIC | own
+        database.register("given", for_duckdb(table))
+        operands = f"SELECT a::{wide} AS a, b::{wide} AS b FROM given"
+        found = database.sql(f"SELECT {', '.join(f'TRY({one})' for one in queries.values())} FROM ({operands})")
+        rows = table.to_pylist()
+        for function, wanted in zip(queries, zip(*found.fetchall(), strict=True), strict=True):
+            expression, groups = function(col("a"), col("b")), {}
+            for number, (row, value) in enumerate(zip(rows, wanted, strict=True)):
+                is_null, outcome = None in row.values(), "value"
+                if function in DIVISIONS and row["b"] == 0 and not is_null:
+                    outcome = "zero"
+                elif function in COMPARISONS:
+                    is_mixed = wide == "DOUBLE" and (left in INTEGERS or right in INTEGERS)
+                    if is_mixed and not is_null:  # DuckDB rounds the integer; Python does not
+                        value = function(row["a"], row["b"])
+                elif function is operator.mul and wide.startswith("DECIMAL") and not is_null:
+                    value = Decimal(f"{value}e-8")
+                elif wide == "HUGEINT" and not is_null:
+                    least, most = integer_range(left, right)
+                    outcome = "overflow" if value is None or not least <= value <= most else value >= 2**63
+                groups.setdefault(outcome, []).append((number, value))
+            for outcome, group in groups.items():
+                parts = [table.slice(number, 1) for number, _ in group]
+                if outcome == "overflow" or (outcome == "zero" and wide != "DOUBLE"):
+                    for part in parts:
+                        error = OverflowError if outcome == "overflow" else ValueError
+                        with pytest.raises(error, match=f"(?i){outcome}"):
+                            computed(expression, a=part["a"], b=part["b"])
+                elif outcome != "zero":
+                    part = pa.concat_tables(parts)
+                    got = computed(expression, a=part["a"], b=part["b"])
+                    for (number, value), result in zip(group, got.to_pylist(), strict=True):
+                        assert_close(result, value, got.type, (expression, left, right, rows[number]))
+
+
+@pytest.mark.parametrize("kind", NUMBERS, ids=str)
+@pytest.mark.parametrize("seed", range(6))
+def test_functions_agree_with_duckdb(database, kind, seed):
+    values = column(kind, random.Random(seed), 24)
+    a, wide = col("a"), in_sql(kind)[0]
+    functions = {
+        "-a": -a, "abs(a)": a.abs(), "sign(a)": a.sign(), "floor(a)": a.floor(), "ceil(a)": a.ceil(),
+        "trunc(a)": a.trunc(), "atan(a)": a.atan(), "a * a": a.power(2), "coalesce(a, 0.5)": a.fill_null(0.5),
+        "coalesce(a, 1000)": a.fill_null(1000), "coalesce(a IN (1, 2.5, 1000, -1), false)": a.is_in([1, 2.5, 1000, -1]),
+    }  # fmt: skip
+    database.register("given", for_duckdb(pa.table({"a": values})))
+    for query, expression in functions.items():
+        exact = wide if wide != "HUGEINT" or "." not in query else "DECIMAL(28, 4)"
+        wanted = database.sql(f"SELECT TRY({query}) FROM (SELECT a::{exact} AS a FROM given)").fetchall()
+        for number, (value,) in enumerate(wanted):
+            try:
+                got = computed(expression, a=values.slice(number, 1))
+            except OverflowError:
+                most = limits(kind)[1] if kind in INTEGERS else 10 ** (kind.precision - kind.scale) - 1
+                assert value is None or abs(value) > min(most, 2**53), (query, values[number])
+            else:
+                assert_close(got[0].as_py(), value, got.type, (query, values[number]))
+
+
+def aggregated(parts, keys, *wanted):
+    """Aggregate tables as a dataset does its blocks."""
+    return kernels.merged(blocks.unite([kernels.partial(part, keys, wanted) for part in parts]), keys, wanted)
+
+
+@pytest.mark.parametrize("keys", [[], ["k"]], ids=["whole", "grouped"])
+@pytest.mark.parametrize("kind", NUMBERS, ids=str)
+@pytest.mark.parametrize("seed", range(6))
+def test_aggregates_agree_with_duckdb_however_the_rows_are_split(database, kind, keys, seed):
+    draw = random.Random(f"{seed} {kind}")
+    table = pa.table({"k": [draw.randrange(3) for _ in range(ROWS)], "a": column(kind, draw)})
+    database.register("given", for_duckdb(table))
+    queries = {
+        aggregate.Sum: "sum(a)", aggregate.Min: "min(a)", aggregate.Max: "max(a)", aggregate.AbsMax: "max(abs(a))",
+        aggregate.Mean: "avg(a)", aggregate.Std: "if(count(a) = 1, 'nan', stddev_samp(a))",
+    }  # fmt: skip
+    source = f"(SELECT k, a::{in_sql(kind)[0]} AS a FROM given)"
+    least, most = limits(pa.uint64() if kind == pa.uint64() else pa.int64())
+    for function, query in queries.items():
+        found = database.sql(f"SELECT {query} FROM {source} {'GROUP BY k ORDER BY k' if keys else ''}")
+        wanted = [value for (value,) in found.fetchall()]
+        for cuts in (0, 4):
+            parts = kernels.slices(table, [0, *sorted(draw.choices(range(ROWS), k=cuts)), ROWS])
+            if any(isinstance(value, int) and not least <= value <= most for value in wanted):
+                with pytest.raises(OverflowError, match="overflow"):
+                    aggregated(parts, keys, function("a"))
+                continue
+            got = aggregated(parts, keys, function("a")).columns[-1].to_pylist()
+            is_float = any(isinstance(value, float) for value in wanted)
+            assert got == (pytest.approx(wanted, rel=1e-9, nan_ok=True) if is_float else wanted), query
+
+
+HOUR, NOON = datetime.timedelta(hours=1), datetime.datetime(2026, 1, 1, 12)
+WIDE = pa.decimal128(38, 2)
+
+
+@pytest.mark.parametrize(
+    ("expression", "a", "wanted", "kind"),
+    [
+        (col("a") % (2**63 - 1), [5 * 10**18], [5 * 10**18], "int64"),
+        (col("a") % 10, pa.array([2**64 - 1, None], "uint64"), [5, None], "int64"),
+        (col("a") + 1, pa.array([2**63], "uint64"), [2**63 + 1], "uint64"),
+        (col("a") % 2**64, [-1], [2**64 - 1], pa.decimal128(38, 0)),
+        (col("a") < 10**30, [2**63 - 1], [True], "bool"),
+        (col("a") % -1, [-(2**63)], [0], "int64"),
+        (col("a") % 1e10, [0.1, 1e-9], [0.1, 1e-9], "double"),
+        (col("a") // 0.1, [1.0], [9.0], "double"),
+        (col("a") / 0, [1.0], [math.inf], "double"),
+        (col("a") / 2, [7, -7], [3, -3], "int64"),
+        (7 % col("a"), [-2, None], [-1, None], "int64"),
+        (lit(7) // 2 + lit(-7) % 2, [0], [4], "int64"),
+        (col("a") // 2, pa.chunked_array([], "int8"), [], "int64"),
+        (col("a") % 2, pa.nulls(1), [None], "int64"),
+        (col("a") * col("a"), pa.array([100], "int16"), [10_000], "int16"),
+        (col("a") % 3, pa.array([7]).dictionary_encode(), [1], "int64"),
+        ((col("a") / 1e9).floor(), [1_766_000_000_123_456_789], [1_766_000_000.0], "double"),
+        (col("a") > 2.0**62, [2**62, 2**62 + 1], [False, True], "bool"),
+        (col("a") == 879.93, [Decimal("879.93")], [True], "bool"),
+        (-col("a"), pa.array([200], "uint8"), [-200], "int16"),
+        (col("a") * 2, pa.array([Decimal("1.25")], WIDE), [Decimal("2.5")], WIDE),
+        (col("a") / col("a"), pa.array([Decimal("1.25")], WIDE), [1], pa.decimal128(38, 6)),
+        (col("a").fill_null(0.5), [1, None], [1, 0.5], "double"),
+        (col("a").fill_null(0.0), pa.array([None], "int8"), [0], "int8"),
+        (col("a").fill_null(0), pa.array([None], pa.decimal128(4, 2)), [0], pa.decimal128(4, 2)),
+        (col("a").fill_null(col("a") * 0.5), [1], [1], "double"),
+        (
+            col("a").fill_null(datetime.datetime(2026, 1, 2, 3)),
+            pa.array([None], "date32"),
+            [datetime.datetime(2026, 1, 2, 3)],
+            "timestamp[us]",
+        ),
+        (col("a").is_in([2**53 + 1, 0.5, None]), [2**53, 2**53 + 1, 0, None], [False, True, False, True], "bool"),
+        (col("a").fill_null(2**24 + 1), pa.array([None], "float32"), [2**24 + 1], "double"),
+        (col("a").fill_null(HOUR / 7200), pa.array([None], "duration[s]"), [HOUR / 7200], "duration[us]"),
+        (col("a").cast("float64"), [Decimal("879.93")], [879.93], "double"),
+        (col("a").is_in([0]), [-0.0], [True], "bool"),
+        (expressions.of_text("-a // 2"), [3], [-2], "int64"),
+    ],
+    ids=repr,
+)
+def test_an_expression_has_the_right_value_and_type(expression, a, wanted, kind):
+    got = computed(expression, a=a)
+    assert (got.to_pylist(), str(got.type)) == (wanted, str(kind))
+
+
+@pytest.mark.parametrize(
+    ("expression", "a"),
+    [
+        (col("a") * col("a"), pa.array([50_000], "int32")),
+        (col("a") // -1, [-(2**63)]),
+        (col("a").power(64), [2]),
+        (col("a").round(-1), pa.array([127], "int8")),
+        (col("a") * 10, pa.array([Decimal(10**35)], WIDE)),
+        (col("a") * 10**6, pa.array([10**13], "duration[ns]")),
+        (col("a") + datetime.timedelta(days=100_000), pa.array([2**62], "timestamp[ns]")),
+    ],
+    ids=repr,
+)
+def test_an_overflow_names_the_expression(expression, a):
+    with pytest.raises(OverflowError, match="overflow") as caught:
+        computed(expression, a=a)
+    assert repr(expression) in caught.value.__notes__[-1]
+
+
+def test_a_float_does_not_rule_out_a_row_group_of_decimals_that_equal_it():
+    assert (col("a") == 0.1).may_hold({"a": (Decimal("0.1"), Decimal("0.1"))})
+
+
+def test_a_number_compared_with_strings_names_field_types():
+    with pytest.raises(pa.ArrowNotImplementedError, match="field_types"):
+        computed(col("year") == 2026, year=["2026"])
+
+
+MOST = Decimal(10**38 - 1)
+
+
+@pytest.mark.parametrize("keys", [[], ["k"]], ids=["whole", "grouped"])
+@pytest.mark.parametrize(
+    ("function", "parts", "wanted"),
+    [
+        (aggregate.Sum, [[2**62, 2**62], [-(2**62)]], 2**62),
+        (aggregate.Sum, [[2**62], [2**62]], OverflowError),
+        (aggregate.Sum, [[2**62, 2**62], [0.5]], 2.0**63),
+        (aggregate.Sum, [[1], [Decimal("0.25")], [None]], Decimal("1.25")),
+        (aggregate.Sum, [[2**62, 2**62], [Decimal(1)]], Decimal(2**63 + 1)),
+        (aggregate.Sum, [[-1], pa.array([2**63 + 1], "uint64")], 2**63),
+        (aggregate.Sum, [[True, True], [None]], 2),
+        (aggregate.Sum, [[None], [None]], None),
+        (aggregate.Sum, [[MOST, -1 + Decimal(0)], [Decimal(1)]], MOST),
+        (aggregate.Sum, [[MOST], [Decimal(1)]], OverflowError),
+        (aggregate.Sum, [[MOST] * 4], OverflowError),
+        (aggregate.Sum, [[MOST]] * 4, OverflowError),
+        (aggregate.Sum, [pa.array([HOUR], "duration[ms]"), pa.array([HOUR], "duration[us]")], 2 * HOUR),
+        (aggregate.Sum, [pa.array([2**62, 2**62], "duration[ns]")], OverflowError),
+        (aggregate.AbsMax, [[-(2**63)]], OverflowError),
+        (aggregate.AbsMax, [[-2 * HOUR], [HOUR]], 2 * HOUR),
+        (aggregate.Mean, [[2**62 + 1], [None], [-(2**62)]], 0.5),
+        (aggregate.Mean, [[MOST] * 4], float(Fraction(MOST))),
+        (aggregate.Mean, [pa.array([NOON - HOUR], "timestamp[ms]"), [None], [NOON + HOUR]], NOON),
+        (aggregate.Mean, [[datetime.date(2026, 1, 1)], [datetime.date(2026, 1, 3)]], datetime.date(2026, 1, 2)),
+        (aggregate.Mean, [[datetime.time(1)], [datetime.time(3)]], datetime.time(2)),
+        (aggregate.Std, [[2**62, 2**62 + 2], [None], [2**62 + 4]], 2.0),
+        (aggregate.Std, [[2, 4], [6.0]], statistics.stdev([2, 4, 6])),
+    ],
+)
+def test_an_aggregate_of_several_blocks_is_exact(function, parts, wanted, keys):
+    tables = [pa.table({"k": [0] * len(part), "a": part}) for part in parts]
+    if wanted is OverflowError:
+        with pytest.raises(OverflowError, match=r"overflow: \w+\(a\)"):
+            aggregated(tables, keys, function("a"))
+    else:
+        (got,) = aggregated(tables, keys, function("a")).columns[-1].to_pylist()
+        assert (got, type(got)) == (wanted, type(wanted))
+
+
+def test_an_aggregate_function_cannot_return_an_integer_that_no_column_holds():
+    huge = aggregate.AggregateFn(lambda key: 0, name="huge", accumulate_row=lambda state, row: 2**200)
+    with pytest.raises(OverflowError, match="overflow: huge"):
+        kernels.whole(pa.table({"a": [1]}), [], [huge])
+
+
+@pytest.mark.usefixtures("two_cpus")
+def test_a_dataset_raises_an_overflow_as_itself():
+    halves = zmesh.data.from_items([{"k": 0, "a": 2**62}] * 2, override_num_blocks=2)
+    for run in (lambda: halves.sum("a"), halves.groupby("k").sum("a").take, halves.with_column("r", col("a") * 2).take):
+        with pytest.raises(OverflowError, match="overflow"):
+            run()
+    assert halves.with_column("a", col("a").cast(pa.decimal128(38, 0))).sum("a") == 2**63
