@@ -26,6 +26,8 @@ RANKS = (
     "zmesh._log",
     "zmesh._text",
     "zmesh.exceptions",
+    "zmesh._urls",
+    "zmesh._spreadsheets",
     "zmesh._formats",
     "zmesh._tracebacks",
     "zmesh.wire",
@@ -107,6 +109,7 @@ PUBLIC = ("zmesh", *(f"zmesh.{name}" for name in (
     "_formats",  # shared by the libraries
     "_linux",  # stands for a part of the standard library
     "_text",  # shared by every reader of user files
+    "_urls", "_spreadsheets",  # shared by the libraries
     "_tracebacks", "_version", "actor", "api", "cluster", "dashboard_process", "exceptions", "executor", "face_types",
     "hosts", "keys", "lifecycle", "object_ref", "observer", "options", "parallel_map", "pools", "progress_bar",
     "remote_function", "runtime_context", "stored", "testing", "util", "watch",
