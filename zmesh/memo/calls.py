@@ -156,7 +156,7 @@ class Memo:
             self._folder.write(file, value)
         except OSError as error:
             if not self._failed:
-                _log.warning("results of %s are not kept: %s: %s", self._place, self._folder.path, error)
+                _log.warning("results of %s are not kept: %s: %s", self._place, self._folder, error)
             self._failed = True
         return value
 
@@ -207,7 +207,7 @@ def mark_of(folder: Folder, *, make: bool = True) -> bytearray | None:
         try:
             folder.write_bytes(MARK, [uuid.uuid4().hex.encode()], replace=False)
         except OSError as error:
-            raise ConfigError(f"memo= cannot write to {folder.path}: {error}") from error
+            raise ConfigError(f"memo= cannot write to {folder}: {error}") from error
         mark = folder.read_bytes(MARK)  # another program may have begun at the same time
     return mark
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from zmesh import stored
 from zmesh._dataclass import dataclass
+from zmesh._urls import join, redact
 from zmesh.exceptions import ConfigError
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.runtime.values import serialization
@@ -51,6 +52,13 @@ class Folder:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Folder, (self.path,)
+
+    def __str__(self) -> str:
+        return redact(self.path)
+
+    def describe(self, name: str) -> str:
+        """Return the path or URL of a file for messages, without credentials."""
+        return redact(join(self.path, name))
 
     def write(self, name: str, value: Any) -> None:
         """Write a value to the file `name`, which may name folders too.
@@ -115,7 +123,7 @@ class Folder:
         content = self.read_bytes(name)
         if content is None or len(content) <= _CHECKSUM_BYTES:
             return None
-        start = stored.check_header(content, f"{self.path}/{name}")
+        start = stored.check_header(content, self.describe(name))
         checksum = int.from_bytes(content[-_CHECKSUM_BYTES:], "little")
         checked = memoryview(content)[:-_CHECKSUM_BYTES]
         return (stored.unpack(checked[start:]),) if zlib.crc32(checked) == checksum else None
@@ -128,7 +136,7 @@ class Folder:
         else:
             with contextlib.suppress(FileNotFoundError), open(os.path.join(self.path, name), "rb", 0) as file:
                 header = file.read(len(stored.HEADER))
-        stored.check_header(header, f"{self.path}/{name}")
+        stored.check_header(header, self.describe(name))
 
     def has(self, name: str) -> bool:
         """Return whether there is such a file, and note that it was used."""
@@ -146,6 +154,15 @@ class Folder:
     def files(self, under: str = "") -> Iterator[File]:
         """Yield all whole files below the folder `under`, in no order."""
         yield from (file for file in self._all(under) if not file.name.endswith(_PARTIAL))
+
+    def names(self, under: str) -> list[str]:
+        """Return the names in the folder `under`, from one listing: unlike `files`, with those removed since."""
+        if self._far is not None:
+            return [os.path.relpath(name, under) for name, _, _ in self._far.files(under)]
+        try:
+            return os.listdir(os.path.join(self.path, under))
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
     def _all(self, under: str) -> Iterator[File]:
         if self._far is not None:

@@ -30,7 +30,7 @@ def folder_at(path: str | None) -> Folder:
         raise ConfigError(f"name the folder of the results, or set {MEMO_VARIABLE}")
     folder = Folder(path)
     if mark_of(folder, make=False) is None:
-        raise ConfigError(f"{path} is no folder of memo=: it has no file {MARK}")
+        raise ConfigError(f"{folder} is no folder of memo=: it has no file {MARK}")
     return folder
 
 

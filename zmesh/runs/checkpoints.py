@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from zmesh import api, stored
+from zmesh._urls import redact
 from zmesh.exceptions import ObjectLostError
 from zmesh.object_ref import ObjectRef
 from zmesh.runs import scratch, spares
@@ -310,7 +311,7 @@ class Checkpoint:
         self.set_metadata(self.get_metadata() | metadata)
 
     def __repr__(self) -> str:
-        return f"Checkpoint({self.location or 'in the mesh'})"
+        return f"Checkpoint({redact(self.location or 'in the mesh')})"
 
     def __getstate__(self) -> dict[str, Any]:
         path = None if self._files else self._path

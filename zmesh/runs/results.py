@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from zmesh._urls import redacted_repr
 from zmesh.runs.checkpoints import Checkpoint
 from zmesh.runs.metrics import flat, lookup, score
 
@@ -31,6 +32,8 @@ class Result:
     best_checkpoints: list[tuple[Checkpoint, dict[str, Any]]] = field(default_factory=list)
     reports: list[dict[str, Any]] = field(default_factory=list, repr=False)
     return_value: Any = None
+
+    __repr__ = redacted_repr
 
     @property
     def config(self) -> dict[str, Any]:

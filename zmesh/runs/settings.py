@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import chain, count
 from typing import Any
 
+from zmesh._urls import join, redacted_repr
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import MISSING, keys, lookup, score
 from zmesh.runs.storage import Storage, is_url, plain_path
@@ -143,6 +144,8 @@ class RunConfig:
         if self.verbose is None:  # as programs for Ray may say
             self.verbose = 1
 
+    __repr__ = redacted_repr
+
     @property
     def log_files(self) -> tuple[str, ...]:
         """The files for stdout and stderr, as seen from the folder of a trial; () if there are none."""
@@ -177,7 +180,7 @@ class RunConfig:
         """Return where the files of a run's folder are copied to; None if `storage_path` is no URL."""
         if not self._is_remote():
             return None
-        return Storage(f"{self.storage_path}/{os.path.basename(folder)}", self.storage_filesystem)
+        return Storage(join(str(self.storage_path), os.path.basename(folder)), self.storage_filesystem)
 
     def folder(self, default_name: str) -> str:
         """Return the path of the folder for a run; without a name it is a new one, which is made here."""

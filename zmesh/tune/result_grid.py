@@ -6,6 +6,7 @@ from math import inf
 from operator import ge
 from typing import TYPE_CHECKING, Any
 
+from zmesh._urls import join, redact, split_query
 from zmesh.exceptions import ConfigError, TuneError
 from zmesh.runs import results
 from zmesh.runs.metrics import flat, lookup, score
@@ -34,13 +35,14 @@ class Result(results.Result):
             ConfigError: no trial has it.
         """
         is_far = storage_filesystem is not None or is_url(path)
-        folder, name = os.path.split(os.fspath(path).rstrip("/") if is_far else plain_path(path))
-        with found_at(folder, storage_filesystem) as place:
+        base, query = split_query(os.fspath(path))
+        folder, name = os.path.split(base.rstrip("/") if is_far else plain_path(path))
+        with found_at(folder + query, storage_filesystem) as place:
             grid = results_in(*place)
         for trial, result in zip(grid.trials, grid, strict=True):
             if trial.folder == name:
                 return result
-        raise ConfigError(f"no trial of the search in {folder} has the folder {name}")
+        raise ConfigError(f"no trial of the search in {redact(folder)} has the folder {name}")
 
 
 SCOPES = {"last": 1, "last-5-avg": 5, "last-10-avg": 10, "avg": 0, "all": 0}  # {scope: how many reports; 0: all}
@@ -86,7 +88,7 @@ class ResultGrid:
         reports = [trial.result(index) | tag for index in range(len(trial.rows))]
         kept = self._checkpoints.best([(checkpoint, reports[index]) for checkpoint, index in trial.checkpoints()])
         last = reports[-1] if reports else {"config": trial.config, "trial_id": trial.trial_id, **tag}
-        return Result(last, trial.error, f"{self.experiment_path}/{trial.folder}", trial.checkpoint, kept, reports)
+        return Result(last, trial.error, join(self.experiment_path, trial.folder), trial.checkpoint, kept, reports)
 
     @property
     def errors(self) -> list[BaseException]:
@@ -256,12 +258,12 @@ class ResultGrid:
                 row = trial.result(values.index(max(values)))
             else:
                 row = trial.last_result or {"trial_id": trial.trial_id, "config": trial.config}
-            place = f"{self.experiment_path}/{trial.folder}"
+            place = join(self.experiment_path, trial.folder)
             rows.append(row | {"experiment_tag": trial.experiment_tag, "logdir": place})
         return table(rows)
 
     def __repr__(self) -> str:
-        return f"ResultGrid({len(self)} trials, {self.num_errors} failed, in {self.experiment_path!r})"
+        return f"ResultGrid({len(self)} trials, {self.num_errors} failed, in {redact(self.experiment_path)!r})"
 
 
 def results_in(folder: str, storage: Storage | None = None, checkpoints: CheckpointConfig | None = None) -> ResultGrid:
@@ -277,7 +279,7 @@ def results_in(folder: str, storage: Storage | None = None, checkpoints: Checkpo
     """
     place = folder if storage is None else storage.url
     if not Record.is_in(folder):
-        raise ConfigError(f"there is no search in {place}: give the folder that has its study.db")
+        raise ConfigError(f"there is no search in {redact(place)}: give the folder that has its study.db")
     trials, goals = read(folder, storage)
     checkpoints = checkpoints or read_checkpoint_config(folder)
     return ResultGrid(trials, goals, place, folder, checkpoints=checkpoints)

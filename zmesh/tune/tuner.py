@@ -10,6 +10,7 @@ from enum import StrEnum
 from math import inf
 from typing import Any
 
+from zmesh._urls import redact, split_query
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import flat, plain
 from zmesh.runs.settings import RunConfig
@@ -403,7 +404,7 @@ class Tuner:
         """
         found = _find(path, storage_filesystem)
         if found is None:
-            raise ConfigError(f"there is no search in {path}: give the folder that has its study.db")
+            raise ConfigError(f"there is no search in {redact(os.fspath(path))}: give the folder that has its study.db")
         folder, storage = found
         record = Record(folder, storage, is_shared=not Record.is_in(folder))
         try:
@@ -446,7 +447,8 @@ def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage |
     """Return the folder of a search, which may not be there yet, and its storage if that is a URL."""
     if filesystem is not None or is_url(path):
         storage = Storage(os.fspath(path), filesystem)
-        return (RunConfig(name=storage.url.rpartition("/")[2]).folder(""), storage) if storage.read(FILE) else None
+        name = split_query(storage.url)[0].rpartition("/")[2]
+        return (RunConfig(name=name).folder(""), storage) if storage.read(FILE) else None
     folders = [plain_path(path)]
     if os.path.basename(path) == path:
         folders.append(RunConfig(name=os.fspath(path)).folder(""))

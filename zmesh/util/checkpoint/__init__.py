@@ -71,20 +71,23 @@ class Store:
 
         Raises:
             ConfigError: a newer release of zmesh saved it.
+            OSError: the folder cannot be read.
         """
-        for step in reversed(self.steps(name)):
-            file = self._file(name, step)
+        tried: set[int] = set()
+        # Listed anew after each failure: another process may have saved later states, and removed this one.
+        while steps := [step for step in self.steps(name) if step not in tried]:
+            file = self._file(name, steps[-1])
             found = self._folder.read(file)
             if found is not None:
                 return found[0]
-            if self._folder.has(file):  # else another process has just removed it, as there are later ones
-                _log.warning("the state %s/%s is damaged, and is passed over", self._folder.path, file)
+            tried.add(steps[-1])
+            if self._folder.has(file):
+                _log.warning("the state %s is damaged, and is passed over", self._folder.describe(file))
         return default
 
     def steps(self, name: str) -> list[int]:
         """Return the steps of the states that are there, in order."""
-        files = [file.name.rpartition("/")[2] for file in self._folder.files(_folder_of(name))]
-        return sorted(int(file) for file in files if file.isdecimal())
+        return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
 
     def delete(self, name: str) -> None:
         """Remove all states of a name."""
@@ -94,7 +97,7 @@ class Store:
         return f"{_folder_of(name)}/{step:012d}"
 
     def __repr__(self) -> str:
-        return f"Store({self._folder.path!r}, keep={self._keep})"
+        return f"Store({str(self._folder)!r}, keep={self._keep})"
 
 
 def _folder_of(name: str) -> str:
