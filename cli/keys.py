@@ -1,11 +1,13 @@
 """The commands `zmesh key`: make, carry and change the key of a mesh. A key never stands on a command line."""
 
 import sys
-from typing import TextIO
+from typing import BinaryIO
 
 import click
 
 from zmesh import keys
+from zmesh._text import decode_settings
+from zmesh.exceptions import ConfigError
 
 _FILE = click.option("--key-file", metavar="FILE", help="Keyring, instead of the one `zmesh key path` prints.")
 _WARNING = "zmesh: this line is a shell on every node of the mesh: send it as you would a password"
@@ -51,12 +53,17 @@ def export_command(key_file: str | None, output: str | None) -> None:
 @key.command("import", short_help="Take over the key of a mesh.")
 @_FILE
 @click.option("--force", is_flag=True, help="Replace the key of another mesh.")
-@click.argument("file", type=click.File(errors="replace"), default="-")
-def import_command(key_file: str | None, force: bool, file: TextIO) -> None:
+@click.argument("file", type=click.File("rb"), default="-")
+def import_command(key_file: str | None, force: bool, file: BinaryIO) -> None:
     """Take over the key that `zmesh key export` printed, from standard input or FILE."""
-    if file.name == "<stdin>" and sys.stdin.isatty():
+    name = getattr(file, "name", "<stdin>")
+    if name == "<stdin>" and sys.stdin.isatty():
         click.echo("paste the key, then press Ctrl-D", err=True)
-    taken = keys.import_text(file.read(), key_file, force=force)
+    try:
+        text = decode_settings(file.read(), name)
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"this is not a key: {error.reason}") from None
+    taken = keys.import_text(text, key_file, force=force)
     click.echo(f"key {taken.ids[0]} is in {taken.path}")
 
 

@@ -8,6 +8,7 @@ from typing import Any, BinaryIO
 import click
 
 from zmesh import pools
+from zmesh._text import decode_settings
 from zmesh.exceptions import ConfigError
 
 from .watch.options import JSON, NODE
@@ -26,7 +27,7 @@ def apply_command(name: str, file: BinaryIO) -> None:
     import tomllib
 
     try:
-        settings = tomllib.load(file)
+        settings = tomllib.loads(decode_settings(file.read(), file.name))
     except ValueError as error:
         raise ConfigError(f"{file.name} is not TOML: {error}") from None
     made = pools.apply(settings, name)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zmesh._text import read_settings
 from zmesh.exceptions import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str
     except NotRunningError as error:
         raise ConfigError(f"applications end with their node, so start one first: zmesh up ({error})") from None
     ended: list[str] = []
-    if target.endswith(_FILES):
+    if target.lower().endswith(_FILES):
         described = _described(target, {})
         ended, names = run_only(described), [one.name for one in described]
     else:
@@ -93,7 +94,7 @@ def _start(
     from zmesh import serve as face
     from zmesh.serve import schema
 
-    if target.endswith(_FILES):
+    if target.lower().endswith(_FILES):
         described = _described(target, http)
         face.run_many(described)
         return [one.name for one in described]
@@ -125,14 +126,19 @@ def _pair(text: str) -> tuple[str, Any]:
 
 
 def _parsed(path: str) -> Any:
-    with open(path, encoding="utf-8") as file:
-        if path.endswith(".json"):
-            return json.load(file)
-        yaml = _yaml()
-        try:
-            return yaml.safe_load(file)
-        except yaml.YAMLError as error:
-            raise ConfigError(f"{path} is no YAML: {error}") from None
+    try:
+        text = read_settings(path)
+        if path.lower().endswith(".json"):
+            return json.loads(text)
+    except json.JSONDecodeError as error:
+        raise ConfigError(f"{path} is not valid JSON: {error}") from None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read {path}: {error}") from None
+    yaml = _yaml()
+    try:
+        return yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise ConfigError(f"{path} is no YAML: {error}") from None
 
 
 def _yaml() -> Any:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from zmesh import keys
 from zmesh._dataclass import dataclass
+from zmesh._text import read_settings
 from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ loginctl --no-ask-password enable-linger </dev/null >/dev/null 2>&1 ||
 echo "zmesh: systemd ends it at logout, until an administrator runs: loginctl enable-linger $(id -un)" ;; esac
 """
 _HOST = re.compile(r"[A-Za-z0-9_\[][^\s,]*")
+_FILE_NAME = re.compile(r"(?i)[^:,]*(/[^:,]*|\.(txt|csv|lst|list|conf|cfg))")  # no host has such a name
 
 
 @dataclass(slots=True, frozen=True)
@@ -43,15 +45,18 @@ Tell = Callable[[HostResult], None]
 
 
 def parse(text: str) -> list[str]:
-    """Return the hosts of `a,b,c`, or of a file that has one a line; `#` begins a comment.
+    """Return the hosts of `a,b,c`, or of a file that has them in lines or between commas; `#` begins a comment.
 
     Raises:
-        ConfigError: there is none, one is named twice, or a line is no host.
+        ConfigError: there is none, one is named twice, a line is no host, or the file cannot be read.
     """
     names = text.split(",")
-    if os.path.isfile(text):
-        with open(text) as file:
-            names = [line.partition("#")[0] for line in file]
+    path = os.path.expanduser(text)
+    if (os.path.exists(path) and not os.path.isdir(path)) or _FILE_NAME.fullmatch(text):
+        try:
+            names = re.split(r"[,\n]", re.sub(r"#.*", "", read_settings(path)))
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigError(f"cannot read the hosts file {text}: {error}") from None
     found = [name.strip() for name in names if name.strip()]
     wrong = next((name for name in found if not _HOST.fullmatch(name)), None)
     if wrong is not None:

@@ -239,13 +239,15 @@ def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[
     """Return the arguments, as the flags say that they are to be read."""
     delimiter = "\0" if given.null else _printed(given.delimiter) if given.delimiter else "\n"
     columns = "\t" if given.colsep is None and given.header is not None else given.colsep
+    is_python = given.py is not None or given.call is not None
     how = Reading(
         delimiter=os.fsencode(delimiter),
         columns=columns,
         trim=given.trim or ("n" if given.colsep is None else "lr"),
         header=given.header is not None,
         linked=given.link,
-        skip_empty=given.no_run_if_empty,
+        skip_empty=given.no_run_if_empty or (is_python and (given.json or given.header is not None)),
+        decoded=is_python,
         meanwhile=meanwhile,
     )
     return read([*(Source(file=name) for name in given.arg_file), *sources], how)

@@ -17,7 +17,9 @@ from typing import Any, NamedTuple
 
 from zmesh._digest import blake2b
 from zmesh.exceptions import ConfigError
+from zmesh.options.ignore_files import IGNORE_FILES, Exclusions
 from zmesh.options.limits import is_text
+from zmesh.options.requirements import read_requirements, resolve
 from zmesh.wire.constraints import ENVIRONMENT, START_VARIABLES
 
 KEYS = ("env_vars", "working_dir", "py_modules", "pip")
@@ -31,7 +33,6 @@ _INSTEAD = {  # {key of Ray that zmesh does not have: what to do instead}
     ),
 }
 PACKAGE_BYTES_MAX = 512 << 20  # sum of the files in one package. Source: Ray's limit
-IGNORE_FILES = (".zmeshignore", ".gitignore")  # the first one that exists is used
 START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
 
 # Variables that Python, the dynamic linker or the C library read only when a process starts. Output of workers is not
@@ -41,7 +42,7 @@ _READ_AT_START = (
     r"|PYTHON_(CPU_COUNT|GIL|JIT|FROZEN_MODULES|PERF_JIT_SUPPORT|CONTEXT_AWARE_WARNINGS|THREAD_INHERIT_CONTEXT)"
     r"|(LD|LC|MALLOC)_\w+|LANG|LOCPATH|GCONV_PATH|GLIBC_TUNABLES"
 )
-_ALWAYS_IGNORED = (".git/", "__pycache__/", "*.pyc")
+_ALWAYS_IGNORED = ("__pycache__/", "*.pyc")
 # The files beside a script travel without being asked for, so more is left out, and there are lower limits.
 _IGNORED_BESIDE = (".*", "venv/", "env/", "node_modules/")
 BESIDE_BYTES_MAX = 16 << 20  # read and copied once in a program, in some 20 ms
@@ -156,8 +157,7 @@ def _requirements(value: Any) -> Any:
     if isinstance(value, str | os.PathLike):
         path = os.path.expanduser(os.fspath(value))
         try:
-            with open(path, encoding="utf-8") as file:
-                value = file.read().splitlines()
+            return read_requirements(path)
         except (OSError, UnicodeDecodeError) as error:
             raise ConfigError(
                 f"runtime_env: pip: cannot read the requirements file {path!r}: {error}. To name packages, give a "
@@ -167,12 +167,7 @@ def _requirements(value: Any) -> Any:
         raise ConfigError(
             f"runtime_env: pip must be a list of requirements, or the path of a requirements file, not {value!r}"
         )
-    lines = [re.sub(r"(^|\s)#.*", "", line).strip() for line in value]
-    return [os.path.abspath(line) if _is_local(line) else line for line in lines if line]
-
-
-def _is_local(line: str) -> bool:
-    return (os.sep in line or line.endswith(".whl")) and os.path.exists(line)
+    return list(resolve(value))
 
 
 def merge(base: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -248,7 +243,7 @@ def files_of(path: str, *, module: bool) -> list[File]:
     """
     prefix = os.path.basename(path) if module else ""
     try:
-        files = sorted(_walk(path, prefix, _rules(path))) if os.path.isdir(path) else [_file(prefix, path)]
+        files = sorted(_walk(path, prefix, _ALWAYS_IGNORED)) if os.path.isdir(path) else [_file(prefix, path)]
     except OSError as error:
         raise ConfigError(f"runtime_env: cannot read {path}: {error}") from None
     total = sum(file.nbytes for file in files)
@@ -273,11 +268,12 @@ def files_beside(root: str, loaded: Iterable[str]) -> list[File]:
     found: list[File] = []
     try:
         if root not in (os.sep, os.path.expanduser("~")) and not os.stat(root).st_mode & stat.S_IWOTH:
-            walk = _walk(root, "", _rules(root, (*_ALWAYS_IGNORED, *_IGNORED_BESIDE)))
+            walk = _walk(root, "", (*_ALWAYS_IGNORED, *_IGNORED_BESIDE))
             found = list(itertools.islice(filter(_is_readable, walk), BESIDE_FILES_MAX + 1))
         if not found or len(found) > BESIDE_FILES_MAX or sum(file.nbytes for file in found) > BESIDE_BYTES_MAX:
             inside = {os.path.relpath(path, root): path for path in loaded if path.startswith(os.path.join(root, ""))}
-            found = [_file(name, path) for name, path in inside.items() if not name.startswith(".")]
+            excluded = Exclusions(root).excludes
+            found = [_file(name, path) for name, path in inside.items() if not (name.startswith(".") or excluded(name))]
     except (OSError, ConfigError):
         return []
     return sorted(found)
@@ -293,65 +289,40 @@ def _file(name: str, path: str) -> File:
     return File(name, path, found.st_size, found.st_mtime_ns, found.st_mode)
 
 
-def _walk(root: str, prefix: str, rules: list[tuple[bool, bool, re.Pattern[str]]]) -> Iterator[File]:
+def _walk(root: str, prefix: str, ignored: Iterable[str]) -> Iterator[File]:
+    """Yield the files that neither an ignore file nor a pattern in `ignored` excludes."""
+    rules, own_rules, real_root = Exclusions(root, ignored), Exclusions(root), os.path.realpath(root)
+
+    def is_kept(name: str, *, is_directory: bool, is_linked: bool) -> bool:
+        is_repository = is_directory and os.path.basename(name) == ".git"  # as in git, `!*/` does not bring it back
+        if is_repository or rules.matches(name, is_directory=is_directory):
+            return False
+        path = os.path.join(root, name)
+        if not (is_linked or os.path.islink(path)):
+            return True
+        target = os.path.relpath(os.path.realpath(path), real_root)  # a link must not reveal what is excluded
+        return target.split(os.sep)[0] in (os.curdir, os.pardir) or not own_rules.excludes(target)
+
     seen = {}  # {real path of a directory: True}, as links may form circles
     for here, directories, names in os.walk(root, followlinks=True, onerror=_raise):
         inside = os.path.relpath(here, root)
         inside = "" if inside == os.curdir else f"{inside}{os.sep}"
-        if os.path.realpath(here) in seen:
+        real = os.path.realpath(here)
+        if real in seen:
             directories.clear()
             continue
-        seen[os.path.realpath(here)] = True
-        directories[:] = [name for name in directories if not _ignored(inside + name, rules, directory=True)]
+        seen[real] = True
+        is_linked = real != os.path.normpath(os.path.join(real_root, inside))
+        directories[:] = [one for one in directories if is_kept(inside + one, is_directory=True, is_linked=is_linked)]
         for name in names:
             path = os.path.join(here, name)
-            if os.path.isfile(path) and not _ignored(inside + name, rules, directory=False):
+            if os.path.isfile(path) and is_kept(inside + name, is_directory=False, is_linked=is_linked):
                 with contextlib.suppress(FileNotFoundError):  # it was deleted since it was listed
                     yield _file(os.path.join(prefix, inside + name), path)
 
 
 def _raise(error: OSError) -> None:
     raise error
-
-
-def _rules(root: str, always: Iterable[str] = _ALWAYS_IGNORED) -> list[tuple[bool, bool, re.Pattern[str]]]:
-    """Return the rules for ignored files: (whether it keeps files, for directories only, pattern of the path) each."""
-    lines = list(always)
-    for name in IGNORE_FILES:
-        path = os.path.join(root, name)
-        if os.path.isfile(path):
-            with open(path, encoding="utf-8", errors="replace") as file:
-                lines += [line.strip() for line in file]
-            break
-    try:
-        return [_rule(line) for line in lines if line and not line.startswith("#")]
-    except re.error as error:
-        raise ConfigError(f"runtime_env: {path} has an invalid pattern: {error}") from None
-
-
-def _rule(line: str) -> tuple[bool, bool, re.Pattern[str]]:
-    """Return the rule for one line in the format of .gitignore."""
-    keep = line.startswith("!")
-    line = line[keep:]
-    parts = line.strip("/").split("/")
-    text = "" if "/" in line.rstrip("/") else "(?:.*/)?"
-    for place, part in enumerate(parts):
-        last = place == len(parts) - 1
-        if part == "**":
-            text += ".*" if last else "(?:[^/]+/)*"
-            continue
-        for escaped, plain in ((r"\*", "[^/]*"), (r"\?", "[^/]"), (r"\[!", "[^"), (r"\[", "["), (r"\]", "]")):
-            part = (re.escape(part) if escaped == r"\*" else part).replace(escaped, plain)
-        text += part.replace(r"\-", "-") + ("" if last else "/")
-    return keep, line.endswith("/"), re.compile(text)
-
-
-def _ignored(path: str, rules: list[tuple[bool, bool, re.Pattern[str]]], *, directory: bool) -> bool:
-    """Return whether a path is ignored. As in git, the last rule that matches it decides."""
-    for keep, directories_only, pattern in reversed(rules):
-        if (directory or not directories_only) and pattern.fullmatch(path):
-            return not keep
-    return False
 
 
 def pack(files: list[File]) -> tuple[str, bytes]:

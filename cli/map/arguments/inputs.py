@@ -1,6 +1,8 @@
 """Where arguments come from: standard input, files, the command line; joined as GNU parallel joins them."""
 
+import contextlib
 import itertools
+import os
 import re
 import select
 import sys
@@ -9,6 +11,7 @@ from dataclasses import field
 from typing import Any
 
 from zmesh._dataclass import dataclass
+from zmesh._text import Decoder, detect_encoding, iter_lines
 from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
@@ -43,6 +46,7 @@ class Reading:
     header: bool = False  # the first of each source is its name
     linked: bool = False  # all sources run side by side, shorter ones anew
     skip_empty: bool = False
+    decoded: bool = False  # files are text, as for Python; commands get their bytes
     meanwhile: Callable[[], bool] = lambda: False  # called, as long as it returns True, while there is nothing to read
 
 
@@ -158,27 +162,68 @@ def _arguments(name: str, how: Reading) -> Iterator[str]:
             return
         if sys.stdin.isatty():
             print("zmesh: reading arguments from the terminal, one a line; Ctrl-D ends them", file=sys.stderr)
-        yield from _texts(sys.stdin.buffer, how)
+        yield from _texts(sys.stdin.buffer, "standard input", how)
         return
     try:
         with open(name, "rb") as file:
-            yield from _texts(file, how)
+            yield from _texts(file, name, how)
     except OSError as error:
         raise ConfigError(f"cannot read arguments from {name}: {error.strerror}") from None
 
 
-def _texts(file: Any, how: Reading) -> Iterator[str]:
-    """Yield what lies between delimiters. File names may be any bytes: what is no UTF-8 becomes surrogates."""
-    begun: list[bytes] = []  # parts of a text whose end was not read yet
+def _texts(file: Any, name: str, how: Reading) -> Iterator[str]:
+    """Yield what lies between delimiters."""
+    chunks = _chunks(file, how)
+    if not how.decoded or b"\0" in how.delimiter:
+        yield from _split(chunks, how.delimiter)
+        return
+    try:
+        if how.delimiter == b"\n":
+            yield from map(_as_file_name, iter_lines(chunks, name))
+        else:
+            yield from _split(_as_utf8(chunks, name), how.delimiter)
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"cannot read arguments: {error}") from None
+
+
+def _as_file_name(line: str) -> str:
+    """Return a line, or its undecoded bytes if only these name a file: `find` prints names in any encoding."""
+    if not line.isascii():
+        with contextlib.suppress(UnicodeEncodeError):
+            raw = line.encode("cp1252")
+            if os.path.lexists(raw) and not os.path.lexists(line):
+                return os.fsdecode(raw)
+    return line
+
+
+def _as_utf8(chunks: Iterator[bytes], name: str) -> Iterator[bytes]:
+    """Yield a stream as UTF-8 if its first bytes prove an encoding. Any other has no lines to decode one by one."""
+    head = next(chunks, b"")
+    chunks = itertools.chain([head], chunks)
+    if encoding := detect_encoding(head):
+        decoder = Decoder(name, encoding)
+        yield from (decoder.decode(chunk).encode() for chunk in chunks)
+        yield decoder.decode(b"", final=True).encode()
+    else:
+        yield from chunks
+
+
+def _chunks(file: Any, how: Reading) -> Iterator[bytes]:
     while True:
         while _would_wait(file) and how.meanwhile():
             pass
-        part = file.read1(READ_BYTES)
-        if not part:
-            break
-        if len(how.delimiter) > 1:  # half of one may have been read
+        if not (part := file.read1(READ_BYTES)):
+            return
+        yield part
+
+
+def _split(chunks: Iterable[bytes], delimiter: bytes) -> Iterator[str]:
+    """Yield what lies between delimiters. File names may be any bytes: what is no UTF-8 becomes surrogates."""
+    begun: list[bytes] = []  # parts of a text whose end was not read yet
+    for part in chunks:
+        if len(delimiter) > 1:  # half of one may have been read
             part, begun = b"".join([*begun, part]), []
-        first, *others = part.split(how.delimiter)
+        first, *others = part.split(delimiter)
         begun.append(first)
         if others:
             yield b"".join(begun).decode(errors="surrogateescape")

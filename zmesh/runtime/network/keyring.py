@@ -28,6 +28,7 @@ from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh._formats import check_format
+from zmesh._text import decode_settings
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host.processes import from_here
 
@@ -193,7 +194,7 @@ class Keyring:
     @classmethod
     def _parse(cls, path: str, data: bytes) -> "Keyring":
         try:
-            content = json.loads(data)
+            content = json.loads(decode_settings(data, path))
             _check_format(content["version"], path)
             cluster = bytes.fromhex(content["cluster"])
             keys = tuple(Key(Secret(bytes.fromhex(one["secret"])), str(one["created"])) for one in content["keys"])
@@ -330,10 +331,11 @@ class Keyring:
         Raises:
             ConfigError: the text is not from `export`, or is incomplete.
         """
-        if named := re.match(r"\s*zmesh-key-([1-9][0-9]{0,5}):", text):
+        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote it
+        if named := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
             _check_format(int(named[1]), "this key")
         try:
-            prefix, coded = text.strip()[: len(_TEXT)], text.strip()[len(_TEXT) :]
+            prefix, coded = text[: len(_TEXT)], text[len(_TEXT) :]
             raw = base64.b64decode(coded, altchars=b"-_", validate=True)
             data, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
             if prefix != _TEXT or hashlib.sha256(data).digest()[:_CHECKSUM_BYTES] != checksum:

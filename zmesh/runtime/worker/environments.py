@@ -27,8 +27,10 @@ from time import monotonic, tzset
 from typing import Any
 
 from zmesh._digest import blake2b
+from zmesh._urls import redact
 from zmesh.exceptions import MeshError, RuntimeEnvError
 from zmesh.options import environments as envs
+from zmesh.options.requirements import CONSTRAINT
 from zmesh.runtime.program.files import ProgramFiles
 
 CACHE_BYTES_MAX = 10 << 30  # above this, unused entries are deleted, the longest unused first. Source: Ray's limit
@@ -357,11 +359,17 @@ def install(lines: list[str], venv: str) -> None:
     with open(os.path.join(site_packages(venv), "zmesh_seen.pth"), "w", encoding="utf-8") as file:
         file.write("".join(f"{path}\n" for path in seen))
     wanted = os.path.join(venv, "requirements.txt")
+    with open(os.path.join(venv, "constraints.txt"), "w", encoding="utf-8") as file:
+        file.writelines(f"{line.removeprefix(CONSTRAINT)}\n" for line in lines if line.startswith(CONSTRAINT))
+    lines = [line for line in lines if not line.startswith(CONSTRAINT)]
     with open(wanted, "w", encoding="utf-8") as file:
-        file.write("".join(f"{line}\n" for line in lines))
+        file.writelines(f"{line}\n" for line in ("-c constraints.txt", *lines))
     python = os.path.join(venv, "bin", "python")
     pip = [sys.executable, "-P", "-m", "pip", "--python", python] if has_pip else [python, "-P", "-m", "pip"]
-    _run([*pip, "install", "--disable-pip-version-check", "--no-input", "-r", wanted], f"install {', '.join(lines)}")
+    _run(
+        [*pip, "install", "--disable-pip-version-check", "--no-input", "-r", wanted],
+        redact(f"install {', '.join(lines)}"),
+    )
 
 
 def _run(command: list[str], what: str) -> None:

@@ -1,0 +1,109 @@
+"""The files that commands read give the same result however they were saved."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from tests.saved_as import WAYS, saved_in_every_way
+from zmesh import hosts, keys, pools
+from zmesh.exceptions import ConfigError
+from zmesh_cli import keys as key_commands
+from zmesh_cli import pools as pool_commands
+from zmesh_cli import serving
+from zmesh_cli.map.arguments.inputs import Reading, Source, read
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(content, name="file"):
+        (tmp_path / name).write_bytes(content)
+        return str(tmp_path / name)
+
+    return save
+
+
+@saved_in_every_way
+def test_hosts(saved, encode):
+    assert hosts.parse(saved(encode("ann # Büro, oben\n\n bob, me@cy,\n"))) == ["ann", "bob", "me@cy"]
+
+
+@pytest.mark.parametrize("name", ["conf/hosts", "Hosts.TXT", "~/no-such-hosts"])
+def test_a_missing_hosts_file_is_not_taken_for_a_host(name):
+    with pytest.raises(ConfigError, match="No such file"):
+        hosts.parse(name)
+
+
+def test_a_host_may_be_an_ssh_url():
+    assert hosts.parse("ssh://me@ann:2222") == ["ssh://me@ann:2222"]
+
+
+@saved_in_every_way
+def test_pools(saved, encode, monkeypatch):
+    monkeypatch.setattr(pools, "apply", lambda settings, node: settings)
+    done = CliRunner().invoke(pool_commands.pool, ["apply", saved(encode('name = "Büro"\nmin = 1\nmax = 2\n'))])
+    assert done.stdout == "pool Büro: 1 to 2 hosts\n"
+
+
+@saved_in_every_way
+@pytest.mark.parametrize(
+    ("name", "text"), [("S.YAML", "name: Büro\nn: 1\n"), ("s.Json", '{"name": "Büro",\n"n": 1}\n')]
+)
+def test_serve_files(saved, encode, name, text, monkeypatch):
+    pytest.importorskip("yaml")
+    pytest.importorskip("uvicorn")
+    found = []
+    monkeypatch.setattr(serving, "_described", lambda path, http: found.append(serving._parsed(path)) or [])
+    monkeypatch.setattr("zmesh.serve.run_many", lambda described: None)
+    serving._start(saved(encode(text), name), (), {}, name="default", prefix="/", replicas=None)
+    assert found == [{"name": "Büro", "n": 1}]
+
+
+def test_a_broken_serve_file_is_named(saved):
+    with pytest.raises(ConfigError, match=r"s\.json is not valid JSON"):
+        serving._parsed(saved(b"{", "s.json"))
+
+
+@saved_in_every_way
+def test_keys_even_if_wrapped(saved, encode, tmp_path):
+    keys.create(str(tmp_path / "one"))
+    line, target = keys.export(str(tmp_path / "one")), str(tmp_path / "two")
+    path = saved(encode(f"{line[:72]}\n  {line[72:]}\n"))
+    assert CliRunner().invoke(key_commands.key, ["import", "--key-file", target, path]).exit_code == 0
+    saved(encode((tmp_path / "two").read_text()), "two")
+    assert keys.export(target) == line
+
+
+def arguments(path, **how):
+    return [text for (text,) in read([Source(file=path)], Reading(**how)).records]
+
+
+@saved_in_every_way
+def test_python_gets_lines_of_text_and_commands_get_bytes(saved, encode):
+    content = encode("Köln\n\nUlm\n")
+    assert arguments(saved(content), decoded=True) == ["Köln", "", "Ulm"]
+    assert b"\n".join(map(os.fsencode, arguments(saved(content)))) == content.removesuffix(b"\n")
+
+
+def test_python_gets_text_between_other_delimiters(saved):
+    assert arguments(saved("Köln;Ulm".encode("utf-16")), decoded=True, delimiter=b";") == ["Köln", "Ulm"]
+
+
+@pytest.mark.parametrize("delimiter", [b"\n", b"\0"])
+def test_python_can_open_files_whose_names_are_not_utf8(saved, delimiter):
+    name = saved(b"", os.fsdecode(b"caf\xe9"))
+    assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "flags"), [('{"a": 1}\n\n{"a": 2}\n \n', ["--json"]), ("a,b\n1,x\n\n2,y\n", ["-C", ",", "--header", ":"])]
+)
+def test_map_passes_over_the_mark_and_empty_lines_of_json_and_tables(text, flags):
+    command = [os.path.join(os.path.dirname(sys.executable), "zmesh"), "map", "-k", *flags, "--py", "x['a']"]
+    done = subprocess.run(
+        command, input=WAYS["notepad"](text), capture_output=True, env=os.environ | {"ZMESH_NODE": "local"}
+    )
+    assert (done.returncode, done.stdout) == (0, b"1\n2\n")
