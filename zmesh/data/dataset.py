@@ -554,9 +554,15 @@ class Dataset:
         sinks.write(self, path, "parquet", sinks.parquet, options, partition_cols=folders)
 
     @shortened
-    def write_csv(self, path: Any, **options: Any) -> None:
-        """Write a file of CSV for each block; see write_parquet. Others are options of pyarrow.csv.write_csv."""
-        sinks.write(self, path, "csv", sinks.csv, options)
+    def write_csv(self, path: Any, *, escape_formulas: bool = False, **options: Any) -> None:
+        """Write a CSV file for each block.
+
+        Args:
+            escape_formulas: Put an apostrophe before strings and column names that a spreadsheet would run as a
+                formula: those that begin with `=`, `+`, `-`, `@`, a tab or a line end. Numbers are not changed.
+            options: Those of `write_parquet`; others as write_csv of pyarrow.
+        """
+        sinks.write(self, path, "csv", sinks.csv, options | {"escape_formulas": escape_formulas})
 
     @shortened
     def write_json(self, path: Any, *, force_ascii: bool = False, **options: Any) -> None:

@@ -6,8 +6,10 @@ None is used unless a program asks for it: `RunConfig(callbacks=[CSVLoggerCallba
 import csv
 import json
 import os
+import re
 from typing import TYPE_CHECKING, Any
 
+from zmesh._spreadsheets import escape_formula
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import flat
 from zmesh.tune.callback import Callback
@@ -62,7 +64,10 @@ class LoggerCallback(Callback):
 
 
 class CSVLoggerCallback(LoggerCallback):
-    """Writes `progress.csv` in the folder of each trial. The first report of a trial chooses the columns."""
+    """Writes `progress.csv` in the folder of each trial. The first report of a trial chooses the columns.
+
+    Text that a spreadsheet would run as a formula, such as `=1+1`, is written with an apostrophe before it.
+    """
 
     def __init__(self) -> None:
         self._columns: dict[str, list[str]] = {}  # {trial: names}
@@ -72,15 +77,22 @@ class CSVLoggerCallback(LoggerCallback):
         row = flat(result)
         begins = trial.trial_id not in self._columns
         columns = self._columns.setdefault(trial.trial_id, list(row))
-        with open(os.path.join(trial.local_path, "progress.csv"), "w" if begins else "a", newline="") as file:
-            writer = csv.DictWriter(file, columns, extrasaction="ignore")
+        path = os.path.join(trial.local_path, "progress.csv")
+        with open(path, "w" if begins else "a", newline="", encoding="utf-8", errors="backslashreplace") as file:
+            writer = csv.writer(file)
             if begins:
-                writer.writeheader()
-            writer.writerow(row)
+                writer.writerow(map(_cell, columns))
+            writer.writerow(_cell(row.get(name)) for name in columns)
 
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
         """Forget it."""
         self._columns.pop(trial.trial_id, None)
+
+
+def _cell(value: Any) -> str:
+    """Return a value as text that is no formula. Negative numbers, of whichever type, stay numbers."""
+    text = "" if value is None else str(value)
+    return text if re.fullmatch(r"-(inf|\d+\.?\d*([eE][-+]?\d+)?)", text) else escape_formula(text)
 
 
 class JsonLoggerCallback(LoggerCallback):

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import os
+import re
 import tempfile
 import uuid
 from collections.abc import Callable, Iterable, Iterator
@@ -14,6 +15,8 @@ from urllib.parse import quote
 import numpy as np
 import pyarrow as pa
 
+from zmesh._spreadsheets import ESCAPED, FORMULA, escape_formula
+from zmesh._urls import redacted_errors
 from zmesh.data.columns import in_order
 from zmesh.data.engine import blocks, exchange, kernels
 from zmesh.data.engine.chain import Task
@@ -40,9 +43,10 @@ class Sink:
         rows_max: of a file.
         names: a `FilenameProvider`; None: the files of a run begin with `run`.
         run: in the names of all files of one run.
+        hidden: the directory within `path` in which the files wait until all are whole; "": they do not wait.
     """
 
-    path: str
+    path: str = field(repr=False)  # a URL may have credentials
     write: Callable[[Any, Any], None]
     ending: str
     filesystem: Any = None
@@ -50,6 +54,7 @@ class Sink:
     rows_max: int | None = None
     names: Any = None
     run: str = field(default_factory=lambda: uuid.uuid4().hex)
+    hidden: str = ""
 
     def exists(self) -> bool:
         """Return whether the directory is there."""
@@ -91,6 +96,8 @@ class Sink:
         if self.names is None:
             return f"{self.run}_{task.number:06}_{part}-{number:0{len(str(count - 1))}}.{self.ending}"
         name: str = self.names.get_filename_for_task(self.run, task.number)
+        if os.path.isabs(name) or os.pardir in name.split("/"):
+            raise ValueError(f"the filename_provider returned {name!r}, which is outside of the target directory")
         if not (task.part or task.share or self.rows_max):
             return name
         base, ending = os.path.splitext(name)
@@ -99,7 +106,7 @@ class Sink:
     def write_file(self, folder: str, name: str, table: Any) -> str:
         """Write one file, and return its path."""
         space, path = place_of(self.path, self.filesystem)
-        path = path.rstrip("/")
+        path = f"{path.rstrip('/')}/{self.hidden}".rstrip("/")
         if folder:
             space.create_dir(f"{path}/{folder}", recursive=True)
         whole = "/".join(part for part in (path, folder, name) if part)
@@ -148,9 +155,14 @@ class Sink:
         found: dict[str, list[Any]] = {}  # null and the text that stands for it have one directory
         for group in kernels.groups(table, self.partition_cols):
             values = [(name, group[name][0].as_py()) for name in self.partition_cols]
-            folder = "/".join(f"{name}={_in_path(value)}" for name, value in values)
+            folder = "/".join(f"{_name_in_path(name)}={_in_path(value)}" for name, value in values)
             found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
         return [(folder, blocks.unite(groups)) for folder, groups in found.items()]
+
+
+def _name_in_path(name: str) -> str:
+    """Percent-encode what would split a directory name, hide it, or be decoded by readers."""
+    return re.sub(r"^\.|[/\\=%\x00-\x1f]", lambda found: f"%{ord(found[0]):02X}", name)
 
 
 def _in_path(value: Any) -> str:
@@ -205,7 +217,7 @@ def _repeating(table: Any) -> list[str] | bool:
 
 
 def csv(options: dict[str, Any], table: Any, stream: Any) -> None:
-    """Write CSV with a header.
+    """Write CSV with a header. `options` are `escape_formulas` and those of pyarrow.csv.write_csv.
 
     Raises:
         SchemaError: a column has lists, dicts or arrays.
@@ -215,9 +227,20 @@ def csv(options: dict[str, Any], table: Any, stream: Any) -> None:
     for one in table.schema:
         if pa.types.is_nested(one.type) or isinstance(one.type, pa.BaseExtensionType):
             raise SchemaError(f"CSV cannot hold the column {one.name!r}, {one.type}: drop it, or write parquet or JSON")
+    options = dict(options)
+    if options.pop("escape_formulas", False):
+        table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
     if table.num_columns == 1 and table[0].null_count:  # readers pass over empty lines
         table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
     write_csv(table, stream, **options)
+
+
+def _without_formulas(column: Any) -> Any:
+    if pa.types.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    kind = column.type
+    is_text = kind in blocks.USUAL or kind in (pa.string(), pa.binary()) or pa.types.is_fixed_size_binary(kind)
+    return pc.replace_substring_regex(column.cast(pa.large_string()), FORMULA, ESCAPED) if is_text else column
 
 
 def json_lines(force_ascii: bool, table: Any, stream: Any) -> None:
@@ -319,6 +342,7 @@ def folder_of(path: str | os.PathLike[str], filesystem: Any) -> str:
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 
+@redacted_errors()
 def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str, Any], **facts: Any) -> None:
     """Run a dataset, and write its blocks; see Dataset.write_parquet for the options. All files are written, or none.
 
@@ -359,7 +383,7 @@ def write(dataset: Any, path: Any, ending: str, function: Any, options: dict[str
         sink.try_out()
         if waits:
             space.create_dir(waiting)
-            sink = replace(sink, path=f"{sink.path.rstrip('/')}/{WAITING}{sink.run}")
+            sink = replace(sink, hidden=f"{WAITING}{sink.run}")
         made = _written(dataset, sink, least, resources)
         there = {*folder.files(sink.run)}
         if waits and not there >= made:

@@ -1,0 +1,20 @@
+"""`progress.csv` is safe to open in a spreadsheet."""
+
+import csv
+import pathlib
+import types
+
+import numpy as np
+
+from zmesh.tune.logger import CSVLoggerCallback
+
+
+def test_text_cannot_become_a_formula_and_numbers_stay_numbers(tmp_path):
+    trial = types.SimpleNamespace(trial_id="0", local_path=str(tmp_path))
+    result = {"=a": "=1+1", "b": -1.5e-9, "c": np.float32(-2), "d": None, "config": {"e": pathlib.Path("-1+Größe")}}
+    CSVLoggerCallback().log_trial_result(0, trial, result)
+    with (tmp_path / "progress.csv").open(encoding="utf-8") as file:
+        assert list(csv.reader(file)) == [
+            ["'=a", "b", "c", "d", "config/e"],
+            ["'=1+1", "-1.5e-09", "-2.0", "", "'-1+Größe"],
+        ]
