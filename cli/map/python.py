@@ -14,6 +14,8 @@ from typing import Any
 
 import zmesh
 from zmesh.exceptions import ConfigError
+from zmesh.options.environments import files_of
+from zmesh.options.ignore_files import Exclusions
 
 from .amounts import share_of, slots_of
 from .arguments.inputs import Inputs, Record, split_command_line
@@ -128,11 +130,15 @@ def _value(record: Record, names: list[str]) -> Any:
 
 
 def _local_modules() -> list[str]:
-    """Return the files and directories of the modules and packages that were imported from this directory."""
+    """Return the files and directories of the modules and packages that were imported from this directory.
+
+    Those with a file that its ignore files exclude are left out: they travel, without that file, in its copy.
+    """
     here = os.getcwd()
     files = (getattr(module, "__file__", None) or "" for name, module in list(sys.modules.items()) if "." not in name)
     paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
-    return [path for path in paths if os.path.dirname(path) == here]
+    local, excluded = [path for path in paths if os.path.dirname(path) == here], Exclusions(here).excludes
+    return [path for path in local if not any(excluded(file.name) for file in files_of(path, module=True))]
 
 
 def run_lines(words: Sequence[str], given: Settings) -> int:

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import types
 
 import pytest
 from click.testing import CliRunner
@@ -14,6 +15,7 @@ from zmesh_cli import keys as key_commands
 from zmesh_cli import pools as pool_commands
 from zmesh_cli import serving
 from zmesh_cli.map.arguments.inputs import Reading, Source, read
+from zmesh_cli.map.python import _local_modules
 
 
 @pytest.fixture
@@ -95,6 +97,16 @@ def test_python_gets_text_between_other_delimiters(saved):
 def test_python_can_open_files_whose_names_are_not_utf8(saved, delimiter):
     name = saved(b"", os.fsdecode(b"caf\xe9"))
     assert arguments(saved(os.fsencode(name) + delimiter), decoded=True, delimiter=delimiter) == [name]
+
+
+def test_map_sends_no_module_with_an_excluded_file(tmp_path, monkeypatch):
+    (tmp_path / "package").mkdir()
+    (tmp_path / ".gitignore").write_text("private.py\n*.pem\n")
+    for number, name in enumerate(["public.py", "private.py", "package/__init__.py", "package/key.pem"]):
+        (tmp_path / name).touch()
+        monkeypatch.setitem(sys.modules, f"local{number}", types.SimpleNamespace(__file__=str(tmp_path / name)))
+    monkeypatch.chdir(tmp_path)
+    assert _local_modules() == [str(tmp_path / "public.py")]
 
 
 @pytest.mark.slow
