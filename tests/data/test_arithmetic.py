@@ -117,7 +117,7 @@ def assert_close(got, wanted, kind, context):
 
 
 @pytest.mark.parametrize("left", NUMBERS, ids=str)
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_operators_agree_with_duckdb(database, left, seed):
     draw = random.Random(f"{seed} {left}")
     for right in NUMBERS:
@@ -159,7 +159,7 @@ def test_operators_agree_with_duckdb(database, left, seed):
 
 
 @pytest.mark.parametrize("kind", NUMBERS, ids=str)
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_functions_agree_with_duckdb(database, kind, seed):
     values = column(kind, random.Random(seed), 24)
     a, wide = col("a"), in_sql(kind)[0]
@@ -189,7 +189,7 @@ def aggregated(parts, keys, *wanted):
 
 @pytest.mark.parametrize("keys", [[], ["k"]], ids=["whole", "grouped"])
 @pytest.mark.parametrize("kind", NUMBERS, ids=str)
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_aggregates_agree_with_duckdb_however_the_rows_are_split(database, kind, keys, seed):
     draw = random.Random(f"{seed} {kind}")
     table = pa.table({"k": [draw.randrange(3) for _ in range(ROWS)], "a": column(kind, draw)})

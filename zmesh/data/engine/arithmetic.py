@@ -123,7 +123,9 @@ def fill_null(value: Any, filler: Any) -> Any:
             is_lost = rounded.as_py() != other.as_py() and (
                 pa.types.is_integer(other.type) or math.isinf(rounded.as_py())
             )
-            return pc.coalesce(_float64(value), _float64(other)) if is_lost else pc.coalesce(value, rounded)
+            if is_lost:
+                return pc.coalesce(_float64(value), _float64(other))
+            return pc.coalesce(operand(value), operand(rounded)).cast(value.type)
         with contextlib.suppress(pa.ArrowInvalid):
             return pc.coalesce(value, other.cast(value.type))
     with overflow_errors():
