@@ -164,7 +164,15 @@ class Storage:
     def rename(self, ending: str) -> None:
         """Add an ending to the name of this folder."""
         with self._connected() as files:
-            files.mv(self._root, f"{self._root}{ending}", recursive=True)
+            if not files.async_impl:
+                files.mv(self._root, f"{self._root}{ending}", recursive=True)
+                return
+            # An object store has no folders, and `mv` fails when it tries to copy one.
+            root, paths = self._at(""), list(self._find(""))
+            for path in paths:
+                files.cp_file(path, f"{root}{ending}/{os.path.relpath(path, root)}")
+            for path in paths:
+                files.rm_file(path)
 
     def remove(self, name: str) -> None:
         """Remove a folder or a file, if it is there."""

@@ -5,6 +5,7 @@ import os
 from dataclasses import asdict, replace
 from typing import Any
 
+from zmesh._urls import redact
 from zmesh.exceptions import ConfigError
 from zmesh.runs import results
 from zmesh.runs.checkpoints import LENT, Checkpoint
@@ -34,7 +35,7 @@ class Result(results.Result):
             place = folder if storage is None else storage.url
             trials = read(folder, storage)[0] if Record.is_in(folder) else []
             if [trial.folder for trial in trials] != [CHECKPOINTS]:
-                raise ConfigError(f"there is no training run in {place}")
+                raise ConfigError(f"there is no training run in {redact(place)}")
             return _result(trials[0], place, read_checkpoint_config(folder))
 
 

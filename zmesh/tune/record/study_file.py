@@ -25,6 +25,7 @@ from weakref import WeakValueDictionary
 
 from zmesh import stored
 from zmesh._formats import check_format
+from zmesh._urls import join, redact
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError, TuneError
 from zmesh.runs import scratch
 from zmesh.runs.checkpoints import LENT, Checkpoint, folder_name, rename
@@ -89,7 +90,7 @@ class Record:
                 _connect_to_read(folder).close()
         copy = None if storage is None or is_new else storage.read(FILE)
         if storage is not None and copy:
-            _check_copy(copy, f"{storage.url}/{FILE}")
+            _check_copy(copy, redact(join(storage.url, FILE)))
         try:
             os.makedirs(folder, exist_ok=True)
             self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - open as long as the search runs
@@ -130,12 +131,15 @@ class Record:
         origin = pathlib.Path(self.folder, ORIGIN)
         if not origin.exists() and Record.is_in(self.folder) and self._storage.has(FILE):
             self._lock.close()
-            raise ConfigError(f"{self.folder} is in the way of the copy of {self._storage.url}: rename that folder")
+            url = redact(self._storage.url)
+            raise ConfigError(f"{self.folder} is in the way of the copy of {url}: rename that folder")
         if not origin.exists():
             origin.write_text(self._storage.url)
         elif (url := origin.read_text()) != self._storage.url:
             self._lock.close()
-            raise ConfigError(f"{self.folder} has the copy of {url} on this host: remove it, or choose another name")
+            raise ConfigError(
+                f"{self.folder} has the copy of {redact(url)} on this host: remove it, or choose another name"
+            )
 
     def _open(self, copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
         """Open the file: ours, or a copy of it that is newer, as the search went on elsewhere.
