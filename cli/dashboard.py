@@ -9,6 +9,7 @@ import webbrowser
 
 import click
 
+from zmesh._text import read_settings
 from zmesh.exceptions import ConfigError
 from zmesh.web import NEEDS, is_installed
 
@@ -80,8 +81,7 @@ def _has_screen() -> bool:
 def _token(path: str) -> str:
     """Return the token in a file, which is made if it is not there."""
     try:
-        with open(path) as file:
-            token = file.read().strip()
+        token = read_settings(path).strip()
     except FileNotFoundError:
         token = secrets.token_urlsafe(24)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:

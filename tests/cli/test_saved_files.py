@@ -14,6 +14,7 @@ from zmesh.exceptions import ConfigError
 from zmesh_cli import keys as key_commands
 from zmesh_cli import pools as pool_commands
 from zmesh_cli import serving
+from zmesh_cli.dashboard import _token
 from zmesh_cli.map.arguments.inputs import Reading, Source, read
 from zmesh_cli.map.python import _local_modules
 
@@ -76,6 +77,11 @@ def test_keys_even_if_wrapped(saved, encode, tmp_path):
     assert CliRunner().invoke(key_commands.key, ["import", "--key-file", target, path]).exit_code == 0
     saved(encode((tmp_path / "two").read_text()), "two")
     assert keys.export(target) == line
+
+
+@saved_in_every_way
+def test_dashboard_tokens(saved, encode):
+    assert _token(saved(encode("0123456789abcdef\n"))) == "0123456789abcdef"
 
 
 def arguments(path, **how):
