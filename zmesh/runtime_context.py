@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh import api, cluster
 from zmesh.exceptions import LocalProtocolError
+from zmesh.runtime.host import gpus
 from zmesh.wire.constraints import UNIT, is_constraint
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class RuntimeContext:
         return booked
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
-        """Return {"GPU": [number, ...]}, the GPUs that the running task has booked, as texts."""
+        """Return {"GPU": [ID, ...]}, the GPUs that the running task has booked, as strings."""
         return {"GPU": [str(gpu) for gpu in get_gpu_ids()]}
 
     def get_placement_group_id(self) -> str | None:
@@ -166,15 +167,15 @@ def get_runtime_context() -> RuntimeContext:
     return RuntimeContext(api.auto_init())
 
 
-def get_gpu_ids() -> list[int]:
-    """Return the numbers of the GPUs that the running task has booked, from CUDA_VISIBLE_DEVICES.
+def get_gpu_ids() -> list[int | str]:
+    """Return the GPUs that the running task has booked: indexes as integers, UUIDs and MIG names as strings.
 
     Example:
         >>> zmesh.get(zmesh.remote(zmesh.get_gpu_ids).remote())
         []
     """
-    text = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    return [int(part) for part in text.split(",") if part.strip().isdigit()]
+    devices = gpus.visible() if gpus.variable() else []
+    return [int(name) if name.isdecimal() else name for name in devices]
 
 
 def current_group() -> dict[str, Any] | None:

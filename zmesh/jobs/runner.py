@@ -19,7 +19,7 @@ from zmesh.runtime_context import get_runtime_context
 
 TERM_S = 10.0  # from SIGTERM to SIGKILL
 _OF_A_HOST = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # variables that name places of one host; XDG_* do as well
-_GPUS = "CUDA_VISIBLE_DEVICES"
+_GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class NoStore:
@@ -63,8 +63,9 @@ class Runner:
             # `python` is the one that has zmesh: a node that ssh started has a bare PATH.
             environment["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
         environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
-        if order.resources.get("GPU") and _GPUS in os.environ:  # those that it has booked
-            environment[_GPUS] = os.environ[_GPUS]
+        if order.resources.get("GPU"):  # those that it has booked
+            environment = {key: value for key, value in environment.items() if key not in _GPUS}
+            environment |= {key: os.environ[key] for key in _GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # what it prints is read while it runs
         if order.package:
             directory = tempfile.mkdtemp(prefix=f"{order.job_id}-")

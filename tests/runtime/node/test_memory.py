@@ -6,14 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from zmesh.runtime.node import memory
+from zmesh.runtime.host import cgroups
 from zmesh.runtime.node.memory import MemoryGauge, anonymous_bytes
 
 
 @pytest.fixture
 def cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A hierarchy of one cgroup with a limit of 1000 bytes around one without."""
-    monkeypatch.setattr(memory, "_CGROUP", str(tmp_path))
+    monkeypatch.setattr(cgroups, "PROC", str(tmp_path))
+    (tmp_path / "cgroup").write_text("0::/inner\n")
+    (tmp_path / "mountinfo").write_text(f"30 25 0:26 / {tmp_path} rw - cgroup2 cgroup2 rw\n")
     (tmp_path / "memory.max").write_text("1000\n")
     (tmp_path / "memory.current").write_text("900\n")
     (tmp_path / "memory.stat").write_text("anon 5\ninactive_file 100\n")

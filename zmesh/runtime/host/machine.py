@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import math
 import os
 import re
 import sys
@@ -12,12 +13,12 @@ from zmesh.core.scheduling.memory_monitor import KILL_AT, STEADY_AT
 from zmesh.exceptions import ConfigError
 from zmesh.options.limits import AMOUNT_MAX, is_amount, is_text
 from zmesh.options.tasks import ACCELERATOR
+from zmesh.runtime.host import cgroups, gpus
 from zmesh.wire.constraints import LABEL, UNIT, is_constraint
 
 if TYPE_CHECKING:
     import socket  # takes 3 ms, and most programs find a node
 
-GPUS = "/proc/driver/nvidia/gpus"
 DEFAULT_PORT = (
     27700  # P; P + 1 and P + 2 are used too. Below ip_local_port_range, so outgoing connections do not use it
 )
@@ -33,66 +34,38 @@ STORE_FRACTION = 0.3  # of physical memory. Source: Ray's default, which users k
 
 
 def cpus() -> int:
-    """Return the number of CPUs that this process may use: its affinity, limited by the quota of its cgroup."""
+    """Return the number of CPUs that this process may use: its affinity, limited by its cgroup quota, rounded up."""
     allowed = len(os.sched_getaffinity(0))
-    quota = _cgroup_cpus()
-    return max(1, min(allowed, quota) if quota else allowed)
+    return math.ceil(min(allowed, cgroups.cpu_limit() or allowed))
 
 
-def _cgroup_cpus() -> int:
-    """Return the cgroup's CPU quota, rounded up; 0 without one."""
-    try:
-        with open("/sys/fs/cgroup/cpu.max") as file:
-            quota, period = file.read().split()
-        return 0 if quota == "max" else -(-int(quota) // int(period))
-    except (OSError, ValueError):
-        return 0
+def physical_memory_bytes() -> int:
+    """Return the memory of this machine, in bytes."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def memory_bytes() -> int:
     """Return the memory this process may use, in bytes."""
-    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    try:
-        with open("/sys/fs/cgroup/memory.max") as file:
-            text = file.read().strip()
-        return physical if text == "max" else min(physical, int(text))
-    except (OSError, ValueError):
-        return physical
+    return min([physical_memory_bytes(), *cgroups.memory_limits().values()])
 
 
-def gpus() -> int:
-    """Return how many NVIDIA GPUs are visible."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is not None:
-        return len([part for part in visible.split(",") if part.strip()])
-    try:
-        return len(os.listdir(GPUS))
-    except OSError:
-        return 0
+def host_memory_share() -> float:
+    """Return the share of this machine's memory that is in use."""
+    total = 0
+    with contextlib.suppress(OSError, ValueError), open("/proc/meminfo") as file:
+        for line in file:
+            if line.startswith("MemTotal:"):
+                total = int(line.split()[1])
+            elif line.startswith("MemAvailable:"):
+                return 1 - int(line.split()[1]) / total
+    return 0.0
 
 
-def accelerators(directory: str = GPUS) -> dict[str, int]:
-    """Return the resources that name the kinds of GPUs of this machine, e.g. {"accelerator_type:A100": 1}.
-
-    Args:
-        directory: where the NVIDIA driver describes each GPU.
-    """
-    import glob
-
-    found = {}
-    for path in sorted(glob.glob(os.path.join(directory, "*", "information"))):
-        with contextlib.suppress(OSError), open(path) as file:
-            models = [line.partition(":")[2] for line in file if line.startswith("Model:")]
-            found.update({f"{ACCELERATOR}{accelerator_name(model)}": 1 for model in models})
-    return found
-
-
-def accelerator_name(model: str) -> str:
-    """Return Ray's name for a GPU model: A100 for "NVIDIA A100-SXM4-40GB", GeForce-RTX-3090 for "GeForce RTX 3090"."""
-    words = [word for word in model.split() if word not in ("NVIDIA", "Tesla", "Quadro")] or ["unknown"]
-    number = next((index for index, word in enumerate(words) if any(map(str.isdigit, word))), len(words) - 1)
-    name = [*words[:number], words[number].partition("-")[0]]
-    return (" " if all(map(str.isupper, name[:-1])) else "-").join(name)
+def accelerators() -> dict[str, int]:
+    """Return the resources that name the kinds of GPUs of this machine, e.g. {"accelerator_type:A100": 1}."""
+    names = [name for name in gpus.installed() if name]
+    names += [name.replace("-", " ") for name in names if name.startswith("RTX-")]  # as earlier releases spelled them
+    return {f"{ACCELERATOR}{name}": 1 for name in names}
 
 
 def python_minor() -> str:
@@ -117,7 +90,7 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     """
     given: dict[str, Any] = {
         "CPU": cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
-        "GPU": gpus() if settings.get("num_gpus") is None else settings["num_gpus"],
+        "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
         "memory": memory_bytes() if settings.get("memory") is None else settings["memory"],
     }
     for name in settings.get("resources") or {}:
@@ -304,7 +277,8 @@ def spill_settings(settings: dict[str, Any]) -> SpillSettings:
             raise ConfigError(f"spill_directory must be a directory in which this user can make files, not {given!r}")
         return SpillSettings(given, bytes_max, compression)
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-    usable = [path for path in (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}") if _usable(path)]
+    candidates = (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}")
+    usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]  # "~" stays if there is no home
     found = next((path for path in usable if not _in_memory(path)), next(iter(usable), ""))
     return SpillSettings(found, bytes_max if found else 0, compression)
 

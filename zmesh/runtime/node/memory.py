@@ -3,8 +3,9 @@
 import contextlib
 import os
 
+from zmesh.runtime.host import cgroups, machine
+
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-_CGROUP = "/sys/fs/cgroup"
 
 
 class MemoryGauge:
@@ -16,7 +17,7 @@ class MemoryGauge:
 
     def __init__(self, limit_bytes: int = 0) -> None:
         self.limit_bytes = limit_bytes
-        self._cgroups = _limited_cgroups()
+        self._cgroups = list(cgroups.memory_limits())
 
     def read(self, anonymous_bytes: int) -> float:
         """Return the largest of the shares in use: of the limit, of the cgroup, of the host.
@@ -24,50 +25,10 @@ class MemoryGauge:
         Args:
             anonymous_bytes: what the workers use.
         """
-        shares = [_host_share(), *map(_cgroup_share, self._cgroups)]
+        shares = [machine.host_memory_share(), *map(cgroups.memory_share, self._cgroups)]
         if self.limit_bytes:
             shares.append(anonymous_bytes / self.limit_bytes)
         return max(shares)
-
-
-def _limited_cgroups() -> list[str]:
-    """Return the directories of this process's cgroup (version 2) and those around it that have a limit."""
-    path = ""
-    with contextlib.suppress(OSError), open("/proc/self/cgroup") as file:
-        path = next((line[3:].strip().strip("/") for line in file if line.startswith("0::")), "")
-    found = []
-    while True:
-        directory = f"{_CGROUP}/{path}".rstrip("/")
-        with contextlib.suppress(OSError), open(f"{directory}/memory.max") as file:
-            if file.read().strip() != "max":
-                found.append(directory)
-        if not path:
-            return found
-        path = os.path.dirname(path)
-
-
-def _cgroup_share(directory: str) -> float:
-    """Return the share of a cgroup's limit in use, without pages of files that can be dropped."""
-    with contextlib.suppress(OSError, ValueError):
-        with open(f"{directory}/memory.max") as file:
-            limit = file.read().strip()
-        with open(f"{directory}/memory.current") as file:
-            used = int(file.read())
-        with open(f"{directory}/memory.stat") as file:
-            used -= next((int(line.split()[1]) for line in file if line.startswith("inactive_file ")), 0)
-        return 0.0 if limit == "max" else max(0, used) / int(limit)
-    return 0.0
-
-
-def _host_share() -> float:
-    total = 0
-    with contextlib.suppress(OSError, ValueError), open("/proc/meminfo") as file:
-        for line in file:
-            if line.startswith("MemTotal:"):
-                total = int(line.split()[1])
-            elif line.startswith("MemAvailable:"):
-                return 1 - int(line.split()[1]) / total
-    return 0.0
 
 
 def anonymous_bytes(pid: int) -> int:

@@ -88,8 +88,14 @@ def _leave_terminal() -> None:
 
 
 def _trouble(error: OSError) -> str:
-    """Return the error for a node that the system did not let start, with advice if a disk is full or read-only."""
+    """Return the error for a node that the system did not let start, with advice if it could not write its files."""
     text = f"the node could not be started: {error}"
+    keys, path = os.path.abspath(os.path.expanduser("~/.config/zmesh/")), str(error.filename)
+    if f"{keys}/".startswith(f"{path}/") or path.startswith(f"{keys}/"):
+        return (
+            f"{text}. A node keeps the key of its mesh in the home directory: set HOME or XDG_CONFIG_HOME to a "
+            "writable directory, or pass --key-file"
+        )
     return f"{text}. {rundir.remedy()}" if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS) else text
 
 

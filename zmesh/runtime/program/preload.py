@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from types import FunctionType, ModuleType
 from typing import Any
 
+from zmesh.runtime.host import gpus
 from zmesh.runtime.program import generators
 from zmesh.runtime.program.files import ProgramFiles, is_installed
 
@@ -80,7 +81,7 @@ def import_ahead(order: dict[str, Any]) -> bool:
         ProgramFiles().take_over(order["config"])
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
-    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # as in its workers: those with GPUs import for themselves
+    gpus.select([])  # as in its workers: those with GPUs import for themselves
     before = _descriptors()
     with generators.watching_imports() as with_ids:
         for name in order["modules"]:

@@ -12,7 +12,7 @@ from typing import Any
 from zmesh.runtime.host.processes import PATH_VARIABLES, program_pid
 
 # Each worker has its own values, for the CPUs and GPUs of its task.
-_OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
+_OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
 # Paths that are valid only on the host of the program.
 _NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # absolute in the environment of a node
 _OF_A_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)

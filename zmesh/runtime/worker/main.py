@@ -22,7 +22,7 @@ from zmesh.core.timers import Timers
 from zmesh.core.watching import client_answers  # noqa: F401  # once in the forkserver, not in each worker
 from zmesh.core.watching.process_calls import ProcessCalls
 from zmesh.object_ref import ObjectRef
-from zmesh.runtime.host import trace
+from zmesh.runtime.host import gpus, trace
 from zmesh.runtime.host.interrupts import defer_if_entering
 from zmesh.runtime.host.processes import describe_status
 from zmesh.runtime.host.rundir import RunDir
@@ -90,7 +90,7 @@ class Worker:
         self._exiting = False
         self._numpy_of_program = ""
         # The node may have been started with some GPUs hidden, so its GPU 0 need not be GPU 0 of the machine.
-        self._visible_gpus = [name for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if name.strip()]
+        self._visible_gpus = gpus.visible() if gpus.variable() else []
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # its name is in the black box
@@ -455,8 +455,7 @@ class Worker:
         if "ZMESH_KEEP_THREADS" not in os.environ:
             os.environ["OMP_NUM_THREADS"] = str(cpus)
         visible = self._visible_gpus
-        names = [visible[gpu] if gpu < len(visible) else str(gpu) for gpu in message.gpus]
-        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(names)
+        gpus.select([visible[gpu] if gpu < len(visible) else str(gpu) for gpu in message.gpus])
         for name, value in self.environment.variables.items():
             os.environ[name] = value
 

@@ -1,0 +1,96 @@
+"""Which GPUs a node finds in the files of the drivers and in its environment, and what it calls them."""
+
+import os
+
+import pytest
+
+from zmesh import get_gpu_ids
+from zmesh.runtime.host import gpus, machine
+from zmesh.runtime.host.gpus import CUDA, HIP, ROCR
+from zmesh.wire.constraints import UNIT
+
+
+@pytest.fixture(autouse=True)
+def no_gpus(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "environ", {key: value for key, value in os.environ.items() if "VISIBLE" not in key})
+    for name in ("NVIDIA_GPUS", "AMD_NODES", "AMD_DEVICE"):
+        monkeypatch.setattr(gpus, name, str(tmp_path / name))
+
+
+def install(folder, file, *texts):
+    for index, text in enumerate(texts):
+        (folder / str(index)).mkdir(parents=True)
+        (folder / str(index) / file).write_text(text)
+
+
+def found():
+    total = machine.total_resources({})
+    return total.get("GPU", 0) // UNIT, [name.partition(":")[2] for name in total if name.startswith("accelerator")]
+
+
+@pytest.mark.parametrize(
+    ("text", "ids"),
+    [
+        *((text, []) for text in ("", "-1", "NoDevFiles", "none", "-1,0")),
+        ("3, 5,", [3, 5]),
+        ("0,2,-1,1", [0, 2]),
+        ("GPU-8932f937,1,MIG-GPU-ab/1/0", ["GPU-8932f937", 1, "MIG-GPU-ab/1/0"]),
+    ],
+)
+@pytest.mark.parametrize("variable", [CUDA, HIP])
+def test_a_variable_is_read_as_the_driver_reads_it(variable, text, ids):
+    os.environ[variable] = text
+    assert get_gpu_ids() == ids
+    assert found()[0] == len(ids)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ({CUDA: "4,6"}, {CUDA: "6"}),
+        ({HIP: "4,6", CUDA: "0"}, {HIP: "6", CUDA: "6"}),
+        ({ROCR: "4,6"}, {ROCR: "4,6", HIP: "1", CUDA: "1"}),
+        ({ROCR: "4,5,6", HIP: "0,2"}, {ROCR: "4,5,6", HIP: "2", CUDA: "2"}),
+    ],
+)
+def test_selecting_the_second_gpu_sets_each_variable_that_counts(before, after):
+    os.environ.update(before)
+    gpus.select(gpus.visible()[1:])
+    assert {key: value for key, value in os.environ.items() if "VISIBLE" in key} == after
+
+
+@pytest.mark.parametrize(
+    ("model", "name"),
+    [
+        ("NVIDIA A100-SXM4-40GB", "A100"),
+        ("Tesla V100-SXM2-16GB", "V100"),
+        ("NVIDIA H100 80GB HBM3", "H100"),
+        ("NVIDIA A10G", "A10G"),
+        ("NVIDIA RTX PRO 6000 Blackwell Server Edition", "RTX-PRO-6000"),
+        ("NVIDIA RTX A6000", "RTX-A6000"),
+        ("Quadro RTX 8000", "RTX-8000"),
+        ("NVIDIA GeForce RTX 3090 Ti", "GeForce-RTX-3090-Ti"),
+        ("GeForce GTX 1080", "GTX-1080"),
+        ("NVIDIA TITAN V", "TITAN-V"),
+        ("", ""),
+    ],
+)
+def test_a_model_has_the_name_it_has_in_ray(model, name):
+    assert gpus.accelerator_type(model) == name
+
+
+def test_nvidia_gpus_are_those_that_the_driver_lists(tmp_path):
+    assert found() == (0, [])
+    install(tmp_path / "NVIDIA_GPUS", "information", "Model: \t\t NVIDIA L4\nIRQ: 9\n", "Model: NVIDIA RTX A6000\n", "")
+    os.environ[HIP] = "0"  # means nothing to this driver
+    assert found() == (3, ["L4", "RTX-A6000", "RTX A6000"])
+    os.environ[CUDA] = "-1"
+    assert found() == (0, [])
+
+
+def test_amd_gpus_count_if_their_device_is_there(tmp_path):
+    cpu, mi210, other = "simd_count 0\ndevice_id 0\n", "simd_count 416\ndevice_id 29711\n", "simd_count 8\n"
+    install(tmp_path / "AMD_NODES", "properties", cpu, mi210, other)
+    assert found() == (0, [])
+    (tmp_path / "AMD_DEVICE").touch()
+    assert found() == (2, ["AMD-Instinct-MI210"])
