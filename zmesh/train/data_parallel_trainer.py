@@ -81,6 +81,7 @@ class DataParallelTrainer:
         self._datasets = Datasets(datasets or {}, dataset_config or DataConfig())
 
     _modules: tuple[str, ...] = ()  # that each rank needs; workers share one import of them
+    _shares_gpus = False  # whether a rank sees the GPUs of the other ranks of its host, and selects its own
 
     def _setup(self) -> Callable[[], None] | None:
         """Return what each rank calls before the function."""
@@ -179,6 +180,7 @@ class DataParallelTrainer:
         class Rank(RankWorker):
             function = staticmethod(self._function)
             prepare = None if setup is None else staticmethod(setup)
+            shares_gpus = self._shares_gpus
             __preload__ = self._modules
 
         Rank.__name__ = Rank.__qualname__ = Prepared(self._function).__name__  # stands before what it prints

@@ -90,6 +90,7 @@ class TorchTrainer(DataParallelTrainer):
 
     # DistributedDataParallel imports the second when it is first used, which takes as long as torch itself.
     _modules = ("torch", "torch._dynamo")
+    _shares_gpus = True  # NCCL needs that for direct transfers between GPUs
 
     def _setup(self) -> Callable[[], None]:
         return partial(_connect, self._torch_config, self._scaling.use_gpu)

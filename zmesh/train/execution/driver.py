@@ -144,7 +144,7 @@ class Driver:
         for actor, place, one in zip(self._ranks, _places(found), found, strict=True):
             is_thread = (one["node"], one["pid"]) == here  # of a test, whose variables stay as they are
             facts = place, self._run.name, checkpoint, self._run.replicas, lends
-            variables = {} if is_thread else place.variables() | names | _gpus(found, one["node"])
+            variables = {} if is_thread else place.variables() | names | _gpus(found, one)
             begun.append(actor.begin.remote(facts, shards[place.rank], variables))
         api.get(begun)
 
@@ -313,7 +313,8 @@ def _room(bundle: Mapping[str, float], which: str) -> int:
 def _ordered(found: list[dict[str, Any]]) -> list[int]:
     """Return the bundles in the order of their ranks: those of a host together, by their GPUs."""
     nodes = list(dict.fromkeys(one["node"] for one in found))
-    return sorted(range(len(found)), key=lambda at: (nodes.index(found[at]["node"]), found[at]["gpus"], at))
+    gpus = [[(isinstance(gpu, str), gpu) for gpu in one["gpus"]] for one in found]  # indexes and names may be mixed
+    return sorted(range(len(found)), key=lambda at: (nodes.index(found[at]["node"]), gpus[at], at))
 
 
 def _places(found: list[dict[str, Any]]) -> list[Place]:
@@ -324,19 +325,20 @@ def _places(found: list[dict[str, Any]]) -> list[Place]:
     places = []
     for rank, one in enumerate(found):
         node = one["node"]
-        visible = _visible(found, node)
-        devices = tuple(visible.index(gpu) for gpu in one["gpus"])
+        devices = tuple(map(_visible(found, one).index, one["gpus"]))
         local = nodes[:rank].count(node), nodes.count(node)
         places.append(Place(rank, len(found), *local, numbers[node], devices, addresses))
     return places
 
 
-def _visible(found: list[dict[str, Any]], node: str) -> list[int]:
-    """Return the GPUs of all ranks of a host, in the order of their ranks."""
-    return list(dict.fromkeys(gpu for one in found if one["node"] == node for gpu in one["gpus"]))
+def _visible(found: list[dict[str, Any]], rank: dict[str, Any]) -> list[int | str]:
+    """Return the GPUs that a rank sees: as under torchrun those of all ranks of its host, if all of them can share."""
+    neighbors = [one for one in found if one["node"] == rank["node"]]
+    sharing = neighbors if all(one["can_share_gpus"] for one in neighbors) else [rank]
+    return list(dict.fromkeys(gpu for one in sharing for gpu in one["gpus"]))
 
 
-def _gpus(found: list[dict[str, Any]], node: str) -> dict[str, str]:
-    """Return the variable that lets all ranks of a host see its GPUs, as under torchrun: each takes its own."""
-    visible = _visible(found, node)
-    return {"CUDA_VISIBLE_DEVICES": ",".join(map(str, visible))} if visible else {}
+def _gpus(found: list[dict[str, Any]], rank: dict[str, Any]) -> dict[str, str]:
+    """Return the variables that show a rank its GPUs."""
+    visible = _visible(found, rank)
+    return dict.fromkeys(rank["gpu_variables"], ",".join(map(str, visible))) if visible else {}

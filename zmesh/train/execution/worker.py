@@ -69,6 +69,7 @@ class RankWorker:
 
     function: Callable[..., Any]
     prepare: Callable[[], None] | None
+    shares_gpus = False
 
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
@@ -82,7 +83,13 @@ class RankWorker:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
             probe.bind((address, 0))
             port = probe.getsockname()[1]
-        return {"node": here["NodeID"], "address": address, "port": port, "gpus": get_gpu_ids(), "pid": os.getpid()}
+        gpus = get_gpu_ids()
+        is_mig = any(str(gpu).startswith("MIG-") for gpu in gpus)  # CUDA shows a process only one MIG device of a GPU
+        return {
+            "node": here["NodeID"], "address": address, "port": port, "pid": os.getpid(), "gpus": gpus,
+            "gpu_variables": [name for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES") if name in os.environ],
+            "can_share_gpus": self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
+        }  # fmt: skip
 
     def begin(
         self, facts: tuple[Place, str, Checkpoint | None, int, str], shards: dict[str, Any], variables: dict[str, str]
@@ -169,3 +176,9 @@ def _interface_of(address: str) -> str | None:
             if socket.inet_ntoa(answer[20:24]) == address:
                 return name
     return None
+
+
+def _has_opened_gpu_driver() -> bool:
+    """Return whether it is too late to change the visible GPUs, as when an import has called `cuda.is_available`."""
+    paths = (os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
+    return any(os.path.basename(path) in ("nvidiactl", "kfd") for path in paths)
