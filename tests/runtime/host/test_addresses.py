@@ -9,6 +9,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.runtime.host import addresses
 
 NAMES = {"seeds": ["10.1.0.1", "10.1.0.2", "10.1.0.3"], "other": ["10.1.0.9"], "me": ["127.0.1.1"]}
+NAMES |= {"dual": ["::1", "127.0.0.1"], "six": ["fd00::9"]}
 
 
 @pytest.fixture(autouse=True)
@@ -58,3 +59,13 @@ def test_auto_is_the_address_by_which_members_reach_this_host(monkeypatch: pytes
     routes.clear()
     with pytest.raises(ConfigError, match="give one"):
         addresses.own([])
+
+
+def test_only_hosts_without_an_ipv4_address_need_ipv6():
+    hosts = ("dual", "other", "10.1.0.1", "six", "::1", "unknown")
+    assert [host for host in hosts if addresses.needs_ipv6(host)] == ["six", "::1", "unknown"]
+
+
+def test_a_node_on_ipv6_advertises_that_address_of_a_name_with_both_families():
+    assert addresses.resolve({"host": "::1", "port": 26990, "advertise": "dual:7000"})["advertise"] == "[::1]:7000"
+    assert addresses.resolve({"host": "::", "port": 26990, "advertise": "dual"})["advertise"] == "dual"

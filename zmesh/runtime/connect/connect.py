@@ -135,6 +135,7 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
         NotRunningError: no member answers there.
         ConfigError: this machine has no valid key.
     """
+    from zmesh.runtime.host.addresses import reachable
     from zmesh.runtime.host.machine import why_unreachable
     from zmesh.runtime.network.keyring import Keyring, keyring_path
 
@@ -146,7 +147,7 @@ def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: s
             f"no node answers at {host}, port {port}: {why}. Give HOST:PORT as `zmesh up` prints it on that host"
         )
     nothing = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
-    guest = settings | nothing | {"guest": GIVE_UP_S, "join": [address], "key_file": key_file}
+    guest = settings | nothing | {"guest": GIVE_UP_S, "join": [reachable(*address)], "key_file": key_file}
     return processes.start_node(guest, private=True, meanwhile=_import_session)
 
 

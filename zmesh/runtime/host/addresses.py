@@ -1,8 +1,10 @@
 """What `--join NAME` and `--host auto` stand for: the addresses of members, and the one by which they reach this host.
 
-Asks the resolver and the routing table; nothing is sent to another host.
+For a name with both IPv4 and IPv6 addresses libzmq tries IPv6 alone (zeromq/libzmq#4313), so such names are resolved
+here. Only they make this module connect to another host, to find out which family a member listens on.
 """
 
+import functools
 import os
 import socket
 from typing import Any
@@ -29,6 +31,11 @@ def resolve(settings: dict[str, Any]) -> dict[str, Any]:
         settings = settings | {"host": own(join)}
     host, port = machine.listen_address(settings)
     found = seeds(join, host, port)
+    if ":" in host and host not in machine.WILDCARDS and settings.get("advertise"):
+        name, advertised_port = machine.parse_address(settings["advertise"], port)
+        known = _numeric(name, port)
+        if _is_dual(known):  # other members would dial its IPv4 address
+            settings = settings | {"advertise": machine.format_address(known[-1], advertised_port)}
     return settings | {"host": host, "port": port, "join": found, "alone": bool(join) and not found}
 
 
@@ -41,7 +48,10 @@ def own(join: list[Address]) -> str:
         ConfigError: this host has no route to others.
     """
     for name, port in join:
-        for host in _numeric(name, port):
+        known = _numeric(name, port)
+        if _is_dual(known):
+            known = [next((one for one in known if not machine.why_unreachable(one, port)), known[0]), *known]
+        for host in known:
             itself = machine.is_loopback(host) and machine.is_free(host, port)  # Debian calls a host itself 127.0.1.1
             if not itself and (source := _source(host, port)):
                 return source
@@ -66,21 +76,40 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
     """
     found: list[Address] = []
     for name, seed_port in join:
-        if _is_numeric(name) or name == "localhost":
+        if _is_numeric(name):
             found.append((name, seed_port))
             continue
-        known = _numeric(name, seed_port)
-        others = [one for one in known if seed_port != port or not (one == host or machine.is_free(one, port))]
+        others = known = _numeric(name, seed_port)
+        if seed_port == port and name != "localhost":
+            others = [one for one in known if not (one == host or machine.is_free(one, port))]
         found += [(name, seed_port)] if len(known) == len(others) <= 1 else [(one, seed_port) for one in others]
     return found
 
 
+def reachable(name: str, port: int) -> Address:
+    """Return the address of a name that accepts connections. A name with one address, or none that does, stays."""
+    known = _numeric(name, port)
+    answering = (one for one in known if len(known) > 1 and not machine.why_unreachable(one, port))
+    return next(answering, name), port
+
+
+@functools.lru_cache(maxsize=4096)  # it is asked for each connection, in the loop of a node
+def needs_ipv6(host: str) -> bool:
+    """Return whether a socket for this host needs ZMQ_IPV6. A name with both families is used with IPv4."""
+    return all(":" in one for one in ([host] if _is_numeric(host) else _numeric(host, 0)))
+
+
 def _numeric(name: str, port: int) -> list[str]:
-    """Return all addresses of a name, each once; [] if it is unknown."""
+    """Return all addresses of a name, each once and those of IPv4 first; [] if it is unknown."""
     try:
-        return list(dict.fromkeys(str(one[4][0]) for one in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)))
-    except OSError:
+        found = [str(one[4][0]) for one in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
         return []
+    return sorted(dict.fromkeys(found), key=lambda one: ":" in one)
+
+
+def _is_dual(hosts: list[str]) -> bool:
+    return len({":" in host for host in hosts}) == 2
 
 
 def _is_numeric(host: str) -> bool:

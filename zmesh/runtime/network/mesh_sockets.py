@@ -25,7 +25,7 @@ from zmq.utils.monitor import parse_monitor_message
 from zmesh.core.effects import Address
 from zmesh.core.links.direct_links import LINK_NAME
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.host import descriptors
+from zmesh.runtime.host import addresses, descriptors
 from zmesh.runtime.host.machine import why_unreachable
 from zmesh.runtime.network import accept_guard, first_release
 from zmesh.runtime.network.curve import CurveKeys, Gate, secure_client, secure_server
@@ -126,7 +126,7 @@ def rebind(bind: Callable[[], None]) -> None:
 def tune(socket: Any, host: str, bytes_max: int) -> Any:
     """Set the options that all sockets between hosts have in common, before they bind or connect."""
     socket.linger = 0
-    socket.ipv6 = ":" in host or not host.replace(".", "").isdigit()
+    socket.ipv6 = addresses.needs_ipv6(host)
     socket.maxmsgsize = bytes_max
     socket.handshake_ivl = HANDSHAKE_MS
     socket.tcp_maxrt = UNSENT_MS
