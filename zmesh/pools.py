@@ -65,6 +65,8 @@ def remove(name: str, node: str = "default") -> None:
 def list_pools(node: str = "default") -> list[dict[str, Any]]:
     """Return a dict for each pool: its settings as in `apply`, "decides" (NodeID), "members" and "why".
 
+    A pool that was removed is listed as long as its stop command fails for a host.
+
     "why" says what keeps the mesh from starting and stopping hosts just now, "" if nothing does. "members" has a dict
     for each host: "id", "state" ("ordered", "up", "leaving" or "stopping"), "since_s" (since 1970), "node", "host" and
     "said", the last words of a command that failed.

@@ -215,3 +215,21 @@ def test_one_that_joins_hears_of_pools_also_after_most_have_died() -> None:
     cloud.join("late", 0)
     cloud.run(15.0)
     assert [pool.name for pool in cloud.ask("late")] == [POOL["name"]]
+
+
+@pytest.mark.parametrize("removed", [False, True])
+def test_a_host_whose_stop_command_fails_stays_listed_until_it_is_stopped(removed):
+    cloud = Cloud(1, 5)
+    cloud.ask("seed0", **POOL | {"least": 1})
+    cloud.run(100.0)
+    cloud._failing = 1.0
+    cloud.ask("seed0", **POOL | {"removed": removed})
+    cloud.run(4000.0)
+    assert len(cloud.running) == 1
+    assert all("still cost money" in cloud.ask(f"seed{number}")[0].why for number in range(5))
+    assert [host[1] for host in cloud.ask("seed0")[0].hosts] == ["stopping"]
+    cloud._failing = 0.0
+    assert cloud.until(lambda: not cloud.running, 700.0)
+    cloud.run(10.0)
+    for number in range(5):
+        assert [(pool.why, pool.hosts) for pool in cloud.ask(f"seed{number}")] == ([] if removed else [("", ())])

@@ -104,7 +104,7 @@ def review(
         elif host.state == UP:
             host = host._replace(said="" if there else "its node is dead")
         if there and member is not None and host.state in (ORDERED, STOPPING):  # or it came after it was given up
-            host = host._replace(state=UP, since_s=wall_s, node=member.node, said="")
+            host = host._replace(state=UP, since_s=wall_s, node=member.node, said="", failures=0)
         hosts.append(host)
     for name, member in named.items():  # those that came when nothing was known of them any longer
         suffix = name.removeprefix(f"{pool.name}-")

@@ -34,11 +34,12 @@ from zmesh.wire.messages.pools import (
 LOOK_S = 1.0  # between two looks of a keeper
 FAR_LOOK_S = 10.0  # and of others
 KEEPERS = 3
-STOPS_MAX = 3  # a stop command that fails is tried so often
-STOP_AGAIN_S = 60
+STOP_AGAIN_S = 60  # a stop command that fails is retried until it succeeds, this much later for each failure
+STOP_FAILURES_MAX = 10  # counted for that delay
 SEEDS = 3  # members that a new host is told to join
 TERM = 1 << 20  # added to the version when another node takes over: higher than all that the one before it may say
 CUT_OFF = "of the members of the last 10 minutes most are gone, so this half of the mesh may be cut off, and waits"
+UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
 _SAID_MAX = 200
 _THERE = ("alive", "suspect")  # states of members that are not about to leave
 _SETTINGS = [one.name for one in dataclasses.fields(PoolRequest)][1:]
@@ -111,9 +112,9 @@ class Pools:
         if not m.name:
             why = CUT_OFF if self._cut_off(now) else ""
             pools = [
-                dataclasses.replace(one, why=why or self._rests(one, now))
+                dataclasses.replace(one, why=why or one.why or self._rests(one, now))
                 for one in self.known.values()
-                if not one.removed
+                if not one.removed or one.why
             ]
             self._effects.append(Send(peer, PoolReply(m.request, [_packed(one) for one in pools])))
             return
@@ -192,7 +193,8 @@ class Pools:
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
         if not pool.number:  # of those that knew the last number none is left, if there was one
             pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
-        pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version)
+        why = UNSTOPPED if any(Host(*row).failures for row in pool.hosts) else ""
+        pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version, why=why)
         self._effects += [Send(node_peer(node), pool) for node in keepers[1:]]
         if self._settings.get(pool.name, (None, 0))[0] != _brief(pool):
             self._settings[pool.name] = _brief(pool), version
@@ -317,7 +319,7 @@ class Pools:
                 self._effects.append(Send(node_peer(host.node), LeaveMesh()))
             elif host.state == UP or self._begun.get(key) == host.state:
                 continue
-            elif not host.failures or waited_s > STOP_AGAIN_S:
+            elif not host.failures or waited_s > STOP_AGAIN_S * host.failures:
                 self._begun[key] = host.state
                 text = self._filled_in(pool.start if host.state == ORDERED else pool.stop, pool, host)
                 self._effects.append(RunCommand(pool.name, host.number, host.state, text))
@@ -343,10 +345,10 @@ class Pools:
                 hosts.append(host)
             elif state == ORDERED:  # it may come all the same
                 hosts.append(host._replace(said=said))
-            elif code and host.failures + 1 < STOPS_MAX:
+            elif code:
                 self._begun.pop((name, number), None)
-                again = host._replace(failures=host.failures + 1, since_s=int(now + self._clock()))
-                hosts.append(again._replace(said=said))
+                failures = min(host.failures + 1, STOP_FAILURES_MAX)
+                hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), said=said))
             else:
                 self._begun.pop((name, number), None)
         if hosts != list(pool.hosts):

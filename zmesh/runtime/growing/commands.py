@@ -34,10 +34,18 @@ class Commands:
         """Run a command, and call `then` with (exit code, last output) when it has ended.
 
         A command that takes longer than `seconds` is killed with all that it started in its session; its exit code is
-        negative.
+        negative. One that cannot be started has the exit code 126, as in a shell.
         """
-        output = _linux.memfd_create("zmesh-command")  # a pipe would stay open in what it leaves running
-        process = processes.start_command(text, output)
+        output = -1
+        try:
+            output = _linux.memfd_create("zmesh-command")  # a pipe would stay open in what it leaves running
+            process = processes.start_command(text, output)
+        except OSError as error:  # the system is out of processes, memory or descriptors
+            if output >= 0:
+                os.close(output)
+            reason = str(error)
+            self._timers.set(monotonic(), lambda now: then(126, reason))
+            return
         pidfd = _linux.pidfd_open(process.pid)
         timer = self._timers.set(monotonic() + seconds, lambda now: self._kill(pidfd))
         self._running[pidfd] = _Command(process, output, timer, then)

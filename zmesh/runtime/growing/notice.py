@@ -1,9 +1,10 @@
 """`zmesh up --leave-when CMD`: asks a command again and again whether this host is about to be taken away.
 
-Clouds tell so much under an address of the host, some 30 to 120 s ahead, in ways of their own; `curl -sf` understands
-all of them.
+Each cloud announces this in its own way, 30 to 120 s ahead. docs/hosts.md has a command for each.
 """
 
+import contextlib
+import os
 from collections.abc import Callable
 
 from zmesh.core.timers import Timers
@@ -11,6 +12,7 @@ from zmesh.runtime.growing.commands import Commands
 
 ASK_S = 5.0
 COMMAND_S = 5.0  # one that takes longer says nothing
+_CANNOT_RUN = (126, 127)  # the exit codes of a shell for "not executable" and "not found"
 
 
 class Notice:
@@ -26,13 +28,20 @@ class Notice:
         self._commands = commands
         self._timers = timers
         self._leave = leave
+        self._logged: set[int] = set()  # exit codes
 
     def ask(self, now: float) -> None:
         """Ask now, and every 5 s from now on."""
-        self._commands.run(self._command, COMMAND_S, lambda code, text: self._heard(now, code))
+        self._commands.run(self._command, COMMAND_S, lambda code, text: self._heard(now, code, text))
 
-    def _heard(self, asked_s: float, code: int) -> None:
+    def _heard(self, asked_s: float, code: int, output: str) -> None:
         if code == 0:
             self._leave()
-        else:
-            self._timers.set(asked_s + ASK_S, self.ask)
+            return
+        # Output counts as trouble too: a pipeline has the exit code of its last command, even if another is missing.
+        if (code < 0 or code in _CANNOT_RUN or output) and code not in self._logged:
+            self._logged.add(code)
+            line = f"zmesh node: --leave-when failed with exit code {code}, so a notice may be missed: {output!r}\n"
+            with contextlib.suppress(OSError):
+                os.write(2, line.encode())  # the log of the node
+        self._timers.set(asked_s + ASK_S, self.ask)

@@ -1,0 +1,32 @@
+"""What a node does with the results of its `--leave-when` command."""
+
+import errno
+import types
+
+import pytest
+
+from zmesh.runtime.growing.commands import Commands
+from zmesh.runtime.growing.notice import Notice
+from zmesh.runtime.host import processes
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "lines"), [(1, "", 0), (22, "", 0), (126, "", 1), (127, "", 1), (-9, "", 1), (1, "a\nb", 1)]
+)
+def test_a_failure_is_logged_once_and_the_node_keeps_asking(capfd, code, output, lines):
+    results, left = iter([(code, output)] * 3 + [(0, "")]), []
+    commands = types.SimpleNamespace(run=lambda text, seconds, then: then(*next(results)))
+    timers = types.SimpleNamespace(set=lambda at, call: call(at))
+    Notice("ask", commands, timers, lambda: left.append(True)).ask(0.0)
+    assert left == [True]
+    assert len(capfd.readouterr().err.splitlines()) == lines
+
+
+def test_a_command_that_cannot_be_started_fails_like_any_other(monkeypatch):
+    def refuse(text, output):
+        raise OSError(errno.EAGAIN, "no more processes")
+
+    monkeypatch.setattr(processes, "start_command", refuse)
+    results, timers = [], types.SimpleNamespace(set=lambda at, call: call(at))
+    Commands(None, timers).run("true", 5.0, lambda *result: results.append(result))
+    assert results == [(126, "[Errno 11] no more processes")]
