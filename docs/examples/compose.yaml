@@ -3,8 +3,8 @@
 #   docker compose up --scale node=4
 #   docker compose exec seed zmesh run -- python /program/main.py
 #
-# `me/zmesh` is an image with Python, zmesh and the packages of your tasks; programs lie in this directory. The seed makes
-# the key of the mesh, and the others get it through a volume.
+# `me/zmesh` is the image of the project's Dockerfile, plus the packages of your tasks. Programs are in this directory.
+# The seed creates the key of the mesh, and the others get it through a volume.
 services:
   seed:
     image: me/zmesh

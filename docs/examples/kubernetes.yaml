@@ -4,7 +4,8 @@
 #   kubectl apply -f kubernetes.yaml
 #   kubectl scale deployment zmesh-workers --replicas 40
 #
-# `me/zmesh` is an image with Python, zmesh and the packages of your tasks. Limits of CPU and memory are what tasks book.
+# `me/zmesh` is the image of the project's Dockerfile, plus the packages of your tasks.
+# Limits of CPU and memory are what tasks book.
 apiVersion: v1
 kind: Service
 metadata:

@@ -20,7 +20,7 @@ AuthorizedKeysFile {folder}/key.pub
 PidFile {home}/pid
 StrictModes no
 UsePAM no
-SetEnv XDG_RUNTIME_DIR={home}/run XDG_CONFIG_HOME={home}/config XDG_CACHE_HOME={home}/cache
+SetEnv XDG_RUNTIME_DIR={home}/run XDG_CONFIG_HOME={home}/config XDG_CACHE_HOME={home}/cache PATH={path}
 """
 _CLIENT = """
 Host {name}
@@ -45,11 +45,12 @@ def servers(folder: pathlib.Path, names: list[str]) -> Iterator[str]:
     if os.getuid() == 0:
         pathlib.Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)  # of Debian's build, which insists on it
     config, running = _ALL.format(folder=folder), []
+    path = f"{os.path.dirname(ZMESH)}:{os.defpath}"
     for name in names:
         home, port = folder / name, free_ports()
         for part in ("run", "config", "cache"):
             (home / part).mkdir(mode=0o700, parents=True)
-        (home / "sshd_config").write_text(_SERVER.format(port=port, folder=folder, home=home))
+        (home / "sshd_config").write_text(_SERVER.format(port=port, folder=folder, home=home, path=path))
         with open(home / "log", "w") as log:
             running.append(subprocess.Popen([SSHD, "-D", "-e", "-f", home / "sshd_config"], stderr=log))
         config = _CLIENT.format(name=name, port=port) + config

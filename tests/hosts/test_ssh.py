@@ -2,7 +2,6 @@
 
 import os
 import pathlib
-import shlex
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -10,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import zmesh
+from tests.hosts import recipes
 from tests.hosts.sshd import SSHD, ZMESH, servers
 from tests.until import until
 from zmesh import hosts, lifecycle, pools
@@ -62,13 +62,7 @@ def test_one_command_makes_hosts_a_mesh_and_adds_what_is_missing(three: pathlib.
 def test_a_pool_of_machines_that_are_reached_by_ssh(three: pathlib.Path) -> None:
     del three
     assert command("up", "--num-cpus", "1", "--store-memory", "100M").returncode == 0
-    zmesh_there = shlex.quote(ZMESH)
-    made = pools.apply({
-        "name": "lab", "hosts": ["a", "b"], "resources": {"CPU": 1}, "min": 1, "idle_s": 2,
-        "start": f"{ZMESH} key export | ssh {{host}} {zmesh_there} key import && "
-        f"ssh {{host}} {os.path.dirname(ZMESH)}/{{up}} --num-cpus 1 --store-memory 100M",
-        "stop": f"ssh {{host}} {zmesh_there} down --node {{id}} || true",
-    })  # fmt: skip
+    made = pools.apply(recipes.pool("lab") | {"hosts": ["a", "b"], "min": 1, "idle_s": 2})
     assert made["max"] == 2
     until(lambda: [host["state"] for host in pools.list_pools()[0]["members"]] == ["up"])
     assert [host["host"] for host in pools.list_pools()[0]["members"]] == ["a"]

@@ -1,0 +1,69 @@
+"""The SLURM recipes of the documentation, on a real SLURM with two compute nodes."""
+
+import json
+import pathlib
+
+import pytest
+
+from tests.hosts import recipes, slurm, slurm_hosts
+from tests.hosts.cluster import ZMESH
+from tests.hosts.namespaces import Hosts, why_not
+from tests.until import until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(why_not()) or not slurm.IS_THERE, reason="needs SLURM and root"),
+]
+
+PROGRAM = """
+import json, os, time, zmesh
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+zmesh.init()
+while len(zmesh.nodes()) < 2:
+    time.sleep(0.1)
+look = zmesh.remote(lambda: (os.uname().nodename, os.popen("scontrol -o show step $SLURM_JOB_ID.0").read()))
+on = [NodeAffinitySchedulingStrategy(node["NodeID"]) for node in zmesh.nodes()]
+found = zmesh.get([look.options(scheduling_strategy=one).remote() for one in on])
+print(json.dumps([sorted(found), zmesh.cluster_resources()["CPU"]]))
+"""
+
+
+@pytest.fixture(scope="module")
+def site():
+    with Hosts(2) as hosts:
+        environment, folder = slurm_hosts.start(hosts, 2), pathlib.Path(hosts.config_home, "work")
+        folder.mkdir()
+
+        def run(*words):
+            done = hosts.run(0, words, env=environment, cwd=folder, timeout=120)
+            assert done.returncode == 0, done.stdout + done.stderr
+            return done.stdout
+
+        yield hosts, folder, run
+
+
+def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
+    _, folder, run = site
+    (folder / "job.sh").write_text(recipes.block("hosts.md", "bash", "#SBATCH"))
+    (folder / "program.py").write_text(PROGRAM)
+    run("sbatch", "--nodes=2", "--output=job.out", "job.sh")
+    until(lambda: not run("squeue", "-h"), 120)
+    output = (folder / "job.out").read_text()
+    results = [json.loads(line) for line in output.splitlines() if line.startswith("[[")]
+    assert len(results) == 1, output
+    ((found, cpus),) = results
+    assert ([host for host, _ in found], cpus) == (["host-0", "host-1"], 64)
+    assert " CPUs=64 " in found[0][1], "SLURM has allocated what the nodes offer"
+
+
+def test_the_pool_gets_the_cpus_that_it_promises_and_cancels_its_job(site):
+    hosts, folder, run = site
+    (folder / "pool.toml").write_text(recipes.block("growing.md", "toml", "sbatch") + "min = 1\n")
+    run(ZMESH, "up", "--host", hosts.address(0), "--num-cpus", "0", "--store-memory", "100M")
+    run(ZMESH, "pool", "apply", "pool.toml")
+    until(lambda: [host["state"] for host in json.loads(run(ZMESH, "pool", "list", "--json"))[0]["members"]] == ["up"])
+    assert run("squeue", "-h", "-o", "%C %m").split() == ["32", "120G"]
+    until(lambda: json.loads(run(ZMESH, "status", "--json"))["members"][1]["total"].get("CPU") == 32)
+    run(ZMESH, "pool", "remove", "slurm")
+    until(lambda: not run("squeue", "-h"))
