@@ -49,12 +49,14 @@ class App:
 
 
 @asynccontextmanager
-async def serving(folder: pathlib.Path, app: Any, **http: Any) -> AsyncIterator[Any]:
+async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any) -> AsyncIterator[Any]:
     """Run a replica's web server with two places. Gives a function that connects a client."""
+    servable = Servable(app, (), {})
+    servable.asgi = asgi or servable.asgi
     path = str(folder / "replica")
     router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "born": 0.0}})
     server = web.WebServer(
-        "app", Servable(app, (), {}), Places(2), router, HTTPOptions(**http), SETTINGS, path, Counts("app", "app")
+        "app", servable, Places(2), router, HTTPOptions(**http), SETTINGS, path, Counts("app", "app")
     )
     await server.start()
     with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
@@ -67,11 +69,14 @@ async def serving(folder: pathlib.Path, app: Any, **http: Any) -> AsyncIterator[
             clients.append(await asyncio.open_connection(*listening.getsockname()))
             return clients[-1]
 
-        yield connect
-        for _, writer in clients:
-            writer.close()
-        if not server.retiring:
-            await server.stop(0.0, [])
+        connect.address, connect.server = listening.getsockname(), server
+        try:
+            yield connect
+        finally:
+            for _, writer in clients:
+                writer.close()
+            if not server.retiring:
+                await server.stop(0.0, [])
 
 
 async def ask(client: Client, head: str, body: bytes = b"") -> tuple[int, dict[str, str], bytes]:

@@ -14,6 +14,7 @@ from zmesh.exceptions import ConfigError
 from zmesh.serve.batching import batch_size_of
 from zmesh.serve.config import ONGOING, DeploymentOptions, parse
 from zmesh.serve.handle import DeploymentHandle
+from zmesh.util._private_api import private_api
 
 ASGI_ONGOING = 1000  # an ASGI app without a decorator is not held back, as under any other server
 INGRESS = "__serve_ingress__"  # attribute of a class: the ASGI app, or a function that makes it
@@ -209,10 +210,20 @@ def _let_apps_travel() -> None:
     """
     starlette = sys.modules.get("starlette.datastructures")
     if starlette is not None:
-        copyreg.pickle(starlette.State, lambda state: (starlette.State, (state._state,)))
+        copyreg.pickle(starlette.State, _reduce_state)
     included = getattr(sys.modules.get("fastapi.routing"), "_IncludedRouter", None)
     if included is not None:
-        copyreg.pickle(included, lambda one: (included, (one.original_router, one.include_context)))
+        copyreg.pickle(included, _reduce_included_router)
+
+
+def _reduce_state(state: Any) -> tuple[Any, ...]:
+    with private_api("starlette", "1.11"):
+        return type(state), (object.__getattribute__(state, "_state"),)
+
+
+def _reduce_included_router(router: Any) -> tuple[Any, ...]:
+    with private_api("fastapi", "0.168"):
+        return type(router), (router.original_router, router.include_context)
 
 
 def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:

@@ -9,7 +9,6 @@ from time import monotonic
 from typing import Any
 
 import joblib
-from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 from joblib.parallel import ParallelBackendBase
 
 from zmesh import api
@@ -18,6 +17,10 @@ from zmesh.executor import Executor, value_of
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._memmaps import ByReference, FileView, writable_map_of
+from zmesh.util._private_api import private_api
+
+with private_api("joblib", "1.6"):
+    from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 
 __all__ = ["register", "register_ray"]
 
@@ -143,7 +146,9 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self._workers.kill_workers()
             self._workers = None
         if ensure_ready:
-            self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **self.parallel._backend_kwargs)
+            with private_api("joblib", "1.6"):
+                options = self.parallel._backend_kwargs
+            self.configure(n_jobs=self.parallel.n_jobs, parallel=self.parallel, **options)
 
 
 def _size(value: Any) -> int:

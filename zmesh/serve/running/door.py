@@ -17,7 +17,9 @@ import zmesh.serve.home as home
 import zmesh.serve.router as router
 from zmesh import api, cluster
 from zmesh.exceptions import ConfigError
+from zmesh.runtime_context import get_runtime_context
 from zmesh.serve.config import HTTPOptions
+from zmesh.serve.running.accepting import accept
 from zmesh.serve.running.adoption import Adoption
 from zmesh.serve.running.exchange import last_answer
 from zmesh.serve.running.servable import forever
@@ -33,6 +35,7 @@ ASK_S = 10.0  # a client has so long for a request that no application answers
 NOTHING = last_answer("404 Not Found", "no application runs here")
 STARTING = last_answer("503 Service Unavailable", "the application is starting")
 FAILED = last_answer("503 Service Unavailable", "the application failed to start")
+DRAINING = last_answer("503 Service Unavailable", "this host is draining")
 HEALTHY = last_answer("200 OK", "success")
 KNOCK = "door"  # by this name a keeper hears that a client of HTTP waits for the first replica
 
@@ -259,10 +262,10 @@ class Door:
     def _turn_away(self) -> None:
         """Accept a client, and answer that no application runs."""
         assert self._listening is not None
-        with contextlib.suppress(OSError):  # it has left, or a replica that ends was faster
-            connection, _ = self._listening.accept()
-            connection.setblocking(False)
-            response = STARTING if self._starting else FAILED if self._failed else NOTHING
+        connection = accept(self._listening, self._mind)
+        if connection is not None:
+            idle = DRAINING if is_draining() else NOTHING
+            response = STARTING if self._starting else FAILED if self._failed else idle
             task = asyncio.get_running_loop().create_task(_answer(connection, response, self._http))
             self._answers.add(task)
             task.add_done_callback(self._answers.discard)
@@ -284,6 +287,11 @@ class Door:
             self._adoption = None
         with contextlib.suppress(OSError):
             shutil.rmtree(self._directory)
+
+
+def is_draining() -> bool:
+    """Return whether this host is leaving the mesh, so that a load balancer should send it no more requests."""
+    return get_runtime_context().leaving_in() is not None
 
 
 def _members() -> tuple[list[str], bool]:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 _LINES = {one.value: b"HTTP/1.1 %d %b" % (one.value, one.phrase.encode()) for one in HTTPStatus}
 _FRAMING = frozenset((b"content-length", b"connection", b"transfer-encoding"))
-_CR, _LF = b"\r\n"
+_IN_NAMES = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz"  # Source: RFC 9110, 5.6.2
+_IN_VALUES = bytes([9, *range(32, 127), *range(128, 256)])  # Source: RFC 9110, 5.5
 _WITHOUT_BODY = (204, 304)  # Source: RFC 9112, 6.3
 SPOOLED_BYTES_MAX = 1_000_000_000  # of all bodies in the files of a replica; beyond it a request reads its own
 PIECE_BYTES = 256 * 1024  # an app receives so much of such a file at a time
@@ -116,7 +117,8 @@ class Exchange:
         self.scope = scope
         self.request_id = b""
         self.status = 0
-        self.continues = (b"expect", b"100-continue") in scope["headers"]
+        expects = dict(scope["headers"]).get(b"expect")  # Source: RFC 9110, 10.1.1, for the case and for HTTP/1.0
+        self.continues = expects is not None and expects.lower() == b"100-continue" and scope["http_version"] != "1.0"
         self.is_ready = False  # the whole body was read
         self._connection = connection
         self._stays = stays
@@ -264,17 +266,25 @@ class Exchange:
         connection.answered(stays=self._stays)
 
     def _begin(self, status: int, headers: Any) -> None:
+        if not 100 <= status <= 999:
+            raise RuntimeError(f"{status!r} is not a valid HTTP status")
         lines = [_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
         if self.request_id:
             lines.append(b"x-request-id: " + self.request_id)
-        is_stream = True
+        length = None
         for name, value in headers:
             name = name.lower()
+            if not name or name.translate(None, _IN_NAMES):
+                raise RuntimeError(f"{name!r} is not a valid name of a response header")
             if name in _FRAMING:
                 if name == b"content-length":
                     if status == 204:  # Source: RFC 9110, 8.6
                         continue
-                    self._left, is_stream = int(value), False
+                    if not value.strip().isdigit() or length not in (None, int(value)):
+                        raise RuntimeError(f"the content-length of the response is invalid or ambiguous: {value!r}")
+                    is_repeated, length = length is not None, int(value)
+                    if is_repeated:
+                        continue
                 elif name == b"connection":
                     self._stays = self._stays and b"close" not in value.lower()
                     continue
@@ -284,13 +294,13 @@ class Exchange:
         if self.continues or not self._stays:  # or the client does not know whether to send the body
             self._stays = False
             lines.append(b"connection: close")
-        is_stream = is_stream and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
+        is_stream = length is None and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
         is_chunked = is_stream and self.scope["http_version"] != "1.0"
         if is_chunked:
             lines.append(b"transfer-encoding: chunked")
-        text = b"".join(lines)
-        if _CR in text or _LF in text:
-            raise RuntimeError("a header of the answer has a line break")
+        if b"".join(lines).translate(None, _IN_VALUES):
+            raise RuntimeError("a response header has a line break or another control character")
+        self._left = length or 0
         self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
         if is_stream:
             self._is_stream, self._is_chunked = True, is_chunked

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import httptools
 
 from zmesh.serve.running.board import AGAIN, ONCE, SENT, STATE, TWICE, WHOLE
-from zmesh.serve.running.exchange import Exchange, last_answer
+from zmesh.serve.running.exchange import Exchange, last_answer, log_failure
 from zmesh.serve.running.trace import Trace
 
 if TYPE_CHECKING:
@@ -255,7 +255,7 @@ class Connection(asyncio.BufferedProtocol):
             self._task = self.loop.create_task(self._wait_for_replica(scope["path"]))
 
     def _scope(self) -> dict[str, Any]:
-        path, _, query = self._url.partition(b"?")
+        path, _, query = self._url.partition(b"#")[0].partition(b"?")
         if path[:1] != b"/":  # a whole URL, as for a proxy
             parsed = httptools.parse_url(self._url)
             path, query = parsed.path or b"/", parsed.query or b""
@@ -312,7 +312,12 @@ class Connection(asyncio.BufferedProtocol):
         server = self.server
         server.connections.discard(self)
         server.loop.call_soon(server.connection_ended)
-        protocol = server.websocket()
+        try:
+            protocol = server.websocket()
+        except ImportError as error:
+            log_failure("a websocket could not be opened", error)
+            self._refuse("500 Internal Server Error", "websockets are not available: see the log of the replica")
+            return
         protocol.connection_made(self.transport)
         self.transport.set_protocol(protocol)
         protocol.data_received(self._head() + rest)
@@ -392,7 +397,7 @@ class Connection(asyncio.BufferedProtocol):
 
         A client that still sends the request would not see the answer if the socket were closed. Source: RFC 9112, 9.6.
         """
-        if self._between or not self.transport.can_write_eof() or self.transport.is_closing():
+        if self._between or self.transport.is_closing():
             self.transport.close()
             return
         self._lingers = True
@@ -401,7 +406,8 @@ class Connection(asyncio.BufferedProtocol):
             self._slow.cancel()
         self._slow = self.loop.call_later(LINGER_S, self.transport.close)
         self._pause(yes=False)
-        self.transport.write_eof()
+        if self.transport.can_write_eof():  # not with TLS; there the client closes when it has read the response
+            self.transport.write_eof()
 
     def pause_writing(self) -> None:
         """The client reads more slowly than the answer is written."""
@@ -496,6 +502,8 @@ class Connection(asyncio.BufferedProtocol):
                 len(self._unanswered) == 1 and not (self._in_head or self._unanswered[0].status)
             ):
                 self.transport.write(last_answer(status, text))
+            for exchange in self._unanswered:  # now: one that is about to start would be logged as unanswered
+                exchange.disconnect()
             self.transport.close()
 
 

@@ -20,6 +20,7 @@ from zmesh.serve.config import LoggingConfig
 from zmesh.serve.context import ReplicaContext, ReplicaRank, RequestContext
 from zmesh.serve.exceptions import RetiredError
 from zmesh.serve.hosts import relay
+from zmesh.serve.running.door import is_draining
 from zmesh.serve.running.loads import Counts, Teller
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.servable import Servable, forever
@@ -101,7 +102,9 @@ class Replica:
             http, _ = await door.settings.remote()
             known = await router.router(router.this_host())
             app = self._context.app_name
-            self._web = WebServer(app, servable, self._places, known, http, self._settings, path, self._counts)
+            self._web = WebServer(
+                app, servable, self._places, known, http, self._settings, path, self._counts, is_draining
+            )
             await self._web.start()
         await asyncio.sleep(0)  # so that nothing of this counts
         api.auto_init().in_actor().loop.held_up = self._held_up

@@ -228,9 +228,18 @@ def body_of(value: Any) -> tuple[bytes, bytes]:
     if isinstance(value, str):
         return value.encode(), TEXT
     try:
-        return _ENCODER.encode(value).encode(), JSON
+        return _json_of(value), JSON
     except TypeError:
-        return _ENCODER.encode(_with_plain_keys(value)).encode(), JSON
+        return _json_of(_with_plain_keys(value)), JSON
+
+
+def _json_of(value: Any) -> bytes:
+    """Return a value as JSON, with null for NaN and infinity, which JSON lacks."""
+    try:
+        return _ENCODER.encode(value).encode()
+    except ValueError:
+        finite = json.loads(json.dumps(value, default=_plain), parse_constant=lambda _: None)
+        return _ENCODER.encode(finite).encode()
 
 
 def _with_plain_keys(value: Any) -> Any:
@@ -277,7 +286,7 @@ def _is_a(value: Any, module: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
-_ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"))
+_ENCODER = json.JSONEncoder(default=_plain, separators=(",", ":"), allow_nan=False)
 
 
 def _app_of(ingress: Any, instance: Any, *, bind: bool) -> Any:

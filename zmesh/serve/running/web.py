@@ -10,11 +10,12 @@ import os
 import random
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from email.utils import formatdate
 from typing import Any
 
 from starlette.exceptions import HTTPException
+from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
 
 import zmesh.serve.context as context
@@ -25,6 +26,7 @@ from zmesh.serve.context import RequestContext
 from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, ElsewhereError, RayServeException
 from zmesh.serve.hosts import relay
 from zmesh.serve.router import Router, liking, this_host
+from zmesh.serve.running.accepting import accept
 from zmesh.serve.running.adoption import SECOND_TRY, Protection, give
 from zmesh.serve.running.board import TWICE, free_places
 from zmesh.serve.running.door import KNOCK, LISTEN, NEWS
@@ -33,11 +35,13 @@ from zmesh.serve.running.loads import Counts
 from zmesh.serve.running.places import Places
 from zmesh.serve.running.protocol import READ_S, Connection
 from zmesh.serve.running.servable import JSON, TEXT, Lifespan, Servable
+from zmesh.util._private_api import private_api
 
 START_S = 60.0  # how long a client waits for the first replica of an application
 MOVE_S = 0.01  # a request that has waited so long for a place goes to another replica that has one
 MOVED_MAX = 16  # requests that other replicas may send to this one at a time
 FOUND_MAX = 256  # paths whose route is remembered, and characters of each
+LAYERS_MAX = 100  # of middleware that are searched
 READ_BYTES_MAX = 256 * 1024  # at once
 _WISHES = frozenset(  # headers that few requests have
     (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
@@ -56,11 +60,12 @@ class WebServer:
         settings: of the deployment; see Replica.
         path: where the socket of this replica lies, by which others send it connections.
         counts: counts the requests that this replica answers itself.
+        is_draining: returns whether this host is leaving the mesh.
     """
 
     def __init__(
         self, app: str, servable: Servable, places: Places, router: Router, http: HTTPOptions, settings: Any, path: str,
-        counts: Counts,
+        counts: Counts, is_draining: Callable[[], bool] = lambda: False,
     ) -> None:  # fmt: skip
         self.loop = asyncio.get_running_loop()
         self.connections: set[Any] = set()  # those of HTTP, and the websockets of uvicorn
@@ -78,6 +83,7 @@ class WebServer:
         self._app = app
         self._deployment = settings["name"]
         self._counts = counts
+        self._is_draining = is_draining
         self._servable = servable
         self._answer = servable.answer if servable.asgi is None else servable.asgi
         self._places = places
@@ -171,6 +177,7 @@ class WebServer:
         if self.retiring:
             self._idle.set()
 
+    @private_api("uvicorn", "0.58")
     def websocket(self) -> Any:
         """Return a protocol of asyncio for a websocket. The first one imports uvicorn, which others do not need."""
         if self._uvicorn is None:
@@ -214,19 +221,20 @@ class WebServer:
         kind = data[:1]
         if kind == LISTEN:
             self._listening = found
-            self.loop.add_reader(found.fileno(), self._accept)
+            self._start_accepting()
         else:
             self._begin(found, data[1:], second_try=kind == SECOND_TRY)
+
+    def _start_accepting(self) -> None:
+        if self._listening is not None and not self.retiring:
+            self.loop.add_reader(self._listening.fileno(), self._accept)
 
     def _accept(self) -> None:
         """Take one connection, and leave the others to replicas that are idle."""
         assert self._listening is not None
-        try:
-            connection, _ = self._listening.accept()
-        except (BlockingIOError, ConnectionAbortedError):
-            return
-        connection.setblocking(False)
-        self._begin(connection, None)
+        connection = accept(self._listening, self._start_accepting)
+        if connection is not None:
+            self._begin(connection, None)
 
     def _begin(self, connection: socket.socket, head: bytes | None, *, second_try: bool = False) -> None:
         protocol = Connection(self, head, second_try=second_try)
@@ -340,7 +348,7 @@ class WebServer:
         model_id, limit = "", http.request_timeout_s
         if not _WISHES.isdisjoint(headers):
             asked = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
-            model_id, limit = asked.decode(), self._limit(headers)
+            model_id, limit = asked.decode(errors="replace"), self._limit(headers)
             if kind == "http" and b"transfer-encoding" in headers:
                 receive = _Counted(receive, http.max_body_bytes)
         context.request.set(RequestContext(request_id, model_id, method in TWICE))
@@ -352,6 +360,12 @@ class WebServer:
             run = functools.partial(self._relay, route[1])
             route = None if passed_here else route
         refusal = self._refusal(path, headers, route)
+        if refusal is not None and refusal[0] == 401 and route is not None and _is_preflight(method, headers):
+            if route[1] != self._app:
+                refusal = None  # the replica to which it is relayed decides in the same way
+            elif (cors := _cors_middleware(self._servable.asgi)) is not None:
+                await cors(scope, receive, answer.send)  # which responds by itself: the application does not run
+                return
         if refusal is not None:
             await _say(kind, answer.send, *refusal)
             return
@@ -467,7 +481,7 @@ class WebServer:
     def _refusal(self, path: str, headers: dict[bytes, bytes], route: Any) -> tuple[int, str, list[Any]] | None:
         """Return (status, text, headers) for a request that does not get to the user's object."""
         if path == "/-/healthz":
-            return 200, "success", []
+            return (503, "this host is draining", []) if self._is_draining() else (200, "success", [])
         if self._token and not _bears(headers.get(b"authorization", b""), self._token):
             return 401, "a token is needed: Authorization: Bearer ...", [(b"www-authenticate", b"Bearer")]
         if path == "/-/routes":
@@ -484,8 +498,8 @@ class WebServer:
         return self._refusal(scope["path"], dict(scope["headers"]), self._find(scope["path"])) is not None
 
     def is_too_large(self, headers: dict[bytes, bytes]) -> bool:
-        """Return whether a request announces a body above the limit. The parser takes nothing but digits there."""
-        return int(headers.get(b"content-length", 0)) > self._http.max_body_bytes
+        """Return whether a request announces a body above the limit."""
+        return _content_length(headers) > self._http.max_body_bytes
 
     def _told(self, error: Exception, request_id: str, path: str) -> tuple[int, str, list[Any]]:
         """Return (status, text, headers) for an exception, and log those of the user's code."""
@@ -509,6 +523,27 @@ def _bears(authorization: bytes, token: bytes) -> bool:
     """Return whether a header has the token. Source: RFC 9110, 11.1, for the case of the scheme."""
     scheme, _, given = authorization.partition(b" ")
     return scheme.lower() == b"bearer" and hmac.compare_digest(given, token)
+
+
+def _content_length(headers: dict[bytes, bytes]) -> int:
+    """Return the announced length of a body. The parser takes only digits, but more leading zeros than `int` does."""
+    return int(headers.get(b"content-length", b"").lstrip(b"0") or 0)
+
+
+def _is_preflight(method: str, headers: dict[bytes, bytes]) -> bool:
+    """Return whether a request is a CORS preflight, which never has credentials. Source: the Fetch standard."""
+    has_body = b"transfer-encoding" in headers or _content_length(headers) > 0
+    asks = headers.get(b"origin") and headers.get(b"access-control-request-method")
+    return method == "OPTIONS" and bool(asks) and not has_body
+
+
+def _cors_middleware(app: Any) -> CORSMiddleware | None:
+    """Return the CORSMiddleware among the layers of an ASGI app that has started, if it has one."""
+    for _ in range(LAYERS_MAX):
+        if app is None or isinstance(app, CORSMiddleware):
+            return app
+        app = getattr(app, "middleware_stack", None) or getattr(app, "app", None)
+    return None
 
 
 def _behind_proxies(answer: Any, proxies: list[str] | str) -> Any:
