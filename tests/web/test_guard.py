@@ -81,3 +81,13 @@ def test_each_answer_carries_the_rules_for_browsers() -> None:
         assert headers[b"content-security-policy"] == b"default-src 'self'"
         assert headers[b"x-content-type-options"] == b"nosniff"
         assert b"access-control-allow-origin" not in headers
+
+
+@pytest.mark.parametrize("host", ["[", "[::1", "[x]:1", "localhost:[", "\xff"])
+def test_a_malformed_host_is_refused(host):
+    assert ask(_guard(), "/", host=host)[0] == 421
+
+
+@pytest.mark.parametrize("token", ["%ff", "%ed%a0%80", "ÿ"])
+def test_a_token_that_is_not_ascii_is_refused(token):
+    assert ask(_guard(once=("secret",)), f"/?token={token}")[0] == 401

@@ -1,12 +1,13 @@
 """All metrics of a mesh, in the names and the text that Prometheus reads. Each has the name of its node."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from zmesh.watch.answers import Family
+from zmesh.watch.counters import Counters
 from zmesh.watch.first_screen import function_rows
 
-FUNCTIONS_MAX = 50  # that are labels; the others are added up
 DURATIONS_S = ("0.001", "0.01", "0.1", "0.5", "1", "5", "15", "60", "300", "900", "1800", "3600", "+Inf")
 DEATHS = ("exit", "signal", "oom", "timeout")  # why workers end in the midst of a task
 OUTCOMES = {"succeeded": "done", "failed": "failed", "cancelled": "cancelled", "died": "died"}
@@ -25,21 +26,30 @@ class _Families:
 
 
 def families(
-    seen: Mapping[str, Sequence[Any]], members: Sequence[dict[str, Any]], version: str, python: str
+    seen: Mapping[str, Sequence[Any]],
+    members: Sequence[dict[str, Any]],
+    version: str,
+    python: str,
+    counters: Counters | None = None,
+    incomplete: Collection[str] = (),
 ) -> list[Family]:
     """Return the metrics.
 
     Args:
         seen: {NodeID: its rows of the kinds function, duration, open, host, worker, actor, job and metric}.
         members: as `zmesh.status()` lists them.
+        counters: those of the previous calls, which the new values do not fall below.
+        incomplete: the nodes on which a process did not answer.
     """
     found = _Families()
     names = {one["node"]: one["name"] or one["node"] for one in members}
-    shown = _shown(seen)
+    counters = counters or Counters()
+    counters.label(_by_seconds(seen))
     for node, rows in seen.items():
-        _tasks(found, names[node], rows, shown)
+        _task_counters(found, names[node], rows, partial(counters.of_functions, node))
+        _tasks(found, names[node], rows)
         _processes(found, names[node], rows)
-        _own(found, names[node], rows)
+        _own(found, names[node], rows, partial(counters.of_series, node, is_complete=node not in incomplete))
     for member in members:
         found.add(
             "zmesh_nodes",
@@ -54,31 +64,30 @@ def families(
     return list(found.all.values())
 
 
-def _shown(seen: Mapping[str, Sequence[Any]]) -> dict[str, bool]:
-    """Return the functions that are labels of their own: those with the most seconds, on all nodes the same."""
+def _by_seconds(seen: Mapping[str, Sequence[Any]]) -> list[str]:
+    """Return the functions of all nodes, those that have run longest first."""
     seconds: dict[str, float] = {}
     for rows in seen.values():
         for row in rows:
             if row[0] == "function":
                 seconds[row[1]] = seconds.get(row[1], 0.0) + row[6]
-    return dict.fromkeys(sorted(seconds, key=lambda name: -seconds[name])[:FUNCTIONS_MAX], True)
+    return sorted(seconds, key=lambda name: -seconds[name])
 
 
-def _tasks(found: _Families, node: str, rows: Sequence[Any], shown: Mapping[str, bool]) -> None:
+def _task_counters(found: _Families, node: str, rows: Sequence[Any], labelled: Callable[..., dict[str, float]]) -> None:
+    functions: list[Any] = function_rows([row for row in rows if row[0] == "function"], 1.0)
+    for outcome, key in OUTCOMES.items():
+        for name, value in labelled(key, {one["function"]: one[key] for one in functions}).items():
+            if value or outcome in ("succeeded", "failed"):  # from 0 on, so that an alert sees the first
+                text = "Runs of tasks that ended."
+                found.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
+    for name, value in labelled("seconds", {one["function"]: one["total_s"] for one in functions}).items():
+        text = "Time that functions have run."
+        found.add("zmesh_task_run_seconds_total", "counter", text, value, function=name, node=node)
+
+
+def _tasks(found: _Families, node: str, rows: Sequence[Any]) -> None:
     functions = function_rows(rows, 1.0)
-    totals: dict[tuple[str, str], float] = {}
-    for one in functions:
-        name = one["function"] if one["function"] in shown else "others"
-        for outcome, key in OUTCOMES.items():
-            totals[name, outcome] = totals.get((name, outcome), 0) + one[key]  # type: ignore[literal-required]
-        totals[name, ""] = totals.get((name, ""), 0.0) + one["total_s"]
-    for (name, outcome), value in totals.items():
-        if outcome and (value or outcome in ("succeeded", "failed")):  # from 0 on, so that an alert sees the first
-            text = "Runs of tasks that ended."
-            found.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
-        elif not outcome:
-            text = "Time that functions have run."
-            found.add("zmesh_task_run_seconds_total", "counter", text, value, function=name, node=node)
     for state in ("waiting", "queued", "running"):
         value = sum(one[state] for one in functions)
         found.add("zmesh_tasks", "gauge", "Tasks without a result.", value, state=state, node=node)
@@ -152,26 +161,44 @@ def _resources(found: _Families, node: str, member: dict[str, Any]) -> None:
         found.add("zmesh_store_used_bytes", "gauge", "Shared memory that is used.", used, node=node)
 
 
-def _own(found: _Families, node: str, rows: Sequence[Any]) -> None:
+def _own(found: _Families, node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> None:
     """Add what users count. A histogram has a number for each part."""
-    parts: dict[Any, dict[str, float]] = {}
+    series: dict[Any, dict[str, float]] = {}
+    texts: dict[str, str] = {}
     for row in rows:
-        if row[0] != "metric":
+        if row[0] == "metric":
+            _, kind, name, text, part, tags, value, _ = row
+            full = f"{name}_total" if kind == "counter" and not name.endswith("_total") else name
+            texts[full] = texts.get(full) or text
+            parts = series.setdefault((kind, full, tuple(sorted(tags.items()))), {})
+            parts[part] = parts.get(part, 0.0) + value
+    series |= steady({key: parts for key, parts in series.items() if key[0] != "gauge"})
+    for (kind, name, tags), parts in series.items():
+        labels, text = _labels(kind, name, dict(tags), node), texts.get(name) or f"The {kind} {name} of a program."
+        if name in found.all and found.all[name]["kind"] != kind:  # a family has one type
+            name = f"{kind}_{name}"
+        if kind != "histogram":
+            found.add(name, kind, text, parts[""], **labels)
             continue
-        _, kind, name, text, part, tags, value, _ = row
-        if kind == "histogram":
-            parts.setdefault((name, text, tuple(tags.items())), {})[part] = value
-        else:
-            full = name if kind == "gauge" or name.endswith("_total") else f"{name}_total"
-            found.add(full, kind, text, value, **{**tags, "node": node})
-    for (name, text, tags), values in parts.items():
-        labels = {**dict(tags), "node": node}
         total = 0.0
-        for bound in sorted((part for part in values if part != "sum"), key=float):
-            total += values[bound]
-            found.add(name, "histogram", text, total, "_bucket", **{**labels, "le": bound})
-        found.add(name, "histogram", text, values.get("sum", 0.0), "_sum", **labels)
-        found.add(name, "histogram", text, total, "_count", **labels)
+        for bound in sorted((part for part in parts if part != "sum"), key=float):
+            total += parts[bound]
+            found.add(name, kind, text, total, "_bucket", **labels, le=bound)
+        found.add(name, kind, text, parts.get("sum", 0.0), "_sum", **labels)
+        found.add(name, kind, text, total, "_count", **labels)
+
+
+def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:
+    """Return the tags of a user's series together with its node, without losing any."""
+    if name.startswith("zmesh_"):  # the libraries tag theirs with the ID of the node
+        return tags | {"node": node}
+
+    def unused(label: str, prefix: str) -> str:
+        return unused(prefix + label, prefix) if label in tags else label
+
+    reserved = [key for key in tags if key.startswith("__") or (key == "le" and kind == "histogram")]  # by Prometheus
+    labels = {unused(key, "exported_") if key in reserved else key: value for key, value in tags.items()}
+    return labels | {unused("node", "zmesh_"): node}
 
 
 def exposition(some: Iterable[Family]) -> str:

@@ -16,6 +16,7 @@ from zmesh.options.limits import check_whole
 from zmesh.pools import shown
 from zmesh.watch import first_screen as screen
 from zmesh.watch.answers import Family, LogLine, NextRow, Now, TaskRow
+from zmesh.watch.counters import Counters
 from zmesh.watch.ids import told_apart, whole
 from zmesh.watch.metrics import families
 from zmesh.watch.processes import (
@@ -66,6 +67,8 @@ class Watch:
         self._observer = Observer(node)
         self._lock, self._looking = threading.Lock(), threading.Lock()
         self._recent = RecentRuns()
+        self._counters = Counters()
+        self._scraping: dict[str, threading.Lock] = {}  # {node: held while its metrics are read}
         self._members: list[dict[str, Any]] = []
         self._members_s = -MEMBERS_S
 
@@ -435,13 +438,25 @@ class Watch:
         }
 
     def metrics(self, *, node: str = "") -> list[Family]:
-        """Return all metrics of the mesh, or of one node; `zmesh.watch.metrics.exposition` makes text of them."""
+        """Return all metrics of the mesh, or of one node; `zmesh.watch.metrics.exposition` makes text of them.
+
+        Counters never fall from one call to the next on the same Watch.
+        """
         what = ["function", "duration", "open", "host", "worker", "actor", "job", "metric"]
         asked = self._at(node)
-        seen = self._observer.look_at_each(asked, what, limit=TRACE_MAX)
-        rows = {one: told.rows for one, told in seen.items()}
-        members = [one for one in self.members() if not node or one["node"] in asked]
-        return families(rows, members, __version__, platform.python_version())
+        with contextlib.ExitStack() as locks:
+            for one in sorted(asked):  # an older answer must not be counted after a newer one
+                locks.enter_context(self._scraping.setdefault(one, threading.Lock()))
+            seen = self._observer.look_at_each(asked, what, limit=TRACE_MAX)
+            rows = {one: told.rows for one, told in seen.items()}
+            incomplete = [one for one, told in seen.items() if told.silent]
+            everyone = self.members()
+            members = [one for one in everyone if not node or one["node"] in asked]
+            with self._lock:
+                known = {one["node"] for one in everyone}
+                self._scraping = {one: lock for one, lock in self._scraping.copy().items() if one in known}
+                self._counters.keep_only(known)
+                return families(rows, members, __version__, platform.python_version(), self._counters, incomplete)
 
     def stacks(self, *, task: str = "", node: str = "", pid: int = 0) -> dict[str, Any]:
         """Return {"rows": [{"node", "node_name", "pid", "what", "stacks"}], "silent"}: Python stacks of processes.

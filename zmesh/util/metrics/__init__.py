@@ -5,6 +5,7 @@ message is sent. `zmesh dashboard` gives them to Prometheus with all others. Wha
 when it ends; a program's own numbers end with it. Any thread.
 """
 
+import math
 import threading
 import warnings
 from bisect import bisect_left
@@ -93,6 +94,12 @@ def _number(value: Any) -> float:
     return float(value)
 
 
+def _label(bound: float) -> str:
+    """Return a bound as its label: in six digits, unless that would change it."""
+    short = "+Inf" if bound == math.inf else f"{bound:g}"
+    return short if float(short) == bound else repr(bound).removesuffix(".0")
+
+
 class Counter(Metric):
     """A number that only grows.
 
@@ -159,6 +166,7 @@ class Histogram(Metric):
         self._boundaries = [_number(bound) for bound in boundaries]
         if not self._boundaries or sorted(set(self._boundaries)) != self._boundaries:
             raise ConfigError(f"boundaries must be numbers that rise, not {boundaries!r}")
+        self._labels = [*map(_label, self._boundaries), "+Inf"]
 
     @property
     def info(self) -> dict[str, Any]:
@@ -169,8 +177,7 @@ class Histogram(Metric):
         """Count a value, or as many equal ones."""
         amount, given = _number(value), self._all_tags(tags)
         at = bisect_left(self._boundaries, amount)
-        bounds = [*(f"{bound:g}" for bound in self._boundaries), "+Inf"]
-        for number, bound in enumerate(bounds):  # so that all bounds are there from the first value on
+        for number, bound in enumerate(self._labels):  # so that all bounds are there from the first value on
             if number == at or (id(observer.series()), bound, tuple(given.values())) not in self._entries:
                 self._note(float(times * (number == at)), given, add=True, part=bound)
         self._note(amount * times, given, add=True, part="sum")
