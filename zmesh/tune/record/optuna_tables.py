@@ -5,11 +5,13 @@ What grows is a view of our own tables, so nothing is written twice. Source: the
 
 import json
 import math
+import os
+import re
+import sqlite3
 from collections.abc import Iterator
 from copy import copy
 from math import inf
 from typing import Any
-from urllib.parse import quote
 
 from zmesh.exceptions import ConfigError
 from zmesh.runs.metrics import lookup, score
@@ -76,7 +78,21 @@ def _brief(value: Any) -> Any:
 
 NUMBERS_MAX = 10_000  # of an array in the JSON of a config, which is for Optuna; the pickle beside it has all
 text = json.JSONEncoder(default=_plain, skipkeys=True).encode
-config_text = json.JSONEncoder(default=_brief, skipkeys=True).encode
+_brief_text = json.JSONEncoder(default=_brief, skipkeys=True).encode
+_STRING_OR_CONSTANT = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|Infinity|NaN')
+_CONSTANTS = {"Infinity": "9e999", "NaN": "null"}  # Python's own spellings are not JSON, and SQLite refuses them
+
+
+def _strict(encoded: str) -> str:
+    """Return what Python has encoded as JSON that SQLite accepts."""
+    if "Infinity" not in encoded and "NaN" not in encoded:
+        return encoded
+    return _STRING_OR_CONSTANT.sub(lambda found: _CONSTANTS.get(found[0], found[0]), encoded)
+
+
+def config_text(config: Any) -> str:
+    """Return the JSON of a config."""
+    return _strict(_brief_text(config))
 
 
 def goal_rows(goals: tuple[tuple[str, str], ...]) -> list[tuple[Any, ...]]:
@@ -145,7 +161,7 @@ def outcome(trial: Trial, goals: tuple[tuple[str, str], ...]) -> tuple[Any, ...]
     is_whole = bool(values) and all(score(value, "max") > -inf for value in values)
     failed = trial.status == ERROR or not is_whole
     state = "FAIL" if failed else "PRUNED" if trial.pruned else "COMPLETE"
-    return state, begun, rows[-1][1] if rows else None, text(values) if is_whole else None, last
+    return state, begun, rows[-1][1] if rows else None, _strict(text(values)) if is_whole else None, last
 
 
 def _path(keys: Any) -> str:
@@ -158,7 +174,7 @@ def _distribution(part: Domain | dict[str, Any]) -> tuple[str | None, str]:
     if is_grid(part) or isinstance(part, Categorical):
         values = part.categories if isinstance(part, Categorical) else part["grid_search"]  # type: ignore[index]
         shown = [value if isinstance(value, int | float | str | None) else text(value) for value in values]
-        return text(values), text({"name": "CategoricalDistribution", "attributes": {"choices": shown}})
+        return _strict(text(values)), text({"name": "CategoricalDistribution", "attributes": {"choices": shown}})
     if isinstance(part, Integer):
         facts = {"log": part.log, "step": 1 if part.log else part.q, "low": part.lower}
         return None, text({"name": "IntDistribution", "attributes": facts | {"high": part.upper - (part.q == 1)}})
@@ -183,12 +199,20 @@ def load_study(folder: str) -> Any:
         raise ConfigError("this needs Optuna: pip install optuna") from None
     before = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.WARNING)  # it would tell of each new study
+    base = sqlite3.connect(os.path.join(folder, "study.db"))
+    storage = None
     try:
-        study = optuna.load_study(study_name=None, storage=f"sqlite:///{quote(folder)}/study.db")
+        # Not by URL: SQLAlchemy 2.1 decodes the path in it, and 2.0 does not.
+        storage = optuna.storages.RDBStorage("sqlite://", engine_kwargs={"creator": lambda: base})
+        study = optuna.load_study(study_name=None, storage=storage)
         memory = optuna.storages.InMemoryStorage()
         number = memory.create_new_study(study.directions, study.study_name)
         for trial in study.trials:  # `add_trial` refuses values that have left their range, as in a population
             memory.create_new_trial(number, trial)
         return optuna.load_study(study_name=study.study_name, storage=memory)
     finally:
+        if storage is not None:
+            storage.remove_session()
+            storage.engine.dispose()
+        base.close()
         optuna.logging.set_verbosity(before)

@@ -33,6 +33,7 @@ from zmesh.runs.settings import CheckpointConfig
 from zmesh.runs.storage import Storage, is_url, plain_path
 from zmesh.tune.experiment import RUNNING, Trial
 from zmesh.tune.record import optuna_tables
+from zmesh.tune.record.disks import is_on_network
 from zmesh.tune.record.keepers import Keepers, Statement, snapshot, without_log
 from zmesh.tune.record.optuna_tables import config_text, text
 
@@ -506,7 +507,8 @@ def make_room(folder: str, storage: Storage | None) -> bool:
 def _connect(path: str) -> sqlite3.Connection:
     base = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     base.execute("pragma synchronous=off")  # or SQLite waits for the disk four times, for a file that has nothing yet
-    base.execute("pragma journal_mode=wal")
+    # All processes that open a database with a write-ahead log must be on one host. Source: sqlite.org/wal.html.
+    base.execute(f"pragma journal_mode={'delete' if is_on_network(path) else 'wal'}")
     base.execute("pragma synchronous=normal")
     return base
 
