@@ -39,6 +39,7 @@ _OTHERS = {
     "dashboard": ("dashboard", "dashboard", "Show the mesh as a page in a browser."),
     "report": ("dashboard", "report", "Write that page with its data as one file."),
     "cat": ("shelf", "cat", "Write data that was put to standard output."),
+    "doctor": ("doctor", "doctor", "Check this host and its mesh for problems."),
     "drop": ("shelf", "drop", "Let go of data that was put."),
     "exec": ("everywhere", "execute", "Run a command once on a host, or on each."),
     "get": ("shelf", "get", "Write data that was put to a file."),
@@ -342,19 +343,6 @@ def objects(name: str, as_json: bool) -> None:
 
     rows = lifecycle.objects(name)
     click.echo(json.dumps(rows, indent=2) if as_json else list_objects(rows))
-
-
-@main.command(short_help="Say which members reach each other.")
-@NODE
-def doctor(name: str) -> None:
-    """Say which members of the mesh reach each other, and why the others do not. Exit code 1 if any do not."""
-    from zmesh import lifecycle
-
-    from .report import diagnose
-
-    text, sound = diagnose(lifecycle.ask_all(name, 3.0))
-    click.echo(text)
-    sys.exit(0 if sound else 1)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import asdict, field
 from typing import Any
 
 from zmesh._dataclass import dataclass
@@ -221,6 +221,18 @@ def stacks(name: str | None = None) -> list[tuple[str, str]]:
         for pid, what in written.processes_of(record["pid"]):
             found.append((f"{what} {pid} of node {record['name'] or record['node']}", written.read(run_dir, pid)))
     return found
+
+
+def check_host(name: str = "default", key_file: str | None = None) -> list[dict[str, str]]:
+    """Return the checks of `zmesh doctor` on this host, each with "name", "status", "found" and "advice".
+
+    Args:
+        name: of the node whose key and log are checked, if it runs here.
+        key_file: the keyring to check instead.
+    """
+    from zmesh.runtime.connect import checks
+
+    return [asdict(check) for check in checks.check_host(name, key_file)]
 
 
 def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, Any] | None]]:

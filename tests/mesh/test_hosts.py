@@ -560,7 +560,7 @@ def test_doctor_says_who_reaches_whom_and_why_not(nodes: Nodes) -> None:
     nodes.await_members(made[0], 2)
     ill = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert ill.returncode == 1
-    assert f"{made[1].address}: \n  does not answer us: it is dead" in ill.stdout.replace(":\n", ": \n")
+    assert f"{made[1].address} is dead" in ill.stdout
 
 
 @zmesh.remote

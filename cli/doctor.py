@@ -1,0 +1,118 @@
+"""`zmesh doctor`: checks this host and the members of its mesh, and says what to do about each finding."""
+
+import json
+import shutil
+import sys
+import textwrap
+from collections import Counter
+from typing import Any
+
+import click
+
+from zmesh import lifecycle, pools
+from zmesh._version import __version__
+from zmesh.exceptions import MeshError, NotRunningError
+
+from .watch.options import JSON, NODE
+
+TIMEOUT_S = 3.0  # for the reply of each member
+_COLORS = {"ok": "green", "warning": "yellow", "problem": "red"}
+_NAME_COLUMNS = 10
+_PORTS = "open the TCP ports P, P + 1 and P + 2 of each member to all others; P is the port in its address"
+
+Check = dict[str, str]  # "name", "status", "found" and "advice"
+
+
+@click.command(short_help="Check this host and its mesh for problems.")
+@NODE
+@JSON
+@click.option("--key-file", metavar="FILE", help="Keyring to check, if not that of the node or the default one.")
+def doctor(name: str, as_json: bool, key_file: str | None) -> None:
+    """Check versions, limits, GPUs and the key of this host, and that all members of its mesh reach each other.
+
+    The exit code is 1 if there is a problem, and 0 if there are only warnings or none.
+    """
+    host, mesh = lifecycle.check_host(name, key_file), _check_mesh(name)
+    counts = Counter(check["status"] for check in (*host, *mesh))
+    if as_json:
+        click.echo(json.dumps({"ok": not counts["problem"], "host": host, "mesh": mesh}, indent=2))
+    else:
+        for title, checks in (("This host", host), ("Mesh", mesh)):
+            click.secho(title, bold=True)
+            for check in checks:
+                _print(check)
+            click.echo()
+        found = [f"{counts[kind]} {kind}{'s' * (counts[kind] > 1)}" for kind in ("problem", "warning") if counts[kind]]
+        click.echo(f"Found {' and '.join(found) or 'no problems'}.")
+    sys.exit(1 if counts["problem"] else 0)
+
+
+def _print(check: Check) -> None:
+    """Print a check in three columns. Lines are wrapped only in a terminal, so that grep finds them whole."""
+    indent = " " * (13 + _NAME_COLUMNS)
+    width = max(30, min(shutil.get_terminal_size().columns, 120) - len(indent)) if sys.stdout.isatty() else sys.maxsize
+    texts = [*check["found"].splitlines(), *([f"Fix: {check['advice']}"] if check["advice"] else [])]
+    wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
+    lines = [line for text in texts for line in wrapper.wrap(text)]
+    status = click.style(f"{check['status']:7}", fg=_COLORS[check["status"]])
+    click.echo(f"  {status}  {check['name']:{_NAME_COLUMNS}}  " + f"\n{indent}".join(lines))
+
+
+def _check(name: str, status: str, found: str, advice: str = "") -> Check:
+    return {"name": name, "status": status, "found": found, "advice": advice}
+
+
+def _check_mesh(node: str) -> list[Check]:
+    try:
+        replies = [(member, reply) for member, reply in lifecycle.ask_all(node, TIMEOUT_S) if member["state"] != "left"]
+        failing = [pool for pool in pools.list_pools(node) if pool["why"]] if replies else []
+    except MeshError as error:
+        source = click.get_current_context().get_parameter_source("name")
+        if isinstance(error, NotRunningError) and source is click.core.ParameterSource.DEFAULT:
+            return [_check("node", "ok", "none runs here for other hosts to join; `zmesh up` starts one")]
+        click.echo(f"zmesh: {error}", err=True)  # as in other commands
+        return [_check("node", "problem", str(error))]
+    if not replies:
+        return [_check("node", "ok", "it is private to one program; `zmesh up` starts one that other hosts can join")]
+    members = [member for member, _ in replies]
+    checks = [_check_member(member, reply, members) for member, reply in replies]
+    versions = sorted({__version__, *(member["version"] for member in members if member["state"] != "dead")})
+    if len(versions) > 1:
+        found = f"this command and the members have zmesh {', '.join(versions)}"
+        checks.append(_check("versions", "warning", found, "install one version everywhere, and restart the nodes"))
+    advice = "`zmesh pool list` shows its hosts and the output of failed commands"
+    return checks + [_check("pool", "warning", f"{pool['name']}: {pool['why']}", advice) for pool in failing]
+
+
+def _check_member(member: dict[str, Any], reply: dict[str, Any] | None, members: list[dict[str, Any]]) -> Check:
+    """Check one member.
+
+    Args:
+        member, members: as the node that was asked sees them.
+        reply: the member's own status, or None if it did not reply.
+    """
+    if reply is None and member["state"] == "dead":
+        advice = "check that host, and start its node again with `zmesh up --join`"
+        return _check("member", "problem", f"{_title(member)} is dead", advice)
+    if reply is None and member["state"] == "leaving":
+        return _check("member", "warning", f"{_title(member)} is leaving")
+    if reply is None:
+        return _check("member", "problem", f"{_title(member)} does not reply; link: {member['link']}", _PORTS)
+    its_view = {other["node"]: other for other in reply["members"]}
+    faults = []
+    for other in members:
+        seen = its_view.get(other["node"])
+        if other is member or other["state"] in ("dead", "leaving"):
+            continue
+        if seen is None:
+            faults.append(f"{_title(member)} does not know {_title(other)}")
+        elif seen["state"] != "alive" or seen["link"] not in ("connected", "unused"):
+            faults.append(f"{_title(member)} sees {_title(other)} as {seen['state']}; link: {seen['link']}")
+    if faults:
+        advice = "copy the key with `zmesh key export` and `import`" if "another key" in "".join(faults) else _PORTS
+        return _check("member", "problem", "\n".join(faults), advice)
+    return _check("member", "ok", f"{_title(member)} {'reaches all others' if members[1:] else 'is the only member'}")
+
+
+def _title(member: dict[str, Any]) -> str:
+    return f"{member['name'] or '-'} at {member['address']}"

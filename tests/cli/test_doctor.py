@@ -1,0 +1,121 @@
+"""`zmesh doctor` on healthy hosts and on broken ones."""
+
+import errno
+import importlib.metadata
+import json
+import os
+import pathlib
+import platform
+import pwd
+import resource
+import subprocess
+import sys
+import tempfile
+
+import pytest
+from click.testing import CliRunner
+
+from tests.until import until
+from zmesh import lifecycle
+from zmesh.runtime.host import cgroups, gpus, machine
+from zmesh.runtime.network.keyring import Keyring, keyring_path
+from zmesh.runtime.node import start
+from zmesh_cli import doctor
+from zmesh_cli.main import main
+
+
+@pytest.fixture(autouse=True)
+def fresh_host(tmp_path, monkeypatch):
+    with tempfile.TemporaryDirectory(prefix="zt-") as runtime:
+        monkeypatch.setenv("XDG_RUNTIME_DIR", runtime)
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+        for name in ("ZMESH_NODE", gpus.CUDA, gpus.HIP, gpus.ROCR):
+            monkeypatch.delenv(name, raising=False)
+        yield
+
+
+def run(*options):
+    """Return (exit code, {name: check}), after comparing the text with the JSON."""
+    text, as_json = (CliRunner().invoke(main, ["doctor", *options, *more]) for more in ([], ["--json"]))
+    report = json.loads(as_json.stdout[as_json.stdout.index("{") :])
+    checks = {check["name"]: check for check in (*report["host"], *report["mesh"])}
+    assert text.exit_code == as_json.exit_code == (not report["ok"])
+    assert all(f"{check['status']:7}  {name}" in text.stdout for name, check in checks.items())
+    assert all(check["advice"] in text.stdout for check in checks.values())
+    return text.exit_code, checks
+
+
+def test_a_host_without_a_node_or_key_is_healthy_unless_the_node_is_named():
+    code, checks = run()
+    assert code == 0
+    assert list(checks) == ["versions", "cpus", "memory", "open files", "gpus", "spilling", "sockets", "key", "node"]
+    assert not os.path.exists(keyring_path())
+    code, checks = run("--node", "absent")
+    assert (code, checks["node"]["status"]) == (1, "problem")
+
+
+def test_a_key_that_others_can_read_is_a_problem():
+    Keyring.load_or_create(keyring_path())
+    assert run()[1]["key"]["status"] == "ok"
+    os.chmod(keyring_path(), 0o644)
+    code, checks = run()
+    assert (code, checks["key"]["advice"]) == (1, f"run chmod 600 {keyring_path()}")
+
+
+def test_tight_limits_are_warnings_with_advice(monkeypatch):
+    monkeypatch.setattr(cgroups, "cpu_limit", lambda: 0.5)
+    monkeypatch.setattr(cgroups, "memory_limits", lambda: {"/absent": 1 << 29})
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (1024, 1024))
+    monkeypatch.setattr(gpus, "installed", lambda: ["A100"])
+    monkeypatch.setenv(gpus.CUDA, "-1")
+    code, checks = run()
+    assert code == 0
+    for name, words in {"cpus": "quota of 0.5", "memory": "0.5 GiB of", "open files": "1,024", "gpus": "=-1"}.items():
+        assert (checks[name]["status"], words in checks[name]["found"]) == ("warning", True), checks[name]
+        assert checks[name]["advice"]
+
+
+def test_old_versions_are_problems(monkeypatch):
+    monkeypatch.setattr(platform, "release", lambda: "4.18.0-553.el8")
+    monkeypatch.setattr(importlib.metadata, "requires", lambda name: ["msgpack>=99.1", 'click>=99; extra == "dev"'])
+    code, checks = run()
+    assert (code, checks["versions"]["status"]) == (1, "problem")
+    assert checks["packages"]["advice"] == "pip install 'msgpack>=99.1'"
+
+
+def test_a_member_that_cannot_reach_another_is_a_problem():
+    a, b = ({"node": name, "name": name, "address": "h:1", "state": "alive", "link": "connected"} for name in "ab")
+    check = doctor._check_member(a, {"members": [a, b | {"link": "no answer"}]}, [a, b])
+    assert (check["status"], check["found"]) == ("problem", "a at h:1 sees b at h:1 as alive; link: no answer")
+    assert "ports" in check["advice"]
+
+
+@pytest.mark.slow
+def test_a_notice_command_that_cannot_run_is_reported():
+    lifecycle.start("default", {"num_cpus": 1, "store_bytes": 1 << 26, "leave_when": "no-such-curl | grep -q TRUE"})
+    try:
+        until(lambda: lifecycle.check_host()[-1]["name"] == "notice")
+        code, checks = run()
+    finally:
+        lifecycle.stop("default")
+    assert (code, checks["member"]["status"]) == (0, "ok")
+    assert "no-such-curl: not found" in checks["notice"]["found"]
+
+
+@pytest.mark.slow
+def test_a_node_starts_without_the_variable_home():
+    environment = {name: value for name, value in os.environ.items() if name not in ("HOME", "XDG_CACHE_HOME")}
+    program = "import zmesh; print(zmesh.get(zmesh.remote(len).remote('ab')))"
+    assert subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60) == b"2\n"
+
+
+def test_a_user_without_a_home_directory_is_told_what_to_set(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("HOME", "XDG_CACHE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(pwd, "getpwuid", lambda uid: {}[uid])
+    assert machine.spill_settings({}).directory.startswith("/var/tmp/")
+    assert not pathlib.Path("~").exists()
+    for home, refused in (("/", "/.config"), ("/nonexistent", "/nonexistent")):
+        monkeypatch.setenv("HOME", home)
+        assert "set HOME or XDG_CONFIG_HOME" in start._trouble(OSError(errno.EACCES, "Permission denied", refused))
