@@ -62,8 +62,8 @@ def test_auto_is_the_address_by_which_members_reach_this_host(monkeypatch: pytes
 
 
 def test_only_hosts_without_an_ipv4_address_need_ipv6():
-    hosts = ("dual", "other", "10.1.0.1", "six", "::1", "unknown")
-    assert [host for host in hosts if addresses.needs_ipv6(host)] == ["six", "::1", "unknown"]
+    hosts = ("dual", "other", "10.1.0.1", "six", "::1", "unknown", "*")
+    assert [host for host in hosts if addresses.needs_ipv6(host)] == ["six", "::1", "unknown", "*"]
 
 
 def test_a_node_on_ipv6_advertises_that_address_of_a_name_with_both_families():

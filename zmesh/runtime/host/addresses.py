@@ -96,7 +96,7 @@ def reachable(name: str, port: int) -> Address:
 @functools.lru_cache(maxsize=4096)  # it is asked for each connection, in the loop of a node
 def needs_ipv6(host: str) -> bool:
     """Return whether a socket for this host needs ZMQ_IPV6. A name with both families is used with IPv4."""
-    return all(":" in one for one in ([host] if _is_numeric(host) else _numeric(host, 0)))
+    return host == "*" or all(":" in one for one in ([host] if _is_numeric(host) else _numeric(host, 0)))
 
 
 def _numeric(name: str, port: int) -> list[str]:
