@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # {library: how the paths of its code, guide, examples and tests begin}
 LIBRARIES = {
-    "data": ("zmesh/data/", "docs/data.md", "docs/examples/data_", "tests/data/"),
+    "data": ("zmesh/data/", "docs/data.md", "docs/data-files.md", "docs/examples/data_", "tests/data/"),
     "serve": ("zmesh/serve/", "cli/serving.py", "docs/serve.md", "docs/examples/serve_", "tests/serve/"),
     "tune": ("zmesh/tune/", "zmesh/runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
     "train": ("zmesh/train/", "zmesh/air/", "zmesh/runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),

@@ -39,6 +39,7 @@ GUIDES = {
     "docs/testing.md": ("pytest",),
     "docs/bridges.md": ("dask[array]", "joblib", "optuna"),
     "docs/data.md": ("[data]",),
+    "docs/data-files.md": ("[data]",),
     "docs/lasting.md": ("[memo]",),
     "docs/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
     "docs/serve.md": ("[serve]",),

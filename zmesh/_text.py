@@ -155,7 +155,7 @@ def _decode_line(line: bytes) -> str:
 
 
 def _decode_cp1252(data: bytes) -> str:
-    return codecs.charmap_decode(data, "strict", _CP1252)[0]  # type: ignore[arg-type]  # the stubs lack str tables
+    return codecs.charmap_decode(data, "strict", _CP1252)[0]
 
 
 def _log_warning(message: str) -> None:

@@ -14,6 +14,7 @@ from zmesh.exceptions import SchemaError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+np = pytest.importorskip("numpy", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
@@ -96,16 +97,16 @@ def test_whole_numbers_of_a_union_with_fractions_are_taken_as_floats() -> None:
         lambda source, path: source.write_parquet(path),
         lambda source, path: source.write_parquet(path, min_rows_per_file=2),
         lambda source, path: source.materialize().write_parquet(path),
-        lambda source, path: source.sort("a").take_all(),
+        lambda source, path: source.sort("data").take_all(),
         lambda source, path: source.map(dict).random_shuffle().take_all(),
         lambda source, path: source.map_batches(dict).take_all(),
     ],
 )
 def test_types_that_do_not_fit_name_a_file_each(tmp_path: pathlib.Path, blocks: int, use: Callable[..., Any]) -> None:
-    (tmp_path / "one.csv").write_text("a\n1\n")
-    (tmp_path / "two.csv").write_text("a\nx\n")
-    with pytest.raises(SchemaError, match=r"'a' is int64 in \S+one.csv and string in \S+two.csv"):
-        use(data.read_csv(tmp_path, override_num_blocks=blocks), tmp_path / "out")
+    np.save(tmp_path / "one.npy", np.array([1]))
+    np.save(tmp_path / "two.npy", np.array(["x"]))
+    with pytest.raises(SchemaError, match=r"'data' is int64 in \S+one.npy and string in \S+two.npy"):
+        use(data.read_numpy(tmp_path, override_num_blocks=blocks), tmp_path / "out")
 
 
 def test_stats_name_the_partition_of_a_key_that_half_of_all_rows_share() -> None:

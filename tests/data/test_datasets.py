@@ -622,8 +622,7 @@ def test_a_large_file_is_read_in_parts_at_the_ends_of_lines(tmp_path: pathlib.Pa
 
 def test_values_of_csv_with_ends_of_lines_are_never_cut(tmp_path: pathlib.Path) -> None:
     data.from_items([{"n": 1, "text": 'a\n,"b"'}] * 99, override_num_blocks=1).write_csv(tmp_path / "lines")
-    with pytest.raises(ValueError, match="needs newlines_in_values=True"):
-        data.read_csv(tmp_path / "lines", override_num_blocks=7).take_all()
+    assert data.read_csv(tmp_path / "lines", override_num_blocks=7).take_all() == [{"n": 1, "text": 'a\n,"b"'}] * 99
     parsing = arrow_csv.ParseOptions(newlines_in_values=True)
     assert data.read_csv(tmp_path / "lines", override_num_blocks=7, parse_options=parsing).count() == 99
     (tmp_path / "inches.csv").write_text("n,text\n" + '1,5" long\n' * 99)
@@ -743,7 +742,7 @@ def test_what_is_absent_has_an_error_that_says_what_to_do(tmp_path: pathlib.Path
         data.llm  # noqa: B018
     (tmp_path / "a.csv").write_text("name;price\nx;1\n")
     with pytest.raises(KeyError, match="delimiter=';'"):
-        data.read_csv(tmp_path).select_columns("price").take_all()
+        data.read_csv(tmp_path, delimiter=",").select_columns("price").take_all()
 
 
 def test_expressions_join_texts_of_pandas_and_compare_times_with_texts() -> None:
@@ -844,7 +843,7 @@ def test_an_error_of_a_function_says_where(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.json").write_text('{"a": 1}\n{"a":')
     with pytest.raises(pa.ArrowInvalid) as broken:
         data.read_json(tmp_path / "a.json").take_all()
-    assert f"while reading {tmp_path}/a.json" in str(broken.value) + "".join(broken.value.__notes__)
+    assert f"{tmp_path}/a.json, line 2" in str(broken.value)
     with pytest.raises(TypeError, match="returned int: a row is a dict"):
         data.range(3).map(lambda row: 3).take_all()
     with pytest.raises(ValueError, match=r"unlike lengths: {'a': 1, 'b': 2}"):

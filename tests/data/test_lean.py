@@ -17,7 +17,7 @@ pl = pytest.importorskip("polars", reason="in the extra `data`")
 
 import pyarrow as pa  # noqa: E402
 
-from zmesh.data import aggregate, plan  # noqa: E402
+from zmesh.data import plan  # noqa: E402
 from zmesh.data.engine import blocks, joins, kernels  # noqa: E402
 from zmesh.data.engine.imports import memory, without_pandas  # noqa: E402
 
@@ -85,22 +85,6 @@ def test_a_join_by_ids_gives_what_polars_does(
 @pytest.mark.parametrize("keys", [[1, 2, 2], [1, None], [0, 1000], [1.0, 2.0], ["1"], []])
 def test_keys_are_no_ids_if_they_repeat_or_are_far_apart_or_no_whole_numbers(keys: list[Any]) -> None:
     assert joins.Ids.of(pl.DataFrame({"key": keys}), "key") is None
-
-
-@pytest.mark.parametrize(
-    "chunks",
-    [
-        *(np.split(np.array([100, 127, 99], code), [2, 2]) for code in ("i1", "i8", "u1", "f4", "f8")),
-        *([values] for values in ([2**62, 1], [1.0, np.inf], [1.0, np.nan], [np.inf, -np.inf], [1, None], [True])),
-    ],
-    ids=lambda chunks: f"{np.asarray(chunks[0]).dtype} {[*map(str, chunks[0])]}",
-)
-def test_sums_and_means_by_numpy_are_those_of_polars(chunks: list[Any]) -> None:
-    table = pa.table({"x": pa.chunked_array(chunks)})
-    wanted = [aggregate.Sum("x"), aggregate.Mean("x")]
-    by_numpy, by_polars = (kernels.partial(one, [], wanted) for one in (table, kernels.as_frame(table)))
-    assert by_numpy.schema == by_polars.schema
-    assert repr(by_numpy.to_pylist()) == repr(by_polars.to_pylist())  # NaN is not equal to itself
 
 
 class Model:

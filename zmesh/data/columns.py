@@ -1,19 +1,16 @@
 """Steps that need no function of yours: `select_columns`, `sort`, `count` and others, on one table; and schemas."""
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
-from zmesh.data.engine.chain import Task, noting
+from zmesh.data.engine.chain import Task
 from zmesh.data.engine.imports import without_pandas
-from zmesh.data.engine.pieces import Block, Piece, Sizes
-from zmesh.exceptions import SchemaError
+from zmesh.data.engine.pieces import Block
 
 TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
 
@@ -56,58 +53,6 @@ def first_schema(run: Callable[[int], Iterator[Block]], rows_max: int) -> Any:
             if rows_max <= 0 or pa.null() not in found.types:
                 break
     return found
-
-
-@dataclass
-class Survey:
-    """The columns of all files of a kind that has no footer, so that each piece has all, whichever lines it reads.
-
-    Attributes:
-        files: how many there are.
-        look: called with Sizes, returns pieces that yield all columns, with or without rows.
-        schemas: the unlike ones that these have; None: they have not run yet.
-    """
-
-    files: int
-    look: Callable[[Sizes], Iterable[Piece]]
-    schemas: list[Any] | None = None
-
-    def looks(self, sizes: Sizes) -> list[Piece]:
-        """Return the pieces whose tables `hear` needs."""
-        return [replace(piece, make=partial(_schemas, piece.make)) for piece in self.look(sizes)]
-
-    def hear(self, tables: Iterable[Any]) -> None:
-        """Take in what the pieces of `looks` have made."""
-        texts = dict.fromkeys(text for table in tables if len(table) for text in table["schema"].to_pylist())
-        self.schemas = [pa.ipc.read_schema(pa.py_buffer(text)) for text in texts]
-
-    def evened(self, found: list[Piece]) -> list[Piece]:
-        """Return pieces with all columns. One whose types do not fit together stays as it is: a map may convert it."""
-        if not self.schemas:
-            return found
-        kinds = {}
-        for name in dict.fromkeys(name for schema in self.schemas for name in schema.names):
-            try:
-                own = [pa.schema([schema.field(name)]) for schema in self.schemas if name in schema.names]
-                kinds[name] = blocks.union(own)[0].type
-            except SchemaError:
-                kinds[name] = pa.null()
-        return [replace(piece, make=partial(_evened, pa.schema(kinds), piece.make)) for piece in found]
-
-
-def _schemas(make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-    """Yield a row with each schema of a piece. What it leaves out is told by the run itself."""
-    texts: dict[bytes, None] = {}
-    with noting():
-        for table in make():
-            kinds = [one.with_type(pa.null()) if blocks.is_ours(one.type) else one for one in table.schema]
-            texts[pa.schema(kinds).serialize().to_pybytes()] = None
-    yield pa.table({"schema": [*texts]})
-
-
-def _evened(schema: Any, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
-    for table in make():
-        yield blocks.conform(table, blocks.union([schema, table.schema]))
 
 
 def same(table: Any, task: Task) -> Any:

@@ -45,11 +45,13 @@ class Dataset:
         """Return the dataset that an operator makes of this one."""
         return Dataset(node, self.name)
 
-    def _run(self, rows_max: int | None = None, left: threading.Event | None = None) -> Iterator[Block]:
+    def _run(
+        self, rows_max: int | None = None, left: threading.Event | None = None, *, is_held: bool = False
+    ) -> Iterator[Block]:
         """Run it, and yield its blocks in order. Another thread may set `left` to end it."""
         report = self._report = Report(self.name or "")
         try:
-            yield from fitting(blocks_of(self._node, Settings(report, left=left), rows_max))
+            yield from fitting(blocks_of(self._node, Settings(report, left=left), rows_max, is_held=is_held))
         finally:
             report.end()
 
@@ -345,7 +347,7 @@ class Dataset:
         Raises:
             ValueError: there are more than `limit`.
         """
-        rows = rows_of(self._run())
+        rows = rows_of(self._run(is_held=True))
         if limit is not None and len(rows) > limit:
             raise ValueError(f"the dataset has more than {limit} rows: take fewer with take()")
         return rows
@@ -399,7 +401,7 @@ class Dataset:
         Raises:
             ValueError: there are more than `limit`.
         """
-        found = blocks.unite([block.table() for block in self._run()])
+        found = blocks.unite([block.table() for block in self._run(is_held=True)])
         if limit is not None and len(found) > limit:
             raise ValueError(f"the dataset has {len(found):,} rows, more than limit={limit}")
         return blocks.to_batch(found, "pandas", writable=True)
@@ -440,7 +442,7 @@ class Dataset:
     @shortened
     def materialize(self) -> "MaterializedDataset":
         """Run it, and return the dataset of its blocks, which stay in the store as long as that exists."""
-        done = MaterializedDataset(Held(tuple(self._run())), self.name)
+        done = MaterializedDataset(Held(tuple(self._run(is_held=True))), self.name)
         done._report = self._report
         return done
 

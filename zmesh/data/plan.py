@@ -6,11 +6,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from zmesh.data.columns import Survey, in_order
+from zmesh.data.columns import in_order
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 from zmesh.data.engine.blocks import EACH, check_names
 from zmesh.data.engine.chain import Call, Step, is_class, skips
+from zmesh.data.engine.formats.survey import Survey
 from zmesh.data.engine.pieces import Block, Piece, Sizes
+from zmesh.data.engine.report import Warnings
 from zmesh.data.expressions import Expr, needed_by, where, with_columns
 from zmesh.options import actors, tasks
 
@@ -165,6 +167,8 @@ class Read:
         names: of its columns. A source may fill them in when it has found them.
         prune: called with an expression, returns a source that may leave out rows for which that is false.
         survey: finds the columns of all files before a run; None: all pieces have the same.
+        guess: returns pieces to try before a survey; see `Survey.guess`.
+        warnings: about its files.
     """
 
     name: str
@@ -176,6 +180,8 @@ class Read:
     names: Names = None
     prune: "Callable[[Expr], Read] | None" = None
     survey: Survey | None = None
+    guess: Callable[[Sizes], list[Piece] | None] | None = None
+    warnings: Warnings = field(default_factory=Warnings)
 
 
 @dataclass(frozen=True)
@@ -495,4 +501,6 @@ def lines(node: Node, depth: int = 0) -> list[str]:
         text = "union"
     else:
         text = node.name
+    if isinstance(node, Read) and node.survey is not None:
+        text += "".join(f"\n{'  ' * (depth + 2)}{line}" for line in node.survey.describe())
     return ["  " * depth + ("+- " if depth else "") + text, *(row for one in inputs for row in lines(one, depth + 1))]

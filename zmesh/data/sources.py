@@ -1,6 +1,7 @@
 """How datasets begin: `from_*` takes what is in memory, `read_*` reads files. Names and defaults are Ray's."""
 
 import builtins
+import codecs
 import copy
 import functools
 import itertools
@@ -17,8 +18,9 @@ from zmesh.data import columns
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
 from zmesh.data.engine import blocks, chain
-from zmesh.data.engine.formats import csv_files, files
+from zmesh.data.engine.formats import csv_survey, files, images, json_files
 from zmesh.data.engine.formats import paths as paths_
+from zmesh.data.engine.formats.survey import Survey
 from zmesh.data.engine.imports import memory, without_pandas
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resources_for
@@ -34,6 +36,17 @@ OPTIONS = (  # that readers of files take out, but for those that some of them n
 )
 
 Arguments = ParamSpec("Arguments")
+Listing = tuple[list[paths_.File], list[paths_.File], int]  # the arguments of a Survey
+PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_types"}
+
+
+class _Default(str):
+    """A default that can be told from the same value passed explicitly."""
+
+    __slots__ = ()
+
+
+_UTF8_OR_DETECTED = _Default("utf-8")
 
 
 def takes_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
@@ -300,7 +313,7 @@ def read_parquet(
     found = paths_.found(
         paths, _endings(file_extensions), filesystem, partitioning,
         include_paths=include_paths, ignore_missing=ignore_missing_paths, skips=chain.skips(on_error),
-        wanted=partition_filter,
+        wanted=partition_filter, is_parquet=True,
     )  # fmt: skip
     names = None if columns is None else tuple(names_of(columns))
     needed = names if filter is None else None  # the filter may name columns that are not asked for
@@ -345,23 +358,8 @@ def _reads(node: Read, options: Mapping[str, Any]) -> Dataset:
     return Dataset(Apply(node, step, resources_for(len, given), reads=()) if given else node)
 
 
-def _read_files(
-    name: str,
-    paths: Any,
-    endings: Sequence[str],
-    make: Callable[..., Any],
-    options: Any,
-    *,
-    may_narrow: bool = False,
-    look: Any = None,
-) -> Dataset:
-    """Read files of another kind.
-
-    Args:
-        make: files.pieces or files.line_pieces with its first arguments.
-        may_narrow: `make` takes `columns=`, the names of those that are needed.
-        look: as `make`, for the columns of files that may have unlike ones; see columns.Survey.
-    """
+def _listed(paths: Any, endings: Sequence[str], options: dict[str, Any], **defaults: Any) -> Listing:
+    """Take the options that choose files out of `options`. `defaults` apply unless `file_extensions` is given."""
     extensions = options.pop("file_extensions", None)
     found = paths_.found(
         paths,
@@ -372,17 +370,31 @@ def _read_files(
         ignore_missing=options.pop("ignore_missing_paths", False),
         skips=chain.skips(options.pop("on_error", "raise")),
         wanted=options.pop("partition_filter", None),
+        **(defaults if extensions is None else {}),
     )
-    wanted = options.pop("override_num_blocks", None) or 0
     ordered = paths_.in_random_order(found, options.pop("shuffle", None))
-    lenient = [replace(one, skips=True) for one in ordered] if look else []  # the run fails when it gets there
-    survey = look and columns.Survey(len(ordered), partial(look, lenient, wanted))
-    read = Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found], survey=survey)
+    return found, ordered, options.pop("override_num_blocks", None) or 0
 
-    def narrow(columns: Sequence[str]) -> Read:
-        return replace(read, pieces=partial(make, ordered, wanted, columns=columns), narrow=narrow)
 
-    return _reads(replace(read, narrow=narrow) if may_narrow else read, options)
+def _read_files(
+    name: str, paths: Any, endings: Sequence[str], make: Callable[..., Any], options: Any, **defaults: Any
+) -> Dataset:
+    """Read files that need no survey. `make` is files.pieces or files.line_pieces with its first arguments."""
+    found, ordered, wanted = _listed(paths, endings, options, **defaults)
+    return _reads(Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found]), options)
+
+
+def _surveyed(name: str, survey: Survey, columns: Sequence[str] = ()) -> Read:
+    """Return the source that reads at least these columns of surveyed files; by default all."""
+    return Read(
+        name,
+        partial(survey.pieces, columns=columns),
+        files=lambda: [one.path for one in survey.found],
+        narrow=partial(_surveyed, name, survey),
+        survey=survey,
+        guess=partial(survey.guess, columns=columns),
+        warnings=survey.warnings,
+    )
 
 
 def _taken(options: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -391,52 +403,87 @@ def _taken(options: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 @takes_parallelism
-def read_csv(paths: Any, **options: Any) -> Dataset:
-    """Read files of CSV with a header. In a directory these have a usual ending, or none.
+def read_csv(
+    paths: Any,
+    *,
+    delimiter: str | None = None,
+    encoding: str | None = None,
+    decimal: str | None = None,
+    skip_rows: int | None = None,
+    skip_empty_rows: bool | None = None,
+    column_types: Any = None,
+    **options: Any,
+) -> Dataset:
+    """Read CSV files that have a header, or those in directories.
 
-    A large file is read in parts, so a value with a line break needs `parse_options` with `newlines_in_values=True`.
-    `read_options`, `parse_options` and `convert_options` are those of pyarrow.csv. For values between semicolons say
-    `parse_options=pyarrow.csv.ParseOptions(delimiter=";")`; in files that end in .tsv they are between tabs. The second
-    column of a name gets `_1` behind it.
+    What is not given is detected for each file, and `explain()` shows it. All files get one schema, in which a column
+    is converted from text only if that loses none of its values.
+
+    Args:
+        paths: Files or directories.
+        delimiter: The character between values. By default a comma, semicolon, tab or `|`.
+        encoding: By default UTF-8, UTF-16 or UTF-32, else Windows-1252 with a warning.
+        decimal: The decimal mark, "." or ",". If it is given, thousands separators are accepted too.
+        skip_rows: The number of lines above the header.
+        skip_empty_rows: Whether to drop rows that have only delimiters.
+        column_types: {column: a pyarrow type, its name, or str, int, float or bool}, or a `pyarrow.Schema`.
+        options: `read_options`, `parse_options` and `convert_options` of `pyarrow.csv`, and see `read_parquet`.
+
+    Raises:
+        FileNotFoundError: A path does not exist.
+        ValueError: An option is invalid.
     """
-    own = _taken(options, "read_options", "parse_options", "convert_options")
-    reading = own.get("read_options")
-    is_whole = getattr(own.get("parse_options"), "newlines_in_values", False) or (
-        reading is not None
-        and (reading.skip_rows or reading.skip_rows_after_names or not files.has_plain_lines(reading.encoding))
+    for name in PANDAS_NAMES.keys() & options.keys():
+        raise TypeError(f"read_csv has no option {name!r}: did you mean {PANDAS_NAMES[name]!r}?")
+    own = csv_survey.options_of(
+        delimiter=delimiter,
+        encoding=encoding,
+        decimal=decimal,
+        skip_rows=skip_rows,
+        skip_empty_rows=skip_empty_rows,
+        column_types=column_types,
+        **_taken(options, "read_options", "parse_options", "convert_options"),
     )
-    cut = files.pieces if is_whole else files.line_pieces
-
-    def make(*how: Any, columns: Sequence[str] = ()) -> list[Piece]:
-        return cut(partial(csv_files.read, own, columns), "csv", *how)
-
-    endings = ("", ".csv", ".tsv", ".txt", ".gz", ".bz2", ".zst")
-    look = partial(files.pieces, partial(csv_files.header, own), "csv")
-    return _read_files("read_csv", paths, endings, make, options, may_narrow=True, look=look)
+    sift = partial(csv_survey.without_notes, own)
+    listing = _listed(paths, ("", ".csv", ".tsv", ".txt"), options, sift=sift, is_text=True)
+    return _reads(_surveyed("read_csv", csv_survey.CsvSurvey(own, *listing)), options)
 
 
 @takes_parallelism
-def read_json(paths: Any, *, lines: bool = False, **options: Any) -> Dataset:
-    """Read files with an object of JSON in each line, or with one list of objects.
+def read_json(paths: Any, *, lines: bool = False, encoding: str | None = None, **options: Any) -> Dataset:
+    """Read files with a JSON object in each line, or with an array of objects.
 
-    With `lines` each line is an object, so that a large file may be read in parts, and texts that look like times stay
-    texts. `read_options` and `parse_options` are those of pyarrow.json. Before the first run all is read once to find
-    the keys, unless `parse_options` has an `explicit_schema`.
+    Before the first run all files are read once to find one schema, unless `parse_options` has an `explicit_schema`.
+
+    Args:
+        paths: Files or directories.
+        lines: Keep strings that look like times as strings. Either form of file is recognized without it.
+        encoding: See `read_csv`.
+        options: `parse_options` of `pyarrow.json`, and see `read_parquet`.
     """
-    own = _taken(options, "read_options", "parse_options")
-    read = partial(files.json_, own, lines)
-    make = partial(files.line_pieces, read, "json") if lines else partial(files.pieces, read, "json")
-    look = make if getattr(own.get("parse_options"), "explicit_schema", None) is None else None
-    endings = (".json", ".jsonl", ".ndjson", ".gz", ".bz2", ".zst")
-    return _read_files("read_json", paths, endings, make, options, look=look)
+    parsing = _taken(options, "read_options", "parse_options").get("parse_options")
+    own = json_files.Options(lines, _checked_encoding(encoding), parsing)
+    endings = (".json", ".jsonl", ".ndjson")
+    if getattr(parsing, "explicit_schema", None) is not None:
+        read, cut = partial(json_files.read_with_schema, own), partial(json_files.cut, own)
+        make = partial(files.line_pieces, read, "json", cut)
+        return _read_files("read_json", paths, endings, make, options, is_text=True)
+    survey = json_files.JsonSurvey(own, *_listed(paths, endings, options, is_text=True))
+    return _reads(_surveyed("read_json", survey), options)
 
 
 @takes_parallelism
-def read_text(paths: Any, *, encoding: str = "utf-8", drop_empty_lines: bool = True, **options: Any) -> Dataset:
-    """Read the lines of files, in the column `text`."""
-    read = partial(files.text_, encoding, drop_empty_lines)
-    cut = files.line_pieces if files.has_plain_lines(encoding) else files.pieces
-    return _read_files("read_text", paths, (), partial(cut, read, "text"), options)
+def read_text(
+    paths: Any, *, encoding: str | None = _UTF8_OR_DETECTED, drop_empty_lines: bool = True, **options: Any
+) -> Dataset:
+    """Read the lines of files, in the column `text`. An `encoding` that is not given is detected; see `read_csv`."""
+    encoding = None if encoding is _UTF8_OR_DETECTED else encoding
+    read, cut = partial(files.text_, _checked_encoding(encoding), drop_empty_lines), partial(files.cut_text, encoding)
+    return _read_files("read_text", paths, (), partial(files.line_pieces, read, "text", cut), options)
+
+
+def _checked_encoding(encoding: str | None) -> str | None:
+    return encoding and codecs.lookup(encoding).name
 
 
 @takes_parallelism
@@ -446,16 +493,29 @@ def read_binary_files(paths: Any, **options: Any) -> Dataset:
 
 
 @takes_parallelism
-def read_images(paths: Any, *, size: tuple[int, int] | None = None, mode: str | None = None, **options: Any) -> Dataset:
+def read_images(
+    paths: Any,
+    *,
+    size: tuple[int, int] | None = None,
+    mode: str | None = None,
+    exif_transpose: bool | None = None,
+    **options: Any,
+) -> Dataset:
     """Read images, in the column `image`: arrays of bytes, (height, width, channels).
 
     Args:
         size: (height, width) to which each is scaled; None: as it is.
-        mode: as "RGB" or "L", to which each is converted; None: as it is.
+        mode: as "RGB" or "L", to which each is converted; None: as it is. 16-bit gray is scaled to 8 bits.
+        exif_transpose: Whether to turn photos upright as their EXIF orientation says. By default they are read as
+            stored, with a warning.
     """
     endings = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".gif", ".webp")
     return _read_files(
-        "read_images", paths, endings, partial(files.pieces, partial(files.image, size, mode), "image"), options
+        "read_images",
+        paths,
+        endings,
+        partial(files.pieces, partial(images.read, size, mode, exif_transpose), "image"),
+        options,
     )
 
 

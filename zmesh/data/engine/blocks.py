@@ -21,6 +21,7 @@ from zmesh.exceptions import SchemaError
 FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
 CHUNKS_MAX = 16  # of a column: each costs some 20 us when a block is pickled
 ROW_TEXT_MAX = 200  # characters of a row in an error
+EXACT_MAX = 2**53  # a float holds every integer up to this
 EACH = 0  # as the size of batches: each table is one
 SCALARS = (bool, int, float, str, bytes, np.generic)  # those of unlike types are a mistake, and no column of objects
 USUAL = {pa.large_string(): pa.string(), pa.string_view(): pa.string(), pa.large_binary(): pa.binary()}
@@ -170,8 +171,13 @@ def column(values: Any, name: str, giver: str) -> Any:
         if len(kinds) > 1 and all(issubclass(kind, SCALARS) for kind in kinds):
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{giver}: the column {name!r} cannot hold {names}: {error}") from None
-        cells = [None if value is None else cloudpickle.dumps(value) for value in values]
-        return pa.ExtensionArray.from_storage(Objects(), pa.array(cells, pa.binary()))
+        return objects(values)
+
+
+def objects(values: Iterable[Any]) -> Any:
+    """Return a column of Python objects."""
+    cells = [None if value is None else cloudpickle.dumps(value) for value in values]
+    return pa.ExtensionArray.from_storage(Objects(), pa.array(cells, pa.binary()))
 
 
 def _nanoseconds(value: Any) -> int:
@@ -292,6 +298,8 @@ def to_numpy(chunks: Any) -> Any:
         return cells
     if pa.types.is_struct(kind) and any(pa.types.is_integer(one.type) and one.null_count for one in chunks.flatten()):
         return np.fromiter(chunks.to_pylist(), object, len(chunks))  # Arrow would make floats of all
+    if _would_round(chunks):
+        return np.fromiter(chunks.to_pylist(), object, len(chunks))
     values = without_pandas.to_numpy(_one(chunks))
     if values.dtype == object and _is_nested(kind):
         for place, cell in enumerate(values):
@@ -299,6 +307,18 @@ def to_numpy(chunks: Any) -> Any:
             if whole is not cell:
                 values[place] = whole.view(NestedList)
     return values
+
+
+def _would_round(chunks: Any) -> bool:
+    """Return whether nulls would turn integers into floats that cannot hold them, also within lists and structs."""
+    kind = chunks.type
+    if _is_list(kind):
+        return any(_would_round(pa.chunked_array([chunk.flatten()])) for chunk in chunks.chunks)
+    if pa.types.is_struct(kind):
+        return any(map(_would_round, chunks.flatten()))
+    if not (pa.types.is_integer(kind) and kind.bit_width == 64 and chunks.null_count):
+        return False
+    return any((np.abs(without_pandas.to_numpy(chunk)) >= EXACT_MAX).any() for chunk in chunks.chunks if len(chunk))
 
 
 def _is_nested(kind: Any) -> bool:
@@ -460,7 +480,7 @@ def wider(name: str, one: Any, other: Any, places: tuple[str, str] = ("", "")) -
             here, there = f"one block of {here}", "another"
         raise SchemaError(
             f"the column {name!r} is {one} in {here} and {other} in {there}: convert it in a map, or say its type "
-            "where it is read: mode= for images, for CSV convert_options=pyarrow.csv.ConvertOptions(column_types={...})"
+            "where it is read: mode= for images, column_types= for CSV"
         ) from None
     return merged.field(name).type
 
@@ -474,8 +494,9 @@ def conform(table: Any, schema: Any) -> Any:
     if table.schema.equals(schema):
         return bare(table)
     columns = []
+    present = {*table.column_names}
     for field in schema:
-        if field.name not in table.column_names:
+        if field.name not in present:
             columns.append(_nulls(len(table), field.type))
         elif is_ours(field.type) and table[field.name].type != field.type:
             columns.append(_widened(table[field.name], field.type))
@@ -517,13 +538,13 @@ def _widened(chunks: Any, kind: Any) -> Any:
 
 def unlike(names: Iterable[str]) -> list[str]:
     """Return names of columns. One that was there before gets `_1`, the next `_2`."""
-    found: dict[str, None] = {}
+    found: dict[str, int] = {}  # {name: the last number that was tried for it}
     for name in names:
-        number, free = 0, name
+        free = name
         while free in found:
-            number += 1
-            free = f"{name}_{number}"
-        found[free] = None
+            found[name] += 1
+            free = f"{name}_{found[name]}"
+        found[free] = 0
     return list(found)
 
 
@@ -540,8 +561,7 @@ def check_names(there: Sequence[str], names: Iterable[str], source: str = "") ->
             hint = f"; did you mean {near[0]!r}?" if near else ""
             for mark in ";\t|" if len(there) == 1 else "":
                 if name in there[0].split(mark):
-                    options = f"parse_options=pyarrow.csv.ParseOptions(delimiter={mark!r})"
-                    hint = f"; if that is CSV, say read_csv(..., {options})"
+                    hint = f"; if that is CSV, say read_csv(..., delimiter={mark!r})"
             lacks, has = (f"{source} has", "it has") if source else ("there is", "there are")
             raise KeyError(f"{lacks} no column {name!r}: {has} {', '.join(map(repr, there))}{hint}")
 

@@ -31,6 +31,7 @@ SHARE_MAX = 1 << 20  # rows
 MADE_ROWS_MAX = 1 << 15  # so many dicts of a function are held at most before they become a table
 ASYNC_MAX = 16  # calls of an `async def` function that run at once
 TOLD_MAX = 1000  # files and rows that a task leaves out: more are not listed
+WARNINGS_MAX = 5  # of one topic, for each source
 TEXT_MAX = 500  # characters of their errors
 
 _here = threading.local()
@@ -76,13 +77,14 @@ class Made:
         blocks: in their order. The one without a ref is the first result.
         rest: the row of the piece from which another task must go on; None if it is done.
         seconds: that the task took.
-        left_out: files and rows; see `noting`.
+        left_out, warnings: see `Notes`.
     """
 
     blocks: Sequence[Block]
     rest: int | None
     seconds: float
     left_out: Sequence[tuple[int | None, dict[str, Any]]] = ()
+    warnings: Sequence[tuple[str, str]] = ()
 
 
 @dataclass(frozen=True)
@@ -434,14 +436,14 @@ def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, rows_max: int
     source = _Source(tables, steps, task, rows_max)
     made: list[Block] = []
     last = None
-    with noting() as errors:
+    with noting() as notes:
         for table in _blocks(source, steps, task, rows_max):
             if last is not None:
                 made.append(_kept(last))
             last = blocks.compact(table)
     assert last is not None
     made.append(_kept(last) if keeps else Block(None, len(last), memory.size_of(last), last.schema))
-    return None if keeps else last, Made(made, source.rest, time.perf_counter() - began, errors)
+    return None if keeps else last, Made(made, source.rest, time.perf_counter() - began, notes.left_out, notes.warnings)
 
 
 def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | None) -> Iterator[Any]:
@@ -487,29 +489,31 @@ def _kept(table: Any) -> Block:
 
 
 @dataclass
-class _Notes:
+class Notes:
     """What this thread notes while it makes a block.
 
     Attributes:
         left_out: (row of the piece, its error) each; see `noting`.
+        warnings: (topic, message) each.
         files: (row of the piece with which it begins, path, number of that row in the file) each.
         rows: that were read.
     """
 
     left_out: list[tuple[int | None, dict[str, Any]]] = field(default_factory=list)
+    warnings: list[tuple[str, str]] = field(default_factory=list)
     files: list[tuple[int, str, int | None]] = field(default_factory=list)
     rows: int = 0
 
 
 @contextmanager
-def noting() -> Iterator[list[tuple[int | None, dict[str, Any]]]]:
+def noting() -> Iterator[Notes]:
     """Collect what this thread leaves out, as `on_error="skip"` asks for: {"file", "row", "text"} of each.
 
     Before each is the row of the piece, as several may have the same error, and their place in the file is not known.
     """
-    before, _here.notes = getattr(_here, "notes", None), _Notes()
+    before, _here.notes = getattr(_here, "notes", None), Notes()
     try:
-        yield _here.notes.left_out
+        yield _here.notes
     finally:
         _here.notes = before
 
@@ -524,6 +528,13 @@ def leave_out(
         if shown is not None:
             text += f" at {shown}"
         found.append((row_of_piece, {"file": where, "row": row, "text": text}))
+
+
+def warn(topic: str, message: str) -> None:
+    """Have the program log a warning about a file. It logs each message once, and only the first few of a topic."""
+    found = _here.notes.warnings
+    if (topic, message) not in found and sum(one == topic for one, _ in found) <= WARNINGS_MAX:
+        found.append((topic, message))
 
 
 def of_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[Any]:

@@ -147,7 +147,7 @@ def rows_of(blocks: Iterable[Block]) -> list[dict[str, Any]]:
         schemas += [block.schema] if block.rows else []
     for name in widened(schemas):
         for row in rows:
-            if row.get(name) is not None:
+            if row.get(name) is not None and float(row[name]) == row[name]:  # a larger integer would be rounded
                 row[name] = float(row[name])
     return rows
 

@@ -5,10 +5,12 @@ import shutil
 import sys
 import time
 import unicodedata
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from zmesh.data.engine.chain import TOLD_MAX
+from zmesh.data.engine.chain import TOLD_MAX, WARNINGS_MAX, noting
 from zmesh.util.metrics import Gauge
 
 LIVE_S = 1.0  # a run that takes longer is seen; so often the line and the dashboard get new numbers
@@ -17,6 +19,28 @@ SEEN_MAX = 100  # operators of a program on the dashboard, as a process has room
 _log = logging.getLogger("zmesh.data")
 _tasks = Gauge("zmesh_data_tasks", "Tasks of an operator of datasets.", tag_keys=("operator", "state"))
 _seen: dict[str, None] = {}  # {operator: None}
+
+
+class Warnings:
+    """The warnings about one source. Each is logged once, however often the source is read."""
+
+    def __init__(self) -> None:
+        self._logged: dict[str, set[str]] = {}  # {topic: messages}
+
+    def log(self, topic: str, message: str) -> None:
+        """Log a warning, unless it was logged before or its topic has had enough."""
+        logged = self._logged.setdefault(topic, set())
+        if message not in logged and len(logged) < WARNINGS_MAX:
+            logged.add(message)
+            _log.warning("%s%s", message, " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX))
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Log what readers warn of in this thread."""
+        with noting() as notes:
+            yield
+        for topic, message in notes.warnings:
+            self.log(topic, message)
 
 
 @dataclass(slots=True)

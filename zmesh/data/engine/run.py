@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from dataclasses import dataclass, replace
@@ -15,14 +16,15 @@ from typing import Any
 
 from zmesh import api, cluster
 from zmesh.actor import kill
-from zmesh.data.columns import Survey, same
+from zmesh.data.columns import same
 from zmesh.data.context import DataContext
 from zmesh.data.engine import blocks
 from zmesh.data.engine import chain as chains
 from zmesh.data.engine.flow import Flow, Stage, Start
+from zmesh.data.engine.formats.survey import Survey, results_of
 from zmesh.data.engine.imports import memory
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
-from zmesh.data.engine.report import LIVE_S, Report
+from zmesh.data.engine.report import LIVE_S, Report, Warnings
 from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse, task_cpus
 from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, StoreFullError, TaskError, WorkerDiedError
 from zmesh.remote_function import remote
@@ -133,33 +135,60 @@ def _resources(program: str, second: int) -> dict[str, float]:
 
 
 def blocks_of(
-    node: Node, settings: Settings, rows_max: int | None = None, *, may_be_few: bool = False
+    node: Node, settings: Settings, rows_max: int | None = None, *, may_be_few: bool = False, is_held: bool = False
 ) -> Iterator[Block]:
     """Run a plan, and yield its blocks in their order. Closing the iterator ends all tasks of the run.
 
     Args:
         rows_max: so many rows are enough; more may come.
         may_be_few: little data may come in one block, though several could be worked on at once.
+        is_held: the caller keeps all blocks, and uses none before the last is there.
     """
     settings.task_cpus = max(settings.task_cpus, task_cpus(node))
     if isinstance(node, Held):
         yield from node.blocks
     elif isinstance(node, Union):
         for one in node.inputs:
-            yield from blocks_of(one, settings, rows_max)
+            yield from blocks_of(one, settings, rows_max, is_held=is_held)
     elif isinstance(node, Limit):
         yield from _limited(node, settings)
     else:
         source, line = fuse(node, settings.cpus)
         settings.modules = max(settings.modules, _needed(source, line), key=len)
-        pieces = pieces_of(source, settings, _sizes(line, settings, may_be_few))
+        sizes = _sizes(line, settings, may_be_few)
+        steps = [step for chain in line for step in chain.steps]
+        is_held = is_held or may_be_few or any(step.reduces for step in steps)
+        if isinstance(source, Read) and is_held and rows_max is None and not any(step.is_users for step in steps):
+            guessed = _guessed(source, line, settings, sizes)
+            if guessed is not None:
+                while guessed:
+                    yield guessed.popleft()
+                return
+        pieces = pieces_of(source, settings, sizes)
         if not any(one.steps for one in line):
             for piece in pieces:  # what is a block already needs no task
                 if piece.make is not as_they_are or len(piece.blocks) != 1:
                     pieces = itertools.chain([piece], pieces)
                     break
                 yield piece.blocks[0]
-        yield from _Run(pieces, line, settings, rows_max, source.name if isinstance(source, Read) else "").blocks()
+        yield from _Run(pieces, line, settings, rows_max, source if isinstance(source, Read) else None).blocks()
+
+
+def _guessed(source: Read, line: list[Chain], settings: Settings, sizes: Sizes) -> deque[Block] | None:
+    """Run a line with the schema of the first rows, which spares the survey. Return None if that was not enough.
+
+    Nothing may show of a run that is given up, so the line has no function of the user, and its blocks are held back.
+    """
+    pieces = source.guess(sizes) if source.guess else None
+    if pieces is None:
+        return None
+    report = settings.report
+    before = [*report.counts], {**report.left_out}
+    try:
+        return deque(_Run(iter(pieces), line, settings, None, source, may_skip=False).blocks())
+    except (TaskError, ValueError, TypeError, KeyError):  # if the error is a real one, the next run has it too
+        report.counts, report.left_out = before
+        return None
 
 
 def _needed(source: Node, line: list[Chain]) -> tuple[str, ...]:
@@ -200,7 +229,9 @@ def _sizes(line: list[Chain], settings: Settings, may_be_few: bool) -> Sizes:
 def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
     """Yield what the first tasks of a line of steps work on."""
     if isinstance(node, Read):
-        yield from node.pieces(sizes) if node.survey is None else _surveyed(node, node.survey, settings, sizes)
+        if node.survey is not None:
+            _survey(node, node.survey, settings, sizes)
+        yield from node.pieces(sizes)
     elif isinstance(node, Exchange):
         inputs = [blocks_of(one, settings, may_be_few=node.needs_rows) for one in node.inputs]
         yield from node.function(*inputs, settings)
@@ -208,14 +239,17 @@ def pieces_of(node: Node, settings: Settings, sizes: Sizes) -> Iterator[Piece]:
         yield from map(Piece.of, blocks_of(node, settings))
 
 
-def _surveyed(node: Read, survey: Survey, settings: Settings, sizes: Sizes) -> list[Piece]:
-    """Return the pieces of a source, each with the columns of all. Tasks look for those before the first run."""
-    pieces = list(node.pieces(sizes))
-    if survey.schemas is None and max(len(pieces), survey.files) > 1:
-        line = [Chain((chains.Step(f"{node.name}: columns", same),), Resources())]
-        found = _Run(iter(survey.looks(sizes)), line, settings, None, node.name).blocks()
-        survey.hear(block.table() for block in found)
-    return survey.evened(pieces)
+def _survey(node: Read, survey: Survey, settings: Settings, sizes: Sizes) -> None:
+    """Complete the survey of a source, unless an earlier run has."""
+    line = [Chain((chains.Step(f"{node.name}: columns", same),), Resources())]
+    while looks := survey.looks(sizes):
+        if survey.is_small:
+            with node.warnings.collecting():
+                tables = [table for piece in looks for table in piece.make()]
+        else:
+            run = _Run(iter(looks), line, settings, None, node, may_skip=False, keeps_order=True)
+            tables = [block.table() for block in run.blocks()]
+        survey.hear(results_of(tables))
 
 
 def _limited(node: Limit, settings: Settings) -> Iterator[Block]:
@@ -361,12 +395,27 @@ class _Actors:
 
 
 class _Run:
-    """A line of chains at work. `source` names where pieces are from that do not say it."""
+    """A line of chains at work.
+
+    Args:
+        source: Where the pieces are from, if that is a source.
+        may_skip: `max_errored_blocks` applies.
+        keeps_order: Blocks come in order, whatever the settings say.
+    """
 
     def __init__(
-        self, pieces: Iterator[Piece], line: list[Chain], settings: Settings, rows_max: int | None, source: str
+        self,
+        pieces: Iterator[Piece],
+        line: list[Chain],
+        settings: Settings,
+        rows_max: int | None,
+        source: Read | None,
+        *,
+        may_skip: bool = True,
+        keeps_order: bool = False,
     ) -> None:
-        self._pieces, self._settings, self._source = pieces, settings, source
+        self._pieces, self._settings, self._source = pieces, settings, source.name if source else ""
+        self._warnings, self._may_skip = source.warnings if source else Warnings(), may_skip
         caps = [None] * (len(line) - 1) + [rows_max]  # only what the last chain makes counts
         self._workers = [
             (_Actors if chain.resources.pool else _Tasks)(chain, settings, cap)
@@ -375,7 +424,7 @@ class _Run:
         self._flow = Flow(
             [Stage(worker.slots, chain.least_rows) for worker, chain in zip(self._workers, line, strict=True)],
             settings.budget_bytes,
-            keeps_order=settings.keeps_order,
+            keeps_order=keeps_order or settings.keeps_order,
             window=None if rows_max is None else 1,
         )
         self._is_short = rows_max is not None  # what is there may be all that is wanted
@@ -461,7 +510,7 @@ class _Run:
                         name, where = self._counts[start.stage].name, self._file_of(start)
                         error.add_note(f"zmesh.data: it ran {name}{where and f' for {where}'}")
                     raise
-                if self._settings.errors_left == 0:
+                if self._settings.errors_left == 0 or not self._may_skip:
                     raise
                 self._settings.errors_left -= 1
                 told = {"file": self._file_of(start), "row": None, "text": str(error)}
@@ -470,6 +519,8 @@ class _Run:
             del self._calls[ref]
             self._workers[start.stage].done(ref)
             self._counts[start.stage].add(made)
+            for topic, message in made.warnings:
+                self._warnings.log(topic, message)
             for row, one in made.left_out:
                 self._settings.report.left_out[id(self), start.stage, start.number, row, *one.values()] = one
             used = [part for item in start.items for part in ((item,) if isinstance(item, Block) else item.blocks)]

@@ -1,208 +1,337 @@
-"""Reads CSV: a file, or some lines of one."""
+"""Reads a range of a CSV file. Arrow splits it into strings, which are then profiled or converted."""
 
-import contextlib
 import copy
+import itertools
 import re
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks
-from zmesh.data.engine.chain import leave_out
-from zmesh.data.engine.formats.files import has_plain_lines, lines_of
+from zmesh.data.engine.chain import leave_out, warn
+from zmesh.data.engine.formats import csv_dialect, csv_quotes, csv_types, files, streams
+from zmesh.data.engine.formats.csv_dialect import BLANKS, Dialect, Options
+from zmesh.data.engine.formats.csv_types import Converter, Profile
+from zmesh.data.engine.formats.files import Span
 from zmesh.data.engine.formats.paths import File
+from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc
-from zmesh.exceptions import ConfigError, SchemaError
+from zmesh.exceptions import ConfigError
 
-FIRST_BYTES = 1 << 18  # of a file that is read in parts: its columns, and their types, hold for all of them
+_TOTAL = re.compile(r"(grand )?totals?:?|sum:?|summe:?|gesamt\w*:?", re.IGNORECASE)
 
 
-def read(
-    options: dict[str, Any], columns: Sequence[str], file: File, start: int = 0, end: int | None = None
-) -> Iterator[Any]:
-    """Read CSV.
+class _Rows:
+    """The rows in a range of a file, as tables of strings.
 
-    Args:
-        options: read_options, parse_options and convert_options of pyarrow.csv.
-        columns: others may be left out; none: all are needed.
+    Attributes:
+        row_starts: Offsets at which a row is known to begin.
+        spans_lines: Not every line begins a row.
+        is_cut_in_quotes: The range ends inside a quoted value, so the next range does not begin with a row.
     """
-    from pyarrow import csv as arrow_csv
 
-    text = lines_of(file, start, end)
-    if not text.strip():
-        return
-    parsing = _parsing(options, file)
-    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
-    if end is not None and end < file.size and _ends_in_quotes(text, parsing):
-        raise ConfigError(
-            "a value holds an end of line: parse_options needs newlines_in_values=True, or quote_char=False if a quote "
-            "is never closed"
+    def __init__(self, options: Options, file: File, dialect: Dialect, span: Span, *, ends_row: bool) -> None:
+        self._options, self._file, self._dialect, self._span = options, file, dialect, span
+        self._ends_row = ends_row or span.end is None or span.end >= file.size
+        self._is_first = span.start <= dialect.data_start
+        self._offset, self._line, self._text = 0, dialect.data_line, b""  # of the current chunk
+        self._numbers: list[int] | None = None
+        self._kept: Any = None
+        self.row_starts: list[int] = []
+        self.spans_lines = self.is_cut_in_quotes = False
+
+    def tables(self, names: Sequence[str], size: int | None = None) -> Iterator[Any]:
+        """Yield a table with these columns for each chunk."""
+        storage = self._dialect.storage
+        for checked in self._checked(size):
+            self._text, self._numbers = streams.to_utf8(checked.text, self._file, storage), None
+            if self._text:
+                yield self._table(names)
+        if self._span.end is None or self._span.end >= self._file.size:
+            self._check_last_row()
+
+    def _check_last_row(self) -> None:
+        """Warn of a row of totals, which would be counted twice."""
+        delimiter = self._dialect.delimiter
+        lines = self._text[-4096:].decode(errors="replace").splitlines()
+        last = next((line for line in reversed(lines) if line.strip(BLANKS + delimiter)), "")
+        cells = [cell.strip(' "') for cell in last.split(delimiter)]
+        if "" in cells and _TOTAL.fullmatch(next(filter(None, cells), "")):
+            warn("totals", f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
+                 f"use filter to drop it: {blocks.shown(last)}")  # fmt: skip
+
+    def _checked(self, size: int | None) -> Iterator[csv_quotes.Checked]:
+        dialect, parsing = self._dialect, self._options.parsing
+        chunks = streams.chunks(self._file, dialect.storage, dialect.data_start, *self._span, size)
+        quote = (parsing.quote_char or "").encode()
+        pending: list[bytes] = []
+        done = b""
+        for offset, data in itertools.chain(chunks, [(0, b"")]):
+            if not data and not (pending and self._ends_row):
+                self.is_cut_in_quotes = bool(pending)
+                return
+            self._line += done.count(dialect.storage.newline) if self._is_first else 0
+            self._offset, done = self._offset if pending else offset, b""
+            pending.append(data)
+            is_last = not data or (len(pending) > 1 and sum(map(len, pending)) > streams.LINE_BYTES_MAX)
+            if len(pending) > 1 and not is_last and quote not in data:
+                continue
+            text = b"".join(pending)
+            checked = csv_quotes.check(text, dialect, parsing, is_last=is_last)
+            self.spans_lines |= checked.spans_lines
+            self._report_quotes(checked, text)
+            if checked.used:
+                self.row_starts.append(self._offset)
+                yield checked
+            pending = [text[checked.used :]] if checked.used < len(text) else []
+            self._offset, done = self._offset + checked.used, checked.text
+
+    def _report_quotes(self, checked: csv_quotes.Checked, text: bytes) -> None:
+        newline = self._dialect.storage.newline
+        line = position = 0
+        for start in checked.unclosed:
+            line, position = line + text.count(newline, position, start), start
+            shown = text[start : start + 60].splitlines()[0].decode(errors="replace")
+            advice = "close it, or pass parse_options=pyarrow.csv.ParseOptions(quote_char=False)"
+            self.reject(line, f"the quote that opens {shown!r} is not closed", advice)
+        for start in checked.suspicious[:1]:
+            shown = text[start : start + 60].decode(errors="replace")
+            warn("quote", f"{self._file.path}: the quoted value {shown!r} near byte {self._offset + start:,} holds "
+                 "lines that look like rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) if the "
+                 "quote is a stray one, or newlines_in_values=True if not")  # fmt: skip
+
+    def reject(self, line: int, problem: str, advice: str) -> None:
+        """Leave out the row at a line of the current chunk, or raise an error that says where it is."""
+        if self._file.skips:
+            if self._is_first:
+                leave_out(self._file.path, self._line + line, ValueError(problem))
+            else:
+                leave_out(self._file.path, None, ValueError(f"{problem}, {line} lines after byte {self._offset:,}"))
+            return
+        first = self._line if self._is_first else streams.line_at(self._file, self._dialect.storage, self._offset)
+        where = f"{self._file.path}, line {first + line}"
+        raise pa.ArrowInvalid(f"{where}: {problem}; {advice}; on_error='skip' leaves such rows out")
+
+    def line_of(self, row: int) -> int:
+        """Return the line in the current chunk of a row of its table."""
+        if self._numbers is None:
+            lines = [line.decode() for line in self._text.splitlines(keepends=True)]
+            found = csv_dialect.records(lines, self._dialect.delimiter, self._options.parsing.quote_char)
+            self._numbers = [
+                one.start for one in found if len(one.fields) == self._dialect.width and one.fields != [""]
+            ]
+        row = row if self._kept is None else int(self._kept[row])
+        return self._numbers[row] if row < len(self._numbers) else row
+
+    def _table(self, names: Sequence[str]) -> Any:
+        dialect = self._dialect
+        every = blocks.unlike([*dialect.names, *[""] * dialect.has_trailing_delimiter])
+        table = self._parse(every, [*(names or every[:1]), *every[len(dialect.names) :]], reports=True)
+        is_dropped = np.zeros(len(table), bool)
+        if dialect.width > 1 and self._options.skip_empty_rows is not False and _blank_rows(table).any():
+            is_empty = _blank_rows(table if table.num_columns == len(every) else self._parse(every, every))
+            if self._options.skip_empty_rows or not dialect.quotes_text:
+                is_dropped = is_empty
+            if self._options.skip_empty_rows is None and is_empty.any():
+                done = (
+                    "kept; pass skip_empty_rows=True to drop"
+                    if dialect.quotes_text
+                    else "skipped; pass skip_empty_rows=False to keep"
+                )
+                warn("empty rows", f"{self._file.path}: empty rows were {done} them")
+        self._kept = None
+        if dialect.has_trailing_delimiter:
+            for row in np.flatnonzero(~_blank_rows(table.select([every[-1]]))).tolist():
+                self.reject(self.line_of(row), "the row has more values than the header", "add the missing name")
+                is_dropped[row] = True
+        if is_dropped.any():
+            self._kept = np.flatnonzero(~is_dropped)
+            table = table.filter(without_pandas.array(~is_dropped))
+        return table.select(names)
+
+    def _parse(self, every: Sequence[str], names: Sequence[str], *, reports: bool = False) -> Any:
+        from pyarrow import csv
+
+        options, dialect = self._options, self._dialect
+        invalid: list[Any] = []
+
+        def handle(row: Any) -> str:
+            if reports and row.text.strip(BLANKS + dialect.delimiter):
+                invalid.append(row)
+            return "skip" if self._file.skips or options.parsing.invalid_row_handler or not invalid else "error"
+
+        parsing = copy.copy(options.parsing)
+        parsing.delimiter, parsing.invalid_row_handler, parsing.newlines_in_values = dialect.delimiter, handle, False
+        given = options.converting
+        converting = csv.ConvertOptions(
+            check_utf8=False,
+            column_types=dict.fromkeys(names, pa.string()),
+            include_columns=list(names),
+            strings_can_be_null=given.strings_can_be_null or dialect.quotes_text,
+            quoted_strings_can_be_null=given.strings_can_be_null and given.quoted_strings_can_be_null,
+            null_values=given.null_values if given.strings_can_be_null else [""],
         )
-    reading.use_threads = False
-    converting = copy.copy(options.get("convert_options") or arrow_csv.ConvertOptions())
-    head = lines_of(file, 0, FIRST_BYTES) if _is_part(file, start, end) else b""
-    first = _first_types(head, reading, parsing, converting) if head else pa.schema([])
-    texts = {one.name: one.type for one in first if one.type == pa.string() and first.names.count(one.name) == 1}
-    converting.column_types = texts | converting.column_types  # else "007" would be a number in some parts
-    at_first = copy.copy(reading)
-    if start:
-        reading.column_names, reading.autogenerate_column_names = first.names, False
-    kinds = dict(zip(blocks.unlike(first.names), first.types, strict=True))
-
-    def parsed(text: bytes, converting: Any = converting) -> Any:
-        table = _table(text, start, reading, parsing, converting)
-        late = [one.name for one in table.schema if kinds.get(one.name) == pa.null() and one.type != pa.null()]
-        if late:
-            written = partial(_as_written, late, parsing, converting)
-            marks = written(head, 0, at_first)
-            table = _with_texts(table, late, partial(written, text, start, reading), marks)
-        table = table.rename_columns(blocks.unlike(table.column_names))
-        places = f"the first rows of {file.path}", "later ones"
-        for one in table.schema:  # a SchemaError if the types do not fit
-            blocks.wider(one.name, kinds.get(one.name, one.type), one.type, places)
+        reading = csv.ReadOptions(use_threads=False, block_size=len(self._text) + 1, column_names=list(every))
+        try:
+            table = csv.read_csv(pa.BufferReader(self._text), reading, parsing, converting)
+        finally:
+            self._report_invalid(invalid)
+        if dialect.is_padded:
+            table = pa.table([pc.ascii_trim(one, " ") for one in table.columns], table.column_names)
         return table
 
-    table = None
-    if file.skips:
-        parsing = copy.copy(parsing)
-        parsing.invalid_row_handler = partial(_left_out, file, start)
-        try:
-            table = parsed(text)
-        except (pa.ArrowInvalid, SchemaError):
-            if parsing.newlines_in_values or reading.skip_rows or not has_plain_lines(reading.encoding):
-                raise
-            parsing.invalid_row_handler = lambda row: "skip"  # these were noted
-            text = _without_bad_lines(text, parsed, reading, file, start)
-            if not text.strip():
-                return
-    elif columns and not (converting.include_columns or converting.include_missing_columns):
-        fewer = copy.copy(converting)
-        fewer.include_columns = list(columns)
-        with contextlib.suppress(KeyError):  # the header lacks one: it may be of a directory, or a mistake
-            table = parsed(text, fewer)
-    yield parsed(text) if table is None else table
+    def _report_invalid(self, rows: Sequence[Any]) -> None:
+        handler, newline = self._options.parsing.invalid_row_handler, self._dialect.storage.newline
+        text = b"\n" + self._text.replace(b"\r", b"\n") + b"\n" if rows else b""
+        line = position = 0
+        for row in rows:
+            if handler is not None and not self._file.skips and handler(row) == "skip":
+                continue
+            start = max(position, text.find(b"\n" + row.text.encode().replace(b"\r", b"\n") + b"\n", position))
+            line, position = line + self._text.count(newline, max(0, position - 1), start), start + 1
+            problem = f"Expected {row.expected_columns} columns, got {row.actual_columns}: {blocks.shown(row.text)}"
+            advice = (
+                f"it was read with delimiter={self._dialect.delimiter!r} and skip_rows={self._dialect.skip_rows}: "
+                "change these if the header is elsewhere, and quote values that contain the delimiter"
+            )
+            self.reject(line, problem, advice)
 
 
-def _without_bad_lines(text: bytes, parse: Callable[[bytes], Any], reading: Any, file: File, start: int) -> bytes:
-    """Return a text without the lines whose values have the wrong type, and note these."""
-    lines = text.splitlines(keepends=True)
-    head = b"" if reading.column_names or reading.autogenerate_column_names else lines[0]
-    bad = dict(_bad_lines(lambda some: parse(head + some), lines, int(bool(head)), len(lines)))
-    for number, error in bad.items():
-        leave_out(file.path, None if start else number + 1, error, None, blocks.shown(lines[number]))
-    return b"".join(line for number, line in enumerate(lines) if number not in bad)
+def _cells(column: Any) -> Any:
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
 
-def _bad_lines(parse: Callable[[bytes], Any], lines: list[bytes], low: int, high: int) -> Iterator[tuple[int, Any]]:
-    """Yield (number, error) of the lines in a range whose values have the wrong type. Arrow names only the first."""
-    text = b"".join(lines[low:high])
-    try:
-        if text.strip():
-            parse(text)
-    except (pa.ArrowInvalid, SchemaError) as error:
-        if high - low == 1:
-            yield low, type(error)(re.sub(r"Row #\d+: ", "", str(error)))  # that is its number in this text
-        else:
-            yield from _bad_lines(parse, lines, low, (low + high) // 2)
-            yield from _bad_lines(parse, lines, (low + high) // 2, high)
+def _blank_rows(table: Any) -> Any:
+    """Return for each row whether all its cells are empty or blank."""
+    is_blank = np.ones(len(table), bool)
+    for column in table.columns:
+        is_blank &= csv_types.is_blank(_cells(column))
+        if not is_blank.any():
+            break
+    return is_blank
 
 
-def header(options: dict[str, Any], file: File) -> Iterator[Any]:
-    """Read the names of the columns: a table without rows and types."""
-    from pyarrow import csv as arrow_csv
+@dataclass
+class Scan:
+    """What a survey has found in a range of a file; see `_Rows`."""
 
-    reading = copy.copy(options.get("read_options") or arrow_csv.ReadOptions())
-    reading.use_threads, reading.block_size, reading.skip_rows_after_names = False, FIRST_BYTES, FIRST_BYTES
-    parsing = copy.copy(_parsing(options, file))
-    parsing.invalid_row_handler = lambda row: "skip"
-    with file.filesystem.open_input_stream(file.path) as stream:
-        text = stream.read(FIRST_BYTES)
-    names = arrow_csv.read_csv(pa.BufferReader(text), reading, parsing).column_names
-    wanted = getattr(options.get("convert_options"), "include_columns", None)
-    yield pa.table({name: pa.nulls(0) for name in wanted or blocks.unlike(names)})
+    dialect: Dialect
+    profiles: dict[str, Profile] = field(default_factory=dict)
+    row_starts: list[int] = field(default_factory=list)
+    spans_lines: bool = False
+    is_cut_in_quotes: bool = False
 
 
-def _parsing(options: dict[str, Any], file: File) -> Any:
-    """Return the ParseOptions for a file of CSV."""
-    from pyarrow.csv import ParseOptions
-
-    return options.get("parse_options") or ParseOptions(
-        delimiter="\t" if re.search(r"\.tsv(\.\w+)?$", file.path) else ","
-    )
-
-
-def _is_part(file: File, start: int, end: int | None) -> bool:
-    return end is not None and end - start < file.size
-
-
-def _table(text: bytes, start: int, reading: Any, parsing: Any, converting: Any) -> Any:
-    """Return the table of a text that begins at this byte of its file."""
-    from pyarrow.csv import read_csv
-
-    reading.block_size = len(text)
-    try:
-        return read_csv(pa.BufferReader(text), reading, parsing, converting)
-    except pa.ArrowInvalid as error:
-        if not start:
-            raise
-        raise pa.ArrowInvalid(re.sub(r"Row #\d+", f"a row after byte {start:,}", str(error), count=1)) from None
+def scan(options: Options, file: File, span: Span, size: int | None = None, chunks: int | None = None) -> Scan:
+    """Return the possible types of the columns in a range of a file, or in its first `chunks`."""
+    dialect = file.layout or csv_dialect.detect(file, options)
+    found = Scan(dialect, dict.fromkeys(dialect.names, Profile()) | dict.fromkeys(dialect.text_columns, csv_types.TEXT))
+    if not dialect.names:
+        return found
+    rows, converter = _Rows(options, file, dialect, span, ends_row=False), Converter(options, dialect)
+    names = [name for name in dialect.names if options.declared_type(name) is None]
+    with files.until_damaged():
+        for table in itertools.islice(rows.tables(names, size), chunks):
+            for name, column in zip(names, table.columns, strict=True):
+                if found.profiles[name].type != pa.string():
+                    found.profiles[name] &= converter.profile(_cells(column))
+    found.row_starts, found.spans_lines = rows.row_starts, rows.spans_lines
+    found.is_cut_in_quotes = rows.is_cut_in_quotes
+    return found
 
 
-def _first_types(head: bytes, reading: Any, parsing: Any, converting: Any) -> Any:
-    """Return the schema of all columns of the first rows of a file of CSV."""
-    parsing, converting = copy.copy(parsing), copy.copy(converting)
-    parsing.invalid_row_handler, converting.include_columns = lambda row: "skip", []
-    given, converting.column_types = converting.column_types, {}  # a value that is not of its type is found later
-    found = _table(head, 0, reading, parsing, converting).schema
-    return pa.schema([(one.name, given.get(one.name, one.type)) for one in found])
+@dataclass(frozen=True)
+class Plan:
+    """What all files are read as.
 
-
-def _as_written(names: list[str], parsing: Any, converting: Any, text: bytes, start: int, reading: Any) -> Any:
-    """Return `_table` with some columns as texts."""
-    parsing, converting = copy.copy(parsing), copy.copy(converting)
-    parsing.invalid_row_handler = lambda row: "skip"  # these were noted
-    converting.column_types = converting.column_types | dict.fromkeys(names, pa.string())
-    return _table(text, start, reading, parsing, converting)
-
-
-def _with_texts(table: Any, late: list[str], texts: Callable[[], Any], first: Any) -> Any:
-    """Return a part of a file whose first rows tell no type of some columns, as they have no values there.
-
-    Numbers such as 007 stay texts. Among texts, what stands for no value in the first rows is null, as it is there.
-
-    Args:
-        texts: returns the part with these columns as they are written.
-        first: the first rows, likewise.
+    Attributes:
+        types: The columns of all files and their types.
+        spellings: {name in some file: name of the column}, where they differ in case.
+        wanted: The columns to read.
+        is_guess: Only the first rows were seen, so a task must fail if it finds anything else.
     """
-    has_numbers = any(one.name in late and one.type in (pa.int64(), pa.float64()) for one in table.schema)
-    written = texts() if has_numbers else table
-    for place, name in enumerate(table.column_names):
-        cells = written[place]
-        if name not in late or cells.type != pa.string():
-            continue
-        if table[place].type == pa.string() or pc.any(pc.match_substring_regex(cells, r"^0\d")).as_py():
-            is_null = pc.is_in(cells, first[place].unique())
-            table = table.set_column(place, name, pc.if_else(is_null, None, cells))
-    return table
+
+    types: Mapping[str, Any]
+    spellings: Mapping[str, str]
+    wanted: Sequence[str]
+    is_guess: bool = False
 
 
-def _ends_in_quotes(text: bytes, parsing: Any) -> bool:
-    """Return whether the last value has an opening quote, but no closing one. Others may hold quotes: 5" long."""
-    quote, comma = parsing.quote_char or "", parsing.delimiter
-    if not quote or text.count(quote.encode()) % 2 == 0:
-        return False
-    q = re.escape(quote)
-    values = re.finditer(rf"(?:^|[{re.escape(comma)}\r\n]){q}[^{q}]*(?:{q}{q}[^{q}]*)*({q}|\Z)".encode(), text)
-    return any(not one[1] for one in deque(values, maxlen=1))
+def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> Iterator[Any]:
+    """Yield the tables of a range of a file, with those of the wanted columns that the file has."""
+    dialect = file.layout or csv_dialect.detect(file, options)
+    if not dialect.names:
+        return
+    columns = {name: plan.spellings.get(name, name) for name in dialect.names}
+    if not plan.types.keys() >= {*columns.values()}:
+        raise files.changed(file)
+    if any(
+        options.declared_type(name) is None and plan.types[columns[name]] != pa.string()
+        for name in dialect.text_columns
+    ):
+        raise files.changed(file)
+    wanted = {*plan.wanted}
+    names = [name for name in dialect.names if columns[name] in wanted]
+    rows, converter = _Rows(options, file, dialect, span, ends_row=not plan.is_guess), Converter(options, dialect)
+    types, is_empty = [plan.types[columns[name]] for name in names], True
+    for table in rows.tables(names):
+        if len(names) > 1 and _repeats_header(table):
+            warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
+        try:
+            arrays = _converted(table, options, types, converter)
+        except pa.ArrowInvalid:
+            table = _without_invalid(table, options, converter, rows)
+            arrays = _converted(table, options, types, converter)
+        if any(one is None for one in arrays):
+            raise files.changed(file)
+        is_empty = False
+        yield pa.table(arrays, [columns[name] for name in names]) if names else table
+    if rows.is_cut_in_quotes:
+        raise ConfigError(f"{file.path} was split inside a quoted value")
+    if is_empty:
+        yield pa.table({columns[name]: pa.nulls(0) for name in names})
 
 
-def _left_out(file: File, start: int, row: Any) -> str:
-    """Note a line of CSV with too many or too few values. Its number is known in the first part of a file."""
-    lines = row.text.count("\n") + 1
-    quoted = f" in {lines:,} lines that a quote holds together" if lines > 1 else ""
-    error = ValueError(f"{row.actual_columns} values{quoted}, not {row.expected_columns}: {row.text}")
-    leave_out(file.path, None if start else row.number, error)
-    return "skip"
+def _repeats_header(table: Any) -> bool:
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        is_as_long = csv_types.lengths(_cells(column)) == len(name.encode())
+        if not is_as_long.any() or not pc.equal(column, without_pandas.scalar(name)).combine_chunks().true_count:
+            return False
+    return True
+
+
+def _converted(table: Any, options: Options, types: Sequence[Any], converter: Converter) -> list[Any]:
+    """Return the columns with their types; None for one that does not fit the type inferred for it."""
+    return [
+        (converter.inferred if options.declared_type(name) is None else converter.declared)(_cells(column), kind)
+        for name, column, kind in zip(table.column_names, table.columns, types, strict=True)
+    ]
+
+
+def _without_invalid(table: Any, options: Options, converter: Converter, rows: _Rows) -> Any:
+    """Reject the rows with a value that is not of the type that the user gave."""
+    is_valid = np.ones(len(table), bool)
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        kind = options.declared_type(name)
+        for row in () if kind is None else _unconvertible(_cells(column), kind, converter, 0):
+            if is_valid[row]:
+                problem = f"{blocks.shown(column[row].as_py())} in column {name!r} is not a valid {kind}"
+                rows.reject(rows.line_of(row), problem, "check column_types= and decimal=")
+                is_valid[row] = False
+    return table.filter(without_pandas.array(is_valid))
+
+
+def _unconvertible(cells: Any, kind: Any, converter: Converter, first: int) -> Iterator[int]:
+    """Yield the rows whose values are not of a type, by bisection."""
+    try:
+        converter.declared(cells, kind)
+    except pa.ArrowInvalid:
+        half = len(cells) // 2
+        if half:
+            yield from _unconvertible(cells[:half], kind, converter, first)
+            yield from _unconvertible(cells[half:], kind, converter, first + half)
+        else:
+            yield first

@@ -1,30 +1,31 @@
-"""Files to pieces, and pieces to tables: parquet, JSON, texts, images, arrays.
+"""Files to pieces, and pieces to tables: Parquet, text, bytes and arrays.
 
-A large file is cut into pieces: parquet by its row groups, texts at the ends of lines.
+A large file is cut into pieces: Parquet by its row groups, text at line ends.
 """
 
-import copy
 import io
 import itertools
-import json
-from collections import Counter
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine import blocks, kernels
 from zmesh.data.engine.chain import leave_out, of_file
-from zmesh.data.engine.formats.paths import File
+from zmesh.data.engine.formats import streams
+from zmesh.data.engine.formats.paths import COMPRESSED, File, is_connection_lost
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import fs, pq
 from zmesh.data.engine.pieces import Piece, Sizes
 from zmesh.exceptions import ConfigError
 
 LEAST_BYTES = 1 << 20  # smaller files are read together
+STREAM_BYTES = 64 << 20  # a larger file that is not split makes several blocks
 PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
 PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
 GROWS = {"parquet": 4, "csv": 1, "json": 1, "text": 2}  # {kind: bytes in memory for each on disk, about}
@@ -35,11 +36,25 @@ AS_IN_POLARS = {  # types that polars reads as Arrow does
     *(pa.float32(), pa.float64(), pa.bool_(), pa.string(), pa.binary(), pa.date32()),
     *(pa.large_string(), pa.large_binary()),  # as in files that polars wrote
 }
-JSON_KINDS = {int: "a number", float: "a number", str: "a text", bool: "true or false", list: "a list", dict: "a dict"}
 NO_GROUP = -1  # in place of the number of a row group: only the columns
 
 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
+Cut = Callable[[File, int], Sequence[int] | None]  # returns the offsets that split a file in about so many; None: none
+Result = TypeVar("Result")
+READ_ERRORS = (pa.ArrowException, ValueError, OSError)
+
+
+class Span(NamedTuple):
+    """The lines of a file that begin in a range of bytes. Without an end, the whole file as a stream."""
+
+    start: int
+    end: int | None
+
+
+WHOLE = Span(0, None)
+
+_log = logging.getLogger("zmesh.data")
 
 
 # Pieces
@@ -52,7 +67,7 @@ def pieces(read: Reader, kind: str, files: Sequence[File], wanted: int, sizes: S
         read: yields the tables of a file.
         wanted: how many pieces there should be; 0: as their size asks for.
     """
-    each = _piece_bytes(sum(file.size for file in files), wanted, sizes, GROWS.get(kind, 1))
+    each = piece_bytes(sum(file.size for file in files), wanted, sizes, GROWS.get(kind, 1))
     together: list[list[File]] = []
     size = 0.0
     for file in files:
@@ -62,16 +77,17 @@ def pieces(read: Reader, kind: str, files: Sequence[File], wanted: int, sizes: S
         together[-1].append(file)
         size += file.size
     return [
-        Piece(partial(_read_all, read, tuple(some)), (), None, sum(one.size for one in some), _named(some))
+        Piece(partial(_read_all, read, tuple(some)), (), None, sum(one.size for one in some), named(some))
         for some in together
     ]
 
 
-def _named(files: Sequence[File]) -> str:
+def named(files: Sequence[File]) -> str:
+    """Return a name for some files."""
     return files[0].path if len(files) == 1 else f"{files[0].path} and {len(files) - 1} more files"
 
 
-def _piece_bytes(total: int, wanted: int, sizes: Sizes, grows: int = 1) -> float:
+def piece_bytes(total: int, wanted: int, sizes: Sizes, grows: int = 1) -> float:
     """Return how many of `total` bytes go into a piece. In memory they become `grows` times as many."""
     if wanted:
         return total / wanted
@@ -85,13 +101,40 @@ def _read_all(read: Reader, files: Sequence[File], first: int | None = 0) -> Ite
         try:
             for table in of_file(file.path, first, read(file)):
                 yield _with_extra(table, file)
-        except (pa.ArrowException, ValueError, OSError) as error:
-            if file.skips and not isinstance(error, ConfigError):  # then other parts are misread, too
+        except READ_ERRORS as error:
+            if file.skips and _is_damage(error):
                 leave_out(file.path, None, error)
                 continue
             if file.path not in str(error):
                 error.add_note(f"zmesh.data: while reading {file.path}")
             raise
+
+
+def _is_damage(error: Exception) -> bool:
+    """Return whether an error is the fault of one file, and not of the connection or of the plan for all files."""
+    return not isinstance(error, ConfigError | MemoryError) and not is_connection_lost(error)
+
+
+@contextmanager
+def until_damaged() -> Iterator[None]:
+    """Suppress the error of a damaged file. The run reports it when it gets there."""
+    try:
+        yield
+    except READ_ERRORS as error:
+        if not _is_damage(error):
+            raise
+
+
+def attempt(look: Callable[[], Result]) -> Result | None:
+    """Return what a look at a file finds, or None if the file is damaged."""
+    with until_damaged():
+        return look()
+    return None
+
+
+def changed(file: File) -> ConfigError:
+    """Return the error for rows that do not fit the schema found earlier."""
+    return ConfigError(f"{file.path} has changed since its columns were determined; create the dataset again")
 
 
 def _with_extra(table: Any, file: File) -> Any:
@@ -101,201 +144,93 @@ def _with_extra(table: Any, file: File) -> Any:
     return table
 
 
-def line_pieces(
-    read: Callable[..., Iterable[Any]], kind: str, files: Sequence[File], wanted: int, sizes: Sizes
-) -> list[Piece]:
-    """Return pieces of files whose lines can be read by themselves: a large file is cut at ends of lines.
-
-    Args:
-        read: called with a File; with `start` and `end` only the lines that begin between these bytes are wanted.
-    """
-    each = max(1, _piece_bytes(sum(file.size for file in files), wanted, sizes, GROWS[kind]))
-    small = [file for file in files if file.size <= each or _is_packed(file.path)]
-    if len(small) == len(files):
-        return pieces(read, kind, files, wanted, sizes)
-    found_: list[Piece] = []
+def spans(kind: str, files: Sequence[File], wanted: int, sizes: Sizes, cut: Cut) -> list[list[tuple[File, Span]]]:
+    """Return the ranges of text files for each piece: large files are split, and small ones are read together."""
+    each = max(1, piece_bytes(sum(file.size for file in files), wanted, sizes, GROWS[kind]))
+    groups: list[list[tuple[File, Span]]] = []
+    size = each
     for file in files:
-        count = 1 if _is_packed(file.path) else max(1, round(file.size / each))
-        for part in range(count):
-            start, end = file.size * part // count, file.size * (part + 1) // count
-            make = partial(_read_all, partial(read, start=start, end=end), (file,), None if part else 0)
-            found_.append(Piece(make, (), None, end - start, file.path))
-    return found_
+        count = round(file.size / each)
+        cuts = cut(file, count) if count > 1 else None
+        if cuts is not None:
+            groups += [[(file, Span(*pair))] for pair in itertools.pairwise([0, *cuts, file.size])]
+            size = each
+            continue
+        if not groups or size + file.size > each:
+            groups.append([])
+            size = 0
+        groups[-1].append((file, WHOLE))
+        size += file.size
+    return groups
 
 
-def has_plain_lines(encoding: str) -> bool:
-    """Return whether the end of a line is one byte in an encoding. Texts in others, as UTF-16, are not cut."""
-    return b"\n".decode(encoding, "replace") == "\n"
+def even_cuts(file: File, count: int) -> list[int]:
+    """Return the offsets that split a file into equal parts."""
+    return [file.size * part // count for part in range(1, count)]
 
 
-def _is_packed(path: str) -> bool:
-    return path.endswith((".gz", ".bz2", ".zst", ".lz4", ".xz"))
+def span_piece(read: Callable[[File, Span], Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Piece:
+    """Return the piece that reads ranges of files."""
+    size = sum((file.size if span.end is None else span.end) - span.start for file, span in group)
+    # One task reads a stream to its end: a second would have to read it from its start again.
+    is_stream = any(
+        span.end is None and (file.size > STREAM_BYTES or file.path.lower().endswith(COMPRESSED))
+        for file, span in group
+    )
+    where = named([file for file, _ in group])
+    return Piece(partial(_read_spans, read, tuple(group)), (), None, size, where, is_once=is_stream)
 
 
-def lines_of(file: File, start: int, end: int | None) -> bytes:
-    """Return the lines that begin in a range of a file; without an end, all."""
-    if end is None or (start == 0 and end >= file.size):
-        with file.filesystem.open_input_stream(file.path) as stream:  # unpacks what is packed
-            return bytes(stream.read())
-    with file.filesystem.open_input_file(file.path) as stream:
-        if start:
-            stream.seek(start - 1)
-            start = start - 1 + _until_line(stream)
-        if start >= end:
-            return b""
-        stream.seek(end - 1)
-        end = end - 1 + _until_line(stream)
-        stream.seek(start)
-        return bytes(stream.read(end - start))
+def line_pieces(
+    read: Callable[[File, Span], Iterable[Any]], kind: str, cut: Cut, files: Sequence[File], wanted: int, sizes: Sizes
+) -> list[Piece]:
+    """Return the pieces of text files that need no survey."""
+    return [span_piece(read, group) for group in spans(kind, files, wanted, sizes, cut)]
 
 
-def _until_line(stream: Any) -> int:
-    """Return how many bytes there are until after the next end of a line."""
-    count = 0
-    while True:
-        some = stream.read(1 << 16)
-        place = some.find(b"\n")
-        if place >= 0:
-            return count + int(place) + 1
-        if not some:
-            return count
-        count += len(some)
+def _read_spans(read: Callable[..., Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
+    for file, span in group:
+        yield from _read_all(partial(read, span=span), (file,), None if span.start else 0)
 
 
-# Readers of lines: (file, from which byte, to which; None: all) -> tables
+# Readers
 
 
-def json_(
-    options: dict[str, Any], keeps_texts: bool, file: File, start: int = 0, end: int | None = None
-) -> Iterator[Any]:
-    """Read JSON: an object in each line, or one list of objects. `keeps_texts`: also those that look like times."""
-    from pyarrow import json as arrow_json
-
-    text = lines_of(file, start, end)
-    if not text.strip():
-        return
-    if text.lstrip()[:1] == b"[":
-        yield blocks.from_rows(json.loads(text), file.path)
-        return
-    options = {"read_options": arrow_json.ReadOptions(use_threads=False, block_size=len(text) + 1), **options}
-    try:
-        table = arrow_json.read_json(pa.BufferReader(text), **options)
-        parsing = copy.copy(options.get("parse_options") or arrow_json.ParseOptions())
-        given = parsing.explicit_schema.names if parsing.explicit_schema else ()
-        wanted = pa.schema([_as_text(one) if keeps_texts and one.name not in given else one for one in table.schema])
-        # Arrow 26 loses nulls that begin a list before it knows the type of the others.
-        if not (wanted.equals(table.schema) and _is_valid(table)):
-            parsing.explicit_schema = wanted
-            table = arrow_json.read_json(pa.BufferReader(text), **options | {"parse_options": parsing})
-        yield table
-    except pa.ArrowInvalid as error:
-        try:
-            rows = [json.loads(text)]  # one object over several lines
-        except json.JSONDecodeError:
-            rows = _good_rows(text, error, file, start)
-        yield blocks.from_rows(rows, file.path)
+def cut_text(encoding: str | None, file: File, count: int) -> Sequence[int] | None:
+    """Return where a large text file is split, or None if it is read as a stream."""
+    storage = attempt(partial(streams.probe, file, encoding))
+    return even_cuts(file, count) if storage and storage.can_split else None
 
 
-def _is_valid(table: Any) -> bool:
-    """Return whether the arrays of a table are as long as they say."""
-    try:
-        table.validate()
-    except pa.ArrowInvalid:
-        return False
-    return True
-
-
-def _good_rows(text: bytes, error: Exception, file: File, start: int) -> list[dict[str, Any]]:
-    """Return the rows of lines of JSON that Arrow has refused, without broken ones and those with a rare type.
-
-    Raises:
-        Exception: the error of Arrow, unless the file skips.
-    """
-    rows: dict[int, dict[str, Any]] = {}  # {number of the line: its row}
-    for number, line in enumerate(text.splitlines()):
-        try:
-            rows |= {number: _object(line)} if line.strip() else {}
-        except ValueError as broken:
-            if not file.skips:
-                place = "a row" if start else f"row {number:,} (counted from 0)"
-                error.add_note(f"zmesh.data: at {place}: {blocks.shown(line)}")
-                raise error from None
-            leave_out(file.path, None if start else number, broken)
-    if not file.skips:
-        raise error from None
-    counts = Counter(pair for row in rows.values() for pair in _kinds(row))
-    usual = dict(pair for pair, _ in reversed(counts.most_common()))
-    for number, row in list(rows.items()):
-        if odd := [f"{name!r} is {kind}, not {usual[name]}" for name, kind in _kinds(row) if kind != usual[name]]:
-            leave_out(file.path, None if start else number, ValueError(odd[0]), None, blocks.shown(rows.pop(number)))
-    return list(rows.values())
-
-
-def _kinds(row: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return (column, its type in JSON) of the values that are not null."""
-    return [(name, JSON_KINDS[type(value)]) for name, value in row.items() if value is not None]
-
-
-def _object(line: bytes) -> dict[str, Any]:
-    found = json.loads(line)
-    if not isinstance(found, dict):
-        raise ValueError(f"a row is an object, not {blocks.shown(found)}")
-    return found
-
-
-def _as_text(column: Any) -> Any:
-    """Return a field with texts in place of times, also within lists and dicts."""
-    kind = column.type
-    if pa.types.is_struct(kind):
-        return column.with_type(pa.struct(map(_as_text, kind)))
-    if pa.types.is_list(kind):
-        return column.with_type(pa.list_(_as_text(kind.value_field)))
-    return column.with_type(pa.string()) if pa.types.is_timestamp(kind) else column
-
-
-def text_(encoding: str, drop_empty: bool, file: File, start: int = 0, end: int | None = None) -> Iterator[Any]:
+def text_(encoding: str | None, drop_empty: bool, file: File, span: Span = WHOLE) -> Iterator[Any]:
     """Read lines."""
-    text = lines_of(file, start, end)
-    try:
-        lines = text.decode(encoding).split("\n")
-    except UnicodeDecodeError:
-        if not file.skips or not has_plain_lines(encoding):
-            raise
-        lines = []
-        for number, line in enumerate(text.split(b"\n"), 1):
-            try:
-                lines.append(line.decode(encoding))
-            except UnicodeDecodeError as error:
-                leave_out(file.path, None if start else number, error)
-    if lines and not lines[-1]:
-        lines.pop()
-    lines = [line.removesuffix("\r") for line in lines]
-    texts = without_pandas.array([line for line in lines if line.strip()] if drop_empty else lines)
-    yield pa.table({"text": texts.cast(pa.string())})
-
-
-# Readers of whole files: file -> tables
+    storage = streams.probe(file, encoding)
+    line, is_empty = None if span.start else 1, True
+    for _, data in streams.chunks(file, storage, storage.start, *span):
+        text = streams.to_utf8(data, file, storage, line).decode()
+        lines = (text.replace("\r\n", "\r").replace("\r", "\n") if storage.newline == b"\r" else text).split("\n")
+        if not lines[-1]:
+            lines.pop()
+        lines = [one.rstrip("\r") for one in lines]
+        line, is_empty = line and line + data.count(storage.newline), False
+        texts = without_pandas.array([one for one in lines if one.strip()] if drop_empty else lines)
+        yield pa.table({"text": texts.cast(pa.string())})
+    if is_empty:
+        yield pa.table({"text": pa.nulls(0, pa.string())})
 
 
 def binary(file: File) -> Iterator[Any]:
-    """Read the bytes of a file, as one row. What is packed, as `.gz`, is unpacked."""
-    with file.filesystem.open_input_stream(file.path) as stream:
+    """Read the bytes of a file as one row. A file whose name says that it is compressed is decompressed."""
+    name = file.path.lower()
+    is_compressed = name.endswith((*COMPRESSED, ".br")) and not name.endswith(".zip")
+    compression = streams.compression_of(file, streams.first_bytes(file)) if is_compressed else None
+    with streams.decompressed(file, compression) as stream:
         yield pa.table({"bytes": without_pandas.array([bytes(stream.read())])})
-
-
-def image(size: tuple[int, int] | None, mode: str | None, file: File) -> Iterator[Any]:
-    """Read an image, as one row: an array of bytes, (height, width, channels)."""
-    from PIL import Image
-
-    with file.filesystem.open_input_file(file.path) as stream, Image.open(io.BytesIO(stream.read())) as picture:
-        shown = picture.resize((size[1], size[0]), Image.Resampling.BILINEAR) if size else picture
-        shown = shown.convert(mode) if mode else shown
-        yield pa.table({"image": blocks.column([np.asarray(shown)], "image", file.path)})
 
 
 def array(file: File) -> Iterator[Any]:
     """Read a file of numpy: a row for each entry of its first dimension."""
-    with file.filesystem.open_input_file(file.path) as stream:
+    with file.open() as stream:
         yield pa.table({"data": blocks.column(np.load(io.BytesIO(stream.read())), "data", file.path)})
 
 
@@ -351,6 +286,8 @@ class Parquet:
             unlike = [next(run) for _, run in runs]
             schemas = [_extended(blocks.plain_schema(schema), file) for file, schema in unlike]
             merged = blocks.union(schemas, [file.path for file, _ in unlike])
+            if not self.names:
+                _warn_of_spellings(merged.names, schemas, named(self.files))
         if self.columns is not None:
             merged = pa.schema([merged.field(name) for name in self._names(merged.names)])
         if len(self.files) <= FOOTERS_MAX:
@@ -360,7 +297,7 @@ class Parquet:
     def _names(self, there: Sequence[str]) -> list[str]:
         """Return the wanted columns, which should be among those that are there."""
         assert self.columns is not None
-        blocks.check_names(there, self.columns, _named(self.files))
+        blocks.check_names(there, self.columns, named(self.files))
         return [*self.columns, *(["path"] if "path" in self.files[0].extra and "path" not in self.columns else [])]
 
     def pieces(self, sizes: Sizes) -> list[Piece]:
@@ -372,7 +309,7 @@ class Parquet:
         groups = [(file, *group) for file, footer in footers for group in self._groups(footer)]
         total = sum(group[3] for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= LEAST_BYTES * len(groups)
-        each = _piece_bytes(total, self.wanted, replace(sizes, usual_bytes=sizes.batches_bytes) if by_group else sizes)
+        each = piece_bytes(total, self.wanted, replace(sizes, usual_bytes=sizes.batches_bytes) if by_group else sizes)
         together: list[list[Any]] = []
         full = 0.0
         for group in groups:
@@ -412,7 +349,7 @@ class Parquet:
             by_file.setdefault(file.path, (file, first, []))[2].append(number)
         files = tuple((file, first, tuple(numbers)) for file, first, numbers in by_file.values())
         rows, size = (sum(group[index] for group in groups) for index in (2, 3))
-        where = _named([file for file, _, _ in files])
+        where = named([file for file, _, _ in files])
         return Piece(partial(self.read, files), (), rows, size, where, has_batches=self.by_group)
 
     def read(self, files: Sequence[tuple[File, int, Sequence[int] | None]]) -> Iterator[Any]:
@@ -431,7 +368,7 @@ class Parquet:
         return self.read([(file, 0, None)])
 
     def _read(self, numbers: Sequence[int] | None, file: File) -> Iterator[Any]:
-        with file.filesystem.open_input_file(file.path) as stream:
+        with file.open() as stream:
             reader = pq.ParquetFile(stream)
             schema, footer = reader.schema_arrow, reader.metadata
             there = schema.names
@@ -445,13 +382,25 @@ class Parquet:
             if table is None:
                 try:
                     table = blocks.bare(reader.read_row_groups(wanted, columns, use_threads=False))
-                except (pa.ArrowException, OSError):
+                except (pa.ArrowException, OSError) as error:
+                    if not _is_damage(error):
+                        raise
                     table = _whole_groups(file, reader, wanted, columns)
             elif file.extra or not pa.schema([schema.field(one) for one in table.columns]).equals(self.fits):
                 table = kernels.as_table(table)
         places = [0, *itertools.accumulate(lengths[number] for number in wanted)]
         is_complete = places[-1] == len(table)  # else a broken group was left out
         yield from kernels.slices(table, places) if self.by_group and is_complete else (table,)
+
+
+def _warn_of_spellings(names: Sequence[str], schemas: Sequence[Any], source: str) -> None:
+    """Warn of the first two columns that differ only in case, and that no file has both of."""
+    first: dict[str, str] = {}
+    for name in names:
+        other = first.setdefault(name.casefold(), name)
+        if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
+            _log.warning("%s: %r and %r differ only in case, and are two columns", source, other, name)
+            return
 
 
 def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Sequence[str] | None) -> Any:
@@ -461,6 +410,8 @@ def _whole_groups(file: File, reader: Any, groups: Sequence[int], columns: Seque
         try:
             tables.append(reader.read_row_group(number, columns, use_threads=False))
         except (pa.ArrowException, OSError) as error:
+            if not _is_damage(error):
+                raise
             told = type(error)(f"row group {number} (counted from 0): {error}")
             if not file.skips:
                 raise told from None
@@ -499,9 +450,9 @@ def _extended(schema: Any, file: File) -> Any:
 def _footer(file: File) -> Any:
     """Return the metadata of a file; None if it cannot be read and may be left out."""
     try:
-        with file.filesystem.open_input_file(file.path) as stream:
+        with file.open() as stream:
             return pq.read_metadata(stream)
     except (pa.ArrowException, OSError) as error:
-        if file.skips:
+        if file.skips and _is_damage(error):
             return None
         raise type(error)(f"{file.path}: {error}") from None

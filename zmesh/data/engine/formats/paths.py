@@ -1,6 +1,8 @@
 """Paths to files: directories, file systems, and columns from names of directories."""
 
 import contextlib
+import errno
+import io
 import json
 import logging
 import os
@@ -14,10 +16,20 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._urls import redact, redacted_errors
 from zmesh.data.engine.imports.later import fs
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 WAITING = ".zmesh-"  # and the id of a write: the directory of its files until all are there; with .json, its plan
+COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
+LISTED_MAX = 5  # files that a message names
+_MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
+_TABLE_FORMATS = {
+    r"/_delta_log/": "Delta Lake",
+    r"/\.hoodie/": "Hudi",
+    r"/metadata/[^/]*\.metadata\.json$": "Iceberg",
+}
+_NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
 MOVES_MAX = 16  # files that are moved at once: in a store of objects each is copied
 
 _log = logging.getLogger("zmesh.data")
@@ -31,6 +43,7 @@ class File:
         filesystem: of Arrow.
         extra: {column: value} for all its rows: from names of directories, and the path if that is wanted.
         skips: what cannot be read is left out.
+        layout: how it is written, if its reader has found that out.
     """
 
     path: str
@@ -38,6 +51,68 @@ class File:
     filesystem: Any
     extra: Mapping[str, Any] = field(default_factory=dict)
     skips: bool = False
+    layout: Any = None
+
+    def open(self, *, seekable: bool = True) -> Any:
+        """Open the file's bytes as they are stored. Failures of a remote store raise ConnectionError."""
+
+        def opened() -> Any:
+            if seekable:
+                return self.filesystem.open_input_file(self.path)
+            return self.filesystem.open_input_stream(self.path, compression=None)
+
+        if isinstance(self.filesystem, fs.LocalFileSystem):
+            return opened()
+        return pa.PythonFile(_RemoteFile(self.path, opened), "r")
+
+
+class _RemoteFile(io.RawIOBase):
+    """Tells failures of a store from damage in a file. Arrow raises a plain OSError for both."""
+
+    def __init__(self, path: str, opened: Callable[[], Any]) -> None:
+        self._path = path
+        self._stream: Any = None
+        self._stream = self._call(opened)
+
+    def _call(self, function: Callable[..., Any], *args: Any) -> Any:
+        try:
+            with redacted_errors():
+                return function(*args)
+        except (FileNotFoundError, PermissionError):
+            raise
+        except Exception as error:  # each client library has its own classes
+            raise ConnectionError(redact(f"cannot read {self._path} from its store: {error}")) from None
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return bool(self._stream.seekable())
+
+    def read(self, size: int | None = -1) -> Any:
+        return self._call(self._stream.read, None if size is None or size < 0 else size)
+
+    def seek(self, offset: int, whence: int = 0) -> Any:
+        return self._call(self._stream.seek, offset, whence)
+
+    def tell(self) -> Any:
+        return self._call(self._stream.tell)
+
+    def close(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+        super().close()
+
+
+def is_connection_lost(error: BaseException) -> bool:
+    """Return whether an error means that a store or a network file system cannot be reached."""
+    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in _NETWORK_ERRORS
+
+
+def without_compression(path: str) -> str:
+    """Return a path in lower case, without an extension such as `.gz`."""
+    path = path.lower()
+    return path.rpartition(".")[0] if path.endswith(COMPRESSED) else path
 
 
 @dataclass(frozen=True)
@@ -178,7 +253,7 @@ class Partitioning:
         found_: dict[str, Any]
         if self.style == "hive":
             pairs = [part.partition("=") for part in parts if part.count("=") == 1]
-            found_ = {name: None if value == NO_VALUE else unquote(value) for name, _, value in pairs}
+            found_ = {unquote(name): None if value == NO_VALUE else unquote(value) for name, _, value in pairs}
         else:
             names = self.field_names or ()
             if not self.base_dir:
@@ -219,6 +294,7 @@ class PathPartitionFilter:
         return [path for path in paths if self.filter_fn(self.partitioning.columns_of(path))]
 
 
+@redacted_errors()
 def found(
     paths: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
     endings: Sequence[str],
@@ -229,12 +305,18 @@ def found(
     ignore_missing: bool = False,
     skips: bool = False,
     wanted: Callable[[list[str]], list[str]] | None = None,
+    sift: Callable[[list[File]], list[File]] | None = None,
+    is_text: bool = False,
+    is_parquet: bool = False,
 ) -> list[File]:
     """Return the files at paths, those in directories too if they have one of the endings, in their order.
 
     Args:
         endings: "" is that of a file without one.
         wanted: returns those of the paths that shall be read; None: all.
+        sift: returns those of the files of a directory that shall be read; None: all.
+        is_text: an ending may be followed by that of a compression.
+        is_parquet: directories that a table format manages are refused.
 
     Raises:
         FileNotFoundError: a path is not there.
@@ -245,28 +327,20 @@ def found(
     given = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
     for one in given:
         space, path = place_of(os.fspath(one), filesystem)
-        info = space.get_file_info(path)
+        info, shown = space.get_file_info(path), redact(os.fspath(one))
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
-                raise FileNotFoundError(f"{one} is not there{_nearest(space, path)}")
+                raise FileNotFoundError(f"{shown} is not there{_nearest(space, path)}")
             missing += 1
         elif info.type == fs.FileType.Directory:
             inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             if finish_writes(space, (each.path for each in inside)):
                 inside = space.get_file_info(fs.FileSelector(path, recursive=True))
-            names = {each.path: each.size for each in inside if each.is_file and not _is_hidden(each.path, path)}
-            fitting = [name for name in sorted(names) if _fits(name, endings)]
-            if not fitting:
-                there = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
-                kinds = " or ".join(filter(None, endings)) or "anything"
-                raise ValueError(f"{one} has no file that ends in {kinds}: it has {there}")
-            if len(fitting) < len(names):
-                others = ", ".join(
-                    sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in names.keys() - fitting})[:5]
-                )
-                counts = len(names) - len(fitting), len(names)
-                _log.warning("%s: %s of %s files are of other kinds, and were left out: %s", one, *counts, others)
-            files += [File(name, names[name], space) for name in fitting]
+            if is_parquet:
+                _refuse_table_formats(space, path, [each.path for each in inside], shown)
+            sizes = {each.path: each.size for each in inside if each.is_file}
+            listed = [File(name, sizes[name], space) for name in _select(sizes, path, endings, is_text, shown)]
+            files += sift(listed) if sift else listed
         else:
             files.append(File(path, info.size, space))
     if wanted is not None:
@@ -280,6 +354,55 @@ def found(
     return with_extra
 
 
+def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
+    """Return the files of a directory to read, in order, and warn of others that may hold data."""
+    names, private = [], []
+    for path in sorted(paths):
+        parts = os.path.relpath(path, root).split("/")
+        underscored = [part for part in parts if part.startswith("_") and "=" not in part]
+        if any(part.startswith((".", "~$")) for part in parts) or any(
+            re.fullmatch(_MARKERS, one) for one in underscored
+        ):
+            continue
+        if not underscored:
+            names.append(path)
+        elif _fits(path, endings, is_text):
+            private.append("/".join(parts))
+    if private:
+        _log.warning(
+            "%s: %s files were left out because a name begins with '_'; list them by path to read them: %s",
+            *(shown, len(private), ", ".join(private[:LISTED_MAX])),
+        )
+    fitting = [name for name in names if _fits(name, endings, is_text)]
+    if not fitting:
+        there = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
+        kinds = " or ".join(filter(None, endings)) or "anything"
+        raise ValueError(f"{shown} has no file that ends in {kinds}: it has {there}")
+    if len(fitting) < len(names):
+        others = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in {*names} - {*fitting}})
+        counts = len(names) - len(fitting), len(names)
+        listed = ", ".join(others[:LISTED_MAX])
+        _log.warning("%s: %s of %s files are of other kinds, and were left out: %s", shown, *counts, listed)
+    return fitting
+
+
+def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: str) -> None:
+    """Raise a ValueError if only a table's log can tell which Parquet files of a directory are current."""
+    top = root.rstrip("/")
+    while "=" in os.path.basename(top):  # one partition of a table
+        top = os.path.dirname(top)
+    paths = [f"/{path.removeprefix(root)}" for path in inside]
+    if top != root.rstrip("/") and space.get_file_info(f"{top}/_delta_log").type == fs.FileType.Directory:
+        paths.append("/_delta_log/")
+    for pattern, name in _TABLE_FORMATS.items():
+        if any(map(re.compile(pattern).search, paths)):
+            raise ValueError(
+                f"{shown} holds a {name} table, whose files include deleted and replaced rows. Get the current files "
+                f"from a {name} library, and pass their paths"
+            )
+
+
+@redacted_errors()
 def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the filesystem of Arrow and the path there."""
     if filesystem is not None:
@@ -313,14 +436,14 @@ def _nearest(space: Any, path: str) -> str:
     return f"; the nearest that exists is {parent}{pattern}" if parent else pattern
 
 
-def _fits(path: str, endings: Sequence[str]) -> bool:
+def _fits(path: str, endings: Sequence[str], is_text: bool) -> bool:
     name = os.path.basename(path).lower()
+    if is_text and name.endswith(COMPRESSED):
+        name = without_compression(name)
+        # Without another format's extension before it, as in part-0.gz or events.2026-01-01.gz, it may be anything.
+        if not re.search(r"\.(csv|tsv|json|jsonl|ndjson|parquet|tar|xml|md|sql)$", name):
+            return not path.lower().endswith(".zip") or _fits(name, [one for one in endings if one], is_text=False)
     return not endings or name.endswith(tuple(filter(None, endings))) or ("" in endings and "." not in name)
-
-
-def _is_hidden(path: str, root: str) -> bool:
-    parts = os.path.relpath(path, root).split("/")
-    return any(part.startswith(".") or (part.startswith("_") and "=" not in part) for part in parts)
 
 
 def _partitions(path: str, partitioning: Any) -> dict[str, Any]:

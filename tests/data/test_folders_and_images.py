@@ -1,0 +1,104 @@
+"""Which files of a directory are read, what a failing store does to a run, and images as cameras save them."""
+
+import gzip
+import io
+import lzma
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+Image = pytest.importorskip("PIL.Image")
+
+import numpy as np  # noqa: E402
+from fsspec.implementations.local import LocalFileSystem  # noqa: E402
+
+from zmesh import data  # noqa: E402
+
+
+def fill(folder, files):
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+
+
+def test_notes_and_other_formats_beside_tables_are_left_out(tmp_path, caplog):
+    tables = {"a.csv": b"n\n1\n", "b.txt": b"n\n2\n", "c.csv.xz": lzma.compress(b"n\n3\n"), "part-0": b"n\n4\n"}
+    others = {"README.txt": b"Ask\nus\n", "LICENSE": b"Free\nto use\n", "todo.txt": b"Buy\nmilk\n"}
+    fill(tmp_path, tables | others | {"d.json.gz": gzip.compress(b"{}"), "~$a.csv": b"lock", "_SUCCESS": b""})
+    assert data.read_csv(tmp_path).take_all() == [{"n": n} for n in (1, 2, 3, 4)]
+    assert all(name in caplog.text for name in others)
+    assert "_SUCCESS" not in caplog.text
+    assert data.read_csv(tmp_path, file_extensions=["txt"]).count() == 3
+
+
+def test_a_file_whose_name_begins_with_an_underscore_is_reported(tmp_path, caplog):
+    fill(tmp_path, {"2026.csv": b"n\n1\n", "_2025.csv": b"n\n2\n"})
+    assert data.read_csv(tmp_path).count() == 1
+    assert "_2025.csv" in caplog.text
+    assert data.read_csv(sorted(tmp_path.iterdir())).count() == 2
+
+
+def test_a_delta_table_is_refused(tmp_path):
+    data.from_items([{"n": 1, "year": 2026}]).write_parquet(tmp_path, partition_cols=["year"])
+    fill(tmp_path, {"_delta_log/0.json": b"{}"})
+    for path in (tmp_path, tmp_path / "year=2026"):
+        with pytest.raises(ValueError, match="Delta Lake"):
+            data.read_parquet(path)
+    assert data.read_parquet([*tmp_path.glob("*/*.parquet")]).count() == 1
+
+
+class FailingStore(LocalFileSystem):
+    """Fails as Arrow's S3 client does, with a plain OSError, in the middle of the file named b."""
+
+    def _open(self, path, *args, **options):
+        class Broken(io.BytesIO):
+            def read(self, *_):
+                raise OSError("NETWORK_CONNECTION for s3://key:hush@bucket/b")
+
+        return Broken(b"x" * 99) if "/b." in path else super()._open(path, *args, **options)
+
+
+@pytest.mark.parametrize("kind", ["csv", "json", "parquet"])
+def test_a_lost_connection_ends_a_run_that_skips_damaged_files(tmp_path, kind):
+    getattr(data.range(4), f"write_{kind}")(tmp_path)
+    read = getattr(data, f"read_{kind}")
+    fill(tmp_path, {f"a.{kind}": b"\x1f\x8b damaged"})
+    source = read(tmp_path, filesystem=FailingStore(), on_error="skip")
+    assert (source.count(), len(source.errors())) == (4, 1)
+    fill(tmp_path, {f"b.{kind}": b"x" * 99})
+    with pytest.raises(ConnectionError, match="NETWORK_CONNECTION") as caught:
+        read(tmp_path, filesystem=FailingStore(), on_error="skip").count()
+    assert "hush" not in str(caught.value)
+
+
+def pixels(path, **options):
+    return data.read_images(path, **options).take(1)[0]["image"]
+
+
+@pytest.mark.parametrize("name", ["a.png", "a.tif"])
+def test_16_bit_gray_is_scaled(tmp_path, name):
+    Image.fromarray(np.full((4, 4), 0x4040, np.uint16)).save(tmp_path / name)
+    assert pixels(tmp_path, mode="RGB", size=(2, 2))[0, 0].tolist() == [64, 64, 64]
+    assert pixels(tmp_path, mode="L")[0, 0] == 64
+    assert pixels(tmp_path)[0, 0] == 0x4040
+
+
+def test_a_palette_is_reported_unless_a_mode_is_given(tmp_path, caplog):
+    Image.new("RGB", (4, 4), (255, 128, 0)).quantize().save(tmp_path / "a.png")
+    assert pixels(tmp_path, mode="RGB", size=(2, 2))[0, 0].tolist() == [255, 128, 0]
+    assert not caplog.messages
+    assert pixels(tmp_path).shape == (4, 4)
+    assert "palette" in caplog.text
+
+
+def test_an_orientation_is_applied_on_request_and_else_reported(tmp_path, caplog):
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    Image.new("RGB", (16, 8)).save(tmp_path / "a.jpg", exif=exif)
+    assert pixels(tmp_path, exif_transpose=True).shape == (16, 8, 3)
+    assert pixels(tmp_path, exif_transpose=False).shape == (8, 16, 3)
+    assert not caplog.messages
+    assert pixels(tmp_path).shape == (8, 16, 3)
+    assert "exif_transpose=True" in caplog.text

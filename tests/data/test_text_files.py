@@ -1,0 +1,475 @@
+"""CSV, JSON and text files as people save them: the result of a clean file, or a message that names the cause."""
+
+import bz2
+import datetime
+import gzip
+import io
+import json
+import lzma
+import math
+import random
+import zipfile
+
+import pytest
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+
+from pyarrow import csv as arrow_csv  # noqa: E402
+from pyarrow import json as arrow_json  # noqa: E402
+
+from zmesh import data  # noqa: E402
+from zmesh.data.engine.formats import csv_survey, json_files, streams, survey  # noqa: E402
+from zmesh.data.expressions import col  # noqa: E402
+
+CSV = "name,city,amount\nJosé,Köln,12.5\nAnn,Ulm,3.25\n"
+ROWS = [{"name": "José", "city": "Köln", "amount": 12.5}, {"name": "Ann", "city": "Ulm", "amount": 3.25}]
+JSON_LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+GERMAN = CSV.replace(",", ";").replace(".", ",")
+
+
+@pytest.fixture
+def save(tmp_path):
+    def save(content, name="a.csv"):
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return tmp_path / name
+
+    return save
+
+
+@pytest.fixture
+def as_if_large(monkeypatch):
+    """Treat files of a few lines like large ones: surveyed by tasks, guessed from a sample, read in many chunks."""
+    monkeypatch.setattr(survey, "SMALL_BYTES", 0)
+    monkeypatch.setattr(csv_survey, "SAMPLE_BYTES", 100)
+    monkeypatch.setattr(json_files, "SAMPLE_BYTES", 100)
+    monkeypatch.setattr(json_files, "SCAN_BYTES", 400)
+    monkeypatch.setattr(streams, "CHUNK_BYTES", 300)
+
+
+def column(source, name):
+    return [row[name] for row in source.take_all()]
+
+
+def zipped(content):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("inner", content)
+    return buffer.getvalue()
+
+
+STORED = {
+    "bom": lambda text: text.encode("utf-8-sig"),
+    "utf-16": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+    "utf-16 without bom": lambda text: text.encode("utf-16-be"),
+    "utf-32": lambda text: text.encode("utf-32"),
+    "cp1252": lambda text: text.encode("cp1252"),
+    "cr": lambda text: text.replace("\n", "\r").encode(),
+    "cr cr lf": lambda text: text.replace("\n", "\r\r\n").encode(),
+    "no last line end": lambda text: text.rstrip().encode(),
+    "blank lines": lambda text: ("\n" + text.replace("\n", "\n  \n")).encode(),
+    "gzip": lambda text: gzip.compress(text.encode("utf-16")),
+    "bz2": lambda text: bz2.compress(text.encode()),
+    "xz": lambda text: lzma.compress(text.encode()),
+    "zstd": lambda text: pa.compress(text.encode(), "zstd", asbytes=True),
+    "zip": lambda text: zipped(text.encode()),
+}
+
+
+@pytest.mark.parametrize("way", STORED)
+def test_the_way_a_file_is_stored_does_not_change_its_rows(save, caplog, way):
+    for blocks in (1, 4):
+        assert data.read_csv(save(STORED[way](CSV)), override_num_blocks=blocks).take_all() == ROWS
+        for text in (JSON_LINES, json.dumps(ROWS, ensure_ascii=False, indent=1)):
+            assert data.read_json(save(STORED[way](text)), override_num_blocks=blocks).take_all() == ROWS
+        assert column(data.read_text(save(STORED[way](CSV)), override_num_blocks=blocks), "text") == CSV.split()
+    assert ["encoding=" in message for message in caplog.messages] == [True] * 8 * (way == "cp1252")
+
+
+@pytest.mark.parametrize(
+    ("text", "warning"),
+    [
+        (CSV.replace(",", ";"), None),
+        (CSV.replace(",", "\t"), None),
+        (CSV.replace(",", "|"), None),
+        (CSV.replace(",", " | "), None),
+        (CSV.replace(",", ", ").replace("Ulm", '"Ulm"'), None),
+        (GERMAN, None),
+        ("sep=;\r\n" + GERMAN, None),
+        (CSV.replace("5\n", "5,\n"), None),
+        (CSV + "\x1a", None),
+        ('"name","city","amount"\n"José","Köln","12.5"\n"Ann","Ulm","3.25"\n', None),
+        ("#TYPE System.Management.Automation.PSCustomObject\n" + CSV, "skip_rows=1"),
+        ("Sales in March,,\n,,\n" + CSV, "skip_rows=2"),
+        ("Sales, March\n" + GERMAN, "skip_rows=1"),
+        ("Account;123\nFrom;01.01.2026\nTo;31.01.2026\n\n" + GERMAN, "skip_rows=4"),
+        ("# exported on Monday, by hand, twice\n" + CSV, "skip_rows=1"),
+        (CSV + ",,\n,,\n", "skip_empty_rows"),
+    ],
+)
+def test_dialects_give_the_rows_of_a_clean_file(save, caplog, text, warning):
+    assert data.read_csv(save(text)).take_all() == ROWS
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+    assert data.read_csv(save(text), override_num_blocks=9).take_all() == ROWS
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# of items,name\n3,a\n#4,b\n",
+        ",0\na,1\nb,2\n",
+        "name,\nAnn,Ulm\nBob,Rom\n",
+        "text\nhello; world\nfoo; bar\n",
+        "id,tags\n1,a|b|c\n2,d|e|f\n",
+        "land,2025,2026\nNA,1,\nDE,NA,2.5\n,3,nan\n",
+        '"","n","day"\n"1",1.5,2026-01-01\n"2",NA,2026-01-02\n',
+        "a,b,c,d\ntrue,12:30,2026-01-01 10:00:00,2026-01-01T10:00:00.5+02:00\n0,01:02:03,2026-01-02,\n",
+        "a,b,c\n 1,1e-5,1.234567890123456789e+00\n2 ,inf,0.000000\n",
+        'a,b\n5" long,"x,""y"""\n"two\nlines", z\n',
+    ],
+)
+def test_clean_files_are_read_as_arrow_reads_them(save, text):
+    expected = arrow_csv.read_csv(io.BytesIO(text.encode()))
+    source = data.read_csv(save(text))
+    assert (source.schema().base_schema, source.take_all()) == (expected.schema, expected.to_pylist())
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ["01067", "89073"],
+        ["1", "-007"],
+        ["89490200001234567891", "89490200001234567892"],
+        ["+4915100000001", "+14155550100"],
+        ["0x1A", "5"],
+        ["9007199254740993", "0.5"],
+        ["1.000000000000000001", "2"],
+        ["1e999", "1"],
+        ["1e-999", "1"],
+        ["true", "2"],
+    ],
+)
+def test_a_column_stays_text_if_a_value_would_be_lost(save, values):
+    assert column(data.read_csv(save("\n".join(["v", *values]))), "v") == values
+
+
+@pytest.mark.parametrize(
+    ("text", "warning", "options", "expected"),
+    [
+        ('v\n"1,200.50"\n950.00\n', "thousands", {"decimal": "."}, [1200.5, 950.0]),
+        ("v;w\n1.200,50;a\n950;b\n", "thousands", {"decimal": ","}, [1200.5, 950.0]),
+        ("v;w\n1.200;0,5\n950;1\n", "thousands", {"decimal": ","}, [1200, 950]),
+        ("v;w\n1,200;a\n", "thousands", {"decimal": "."}, [1200]),
+        ("v\tw\n1,5\ta\n", "decimal=','", {"decimal": ","}, [1.5]),
+        ("v\n+5\n-3\n", "column_types", {"column_types": {"v": int}}, [5, -3]),
+        ("v w\n1 2\n", "delimiter=' '", {"delimiter": " "}, [1]),
+        ("Title\nv;w\na;b\n", "skip_rows=1", {"skip_rows": 1}, ["a"]),
+        (
+            "v\n30.11.2026\n",
+            "dates",
+            {"convert_options": arrow_csv.ConvertOptions(timestamp_parsers=["%d.%m.%Y"])},
+            [datetime.datetime(2026, 11, 30)],
+        ),
+    ],
+)
+def test_a_warning_names_the_option_that_settles_an_ambiguity(save, caplog, text, warning, options, expected):
+    source = data.read_csv(save(text))
+    source.take_all()
+    source.take_all()
+    assert column(data.read_csv(save(text), **options), "v") == expected
+    assert [warning in message for message in caplog.messages] == [True]
+
+
+def test_explicit_options_win(save):
+    def first(text, name="a.csv", **options):
+        return data.read_csv(save(text, name), **options).take(1)[0]
+
+    assert first("a;b\n1;2\n", delimiter=",") == {"a;b": "1;2"}
+    assert first("a\tb\n1\t2\n", "a.tsv", parse_options=arrow_csv.ParseOptions(delimiter=",")) == {"a\tb": "1\t2"}
+    assert first('a\tb\n"1\t2\n', "A.TSV", parse_options=arrow_csv.ParseOptions(quote_char=False))["a"] == '"1'
+    assert first("a,b\n007,1\n", column_types={"a": "int16", "b": str}) == {"a": 7, "b": "1"}
+    assert first("a\nб\n".encode("cp1251"), encoding="cp1251") == {"a": "б"}  # noqa: RUF001
+    assert first("a|b\nポ|1\n".encode("shift_jis"), encoding="shift_jis") == {"a": "ポ", "b": 1}
+    assert first("T,,\n,,\n" + CSV, skip_rows=0)["T"] == "name"
+    assert first("a,b\n,\n1,2\n", skip_empty_rows=False) == {"a": None, "b": None}
+    converting = arrow_csv.ConvertOptions(include_columns=["b", "a"], null_values=["-"], strings_can_be_null=True)
+    assert (
+        str(first("a,b,c\n-,-,1\nx,2,1\n", convert_options=converting, skip_empty_rows=False))
+        == "{'b': None, 'a': None}"
+    )
+    with pytest.raises(KeyError, match="did you mean 'amount'"):
+        first(CSV, column_types={"amout": float})
+    with pytest.raises(ValueError, match="line 3: 'x' in column 'a' is not a valid int64"):
+        first("a\n1\nx\n", column_types={"a": int})
+    with pytest.raises(TypeError, match="did you mean 'delimiter'"):
+        first(CSV, sep=";")
+
+
+def test_small_oddities(save, caplog):
+    assert data.read_csv(save(CSV + "Total,,15.75\n")).count() == 3
+    assert "seems to hold totals" in caplog.text
+    assert data.read_csv(save("a,b")).columns() == ["a", "b"]
+    assert data.read_csv(save("a,b")).take_all() == []
+    assert column(data.read_csv(save("v\n12,5\n3\n")), "v") == [12.5, 3]
+    assert column(data.read_csv(save("v\tw\n\\N\ta\n3\tb\n")), "v") == [None, 3]
+    assert column(data.read_csv(save("v\n18446744073709551615\n1\n")), "v") == [2**64 - 1, 1]
+
+
+def test_explain_shows_what_was_detected(save, capsys):
+    data.read_csv(save(gzip.compress(("Title\n\n" + GERMAN).encode("utf-16")))).explain()
+    shown = capsys.readouterr().out
+    assert "delimiter=';', decimal=',', skip_rows=2, encoding='utf-16-le', gzip" in shown
+    assert "amount: double" in shown
+
+
+@pytest.mark.parametrize("blocks", [1, 5])
+def test_a_stray_quote_swallows_no_rows(save, caplog, blocks):
+    def read(text, **options):
+        return data.read_csv(save(text), override_num_blocks=blocks, **options)
+
+    texts = ['"Great, he said', "fine", 'a nail of 5"', '"Yes" and no', '"open']
+    assert column(read("id\ttext\n" + "".join(f"1\t{text}\n" for text in texts)), "text") == texts
+    assert column(read('id,text\n1,"a \\"b\\", c"\n2,"Yes" and no\n'), "text") == ['a "b", c', '"Yes" and no']
+    for rest in ("3,c\n4,d\n", '3,"c"\n4,d\n'):
+        text = 'id,text\n1,a\n2,"no end\n' + rest
+        with pytest.raises(ValueError, match=r"a\.csv, line 3: the quote"):
+            read(text).count()
+        skipping = read(text, on_error="skip")
+        assert (column(skipping, "id"), len(skipping.errors())) == ([1, 3, 4], 1)
+    assert read('id,text\n1,"a\n2,b\n3,5"\n').count() == 1
+    assert "look like rows" in caplog.text
+
+
+@pytest.mark.usefixtures("as_if_large")
+@pytest.mark.parametrize(
+    ("usual", "late", "expected"),
+    [
+        ("3", "3.5", [3.0, 3.5]),
+        ("3", "A1", ["3", "A1"]),
+        ("3", "007", ["3", "007"]),
+        ("true", "0", [True, False]),
+        ("", "x", ["", "x"]),
+        ("a", '"x\n' + "y\n" * 400 + '"', ["a", "x\n" + "y\n" * 400]),
+        ("2026-01-01", "2026-01-01 12:00", [datetime.datetime(2026, 1, 1), datetime.datetime(2026, 1, 1, 12)]),
+    ],
+    ids=range(7),
+)
+def test_a_late_value_decides_for_all_rows(save, usual, late, expected):
+    path = save("n,v\n" + f"1,{usual}\n" * 300 + f"2,{late}\n")
+    wanted = repr([expected[0]] * 300 + [expected[1]])
+    assert repr(column(data.read_csv(path, override_num_blocks=4), "v")) == wanted
+    assert repr([row["v"] for row in data.read_csv(path, override_num_blocks=4).iter_rows()]) == wanted
+    assert repr(data.read_csv(path).take(1)[0]["v"]) == repr(expected[0])
+
+
+@pytest.mark.usefixtures("as_if_large")
+def test_a_wrong_guess_never_shows(save):
+    path = save("v\n" + "3\n" * 300 + "3.5\n")
+    halves = data.read_csv(path, override_num_blocks=4).with_column("h", col("v") / 2)
+    assert sorted(halves.unique("h")) == [1.5, 1.75]
+
+    def logged(batch):
+        with open(f"{path}.log", "a") as log:
+            log.write(f"{batch['v'].dtype}\n" * len(batch["v"]))
+        return batch
+
+    data.read_csv(path, override_num_blocks=4).map_batches(logged).count()
+    assert path.with_suffix(".csv.log").read_text() == "float64\n" * 301
+
+
+@pytest.mark.usefixtures("as_if_large")
+def test_an_aggregate_reads_a_regular_file_once(save):
+    source = data.read_csv(save("v\n" + "3\n" * 300), override_num_blocks=4)
+    assert source.count() == 300
+    assert "read_csv: columns" not in source.stats()
+
+
+def test_files_that_disagree_get_one_schema(save, tmp_path, caplog):
+    save("ID,code,price\n1,12,3\n", "1.csv")
+    save("Code;id;price;note\nA1;2;3,5;é\n".encode("utf-16"), "2.csv")
+    save(gzip.compress(b"ID\n3\n"), "3.CSV.GZ")
+    assert data.read_csv(tmp_path).take_all() == [
+        {"ID": 1, "code": "12", "price": 3.0, "note": None},
+        {"ID": 2, "code": "A1", "price": 3.5, "note": "é"},
+        {"ID": 3, "code": None, "price": None, "note": None},
+    ]
+    assert "differ only in case" in caplog.text
+
+
+def test_a_changed_file_is_an_error_and_not_a_wrong_value(save):
+    for read, before, after in ((data.read_csv, "v\n123\n", "v\n007\n"), (data.read_json, '{"v":123}', '{"v":1.5}')):
+        source = read(save(before))
+        assert source.take_all() == [{"v": 123}]
+        save(after)
+        with pytest.raises(ValueError, match="has changed"):
+            source.take_all()
+
+
+# JSON
+
+
+@pytest.mark.parametrize("form", ["lines", "array"])
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([2**64 - 1, 2**64 - 2], None),
+        ([2**70, 1], [str(2**70), "1"]),
+        ([2**53 + 1, 0.5], [str(2**53 + 1), "0.5"]),
+        (["Up", 1917, True, None], ["Up", "1917", "true", None]),
+        (["2026-06-01T10:00:00+02:00", "2026-06-01T10:00:00Z"], None),
+        ([math.nan, math.inf, 1.5], None),
+        (["cut \ud83d", "\ude00", "😀"], ["cut \ufffd", "\ufffd", "😀"]),
+        ([[1, "a"], {"b": 2}, 3], None),
+        ([[None, 1.5], [], None], None),
+    ],
+    ids=range(9),
+)
+def test_json_that_python_reads_is_read_without_loss(save, as_if_large, form, values, expected):
+    rows = [{"v": value} for value in values for _ in range(30)]
+    text = json.dumps(rows) if form == "array" else "\n".join(map(json.dumps, rows))
+    wanted = repr([value for value in expected or values for _ in range(30)])
+    for blocks in (1, 3):
+        assert repr(column(data.read_json(save(text), override_num_blocks=blocks), "v")) == wanted
+
+
+def test_json_times_without_a_zone_are_timestamps_unless_lines_is_given(save):
+    path = save('{"at": "2026-01-01 10:00:00", "in": [{"at": "2026-01-01"}]}\n')
+    assert data.read_json(path).take_all() == arrow_json.read_json(path).to_pylist()
+    assert data.read_json(path, lines=True).take_all() == [json.loads(path.read_text())]
+
+
+def test_an_explicit_json_schema_wins(save):
+    parsing = arrow_json.ParseOptions(explicit_schema=pa.schema({"v": pa.float32()}))
+    source = data.read_json(save('{"v": 1}\n{"v": "x"}\n{"v": 2}\n'), parse_options=parsing, on_error="skip")
+    assert (repr(column(source, "v")), len(source.errors())) == ("[1.0, 2.0]", 1)
+
+
+def test_keys_that_are_data_do_not_become_columns(save, caplog):
+    rows = [{"likes": {f"user{number}": 1}} for number in range(3000)]
+    path = save("\n".join(map(json.dumps, rows)))
+    done = data.read_json(path).materialize()
+    assert done.take_all() == rows
+    assert done.size_bytes() < 5 * path.stat().st_size
+    assert "distinct keys" in caplog.text
+    with pytest.raises(ValueError, match=r"a\.csv: the rows have 3,000 distinct keys"):
+        data.read_json(save("\n".join(json.dumps(row["likes"]) for row in rows))).count()
+
+
+# Limits and damage
+
+
+@pytest.mark.parametrize(
+    ("reader", "content", "message"),
+    [
+        ("csv", "a\n" + "x" * 400_000, "longer than the limit"),
+        ("text", "x" * 400_000, "longer than the limit"),
+        ("json", '[{"a": "' + "x" * 3_000_000, "longer than the limit"),
+        ("csv", "a," * 100_000 + "a\n", "100,001 columns"),
+        ("json", '{"a":' * 70 + "1" + "}" * 70, "nested deeper"),
+        ("json", '{"a":' * 5000 + "1" + "}" * 5000, "nested deeper"),
+        ("json", '[{"a": 1},\n{"a" 2}]', "line 2: invalid JSON"),
+        ("json", '[{"a": 1}', "invalid JSON"),
+        ("csv", lzma.compress(CSV.encode())[:-20], "damaged xz"),
+        ("csv", b"PAR1\x15\x04", "use read_parquet"),
+        ("csv", "a,b\n1,2\n3\n", "line 3: Expected 2 columns"),
+    ],
+    ids=range(11),
+)
+def test_a_refusal_names_the_file_and_the_cause(save, monkeypatch, reader, content, message):
+    monkeypatch.setattr(streams, "LINE_BYTES_MAX", 300_000)
+    with pytest.raises((ValueError, OSError), match=rf"a\.csv.*{message}"):
+        getattr(data, f"read_{reader}")(save(content)).take_all()
+
+
+def test_nesting_at_the_limit_is_read(save):
+    text = '{"a":' * 60 + "1" + "}" * 60
+    assert data.read_json(save(text)).take_all() == [json.loads(text)]
+
+
+def test_a_compressed_file_is_streamed(save, monkeypatch):
+    monkeypatch.setattr(streams, "CHUNK_BYTES", 1 << 16)
+    monkeypatch.setattr(json_files, "SCAN_BYTES", 1 << 16)
+    rows = [{"n": number} for number in range(50_000)]
+    texts = {"csv": "n\n" + "".join(f"{row['n']}\n" for row in rows), "json": json.dumps(rows)}
+    for kind, text in texts.items():  # the damage at the end is not reached
+        source = getattr(data, f"read_{kind}")(save(gzip.compress(text.encode())[:-100]))
+        assert source.take(1) == [{"n": 0}]
+        with pytest.raises(OSError, match=r"(?i)truncated"):
+            source.count()
+
+
+# Properties
+
+CELLS = [
+    ["1", "0"],
+    ["-5", "12", ""],
+    ["2.5", "NA", "1e3"],
+    ["true", "FALSE"],
+    ["007", "+49", "9007199254740993", "18446744073709551615"],
+    ["2026-01-31", "2026-01-31 10:00:00", "9999-12-31", "2026-01-31 10:00:00.5"],
+    ["é", '5" long', '"a\nb"', '"x,;\t""y"""', '"\n\n"', '"stray', '"a" b'],
+    [""],
+]
+VALUES = [[1, -2], [0.5], [2**63], [True], ["a", "2026-01-01"], [None], [[1], []], [[0.5]], [{"a": 1}, {"b": [None]}]]
+
+
+def mostly(rng, pools, count):
+    """Return values from one pool, with a few from others."""
+    values = rng.choices(rng.choice(pools), k=count)
+    for _ in range(rng.randrange(3)):
+        values[rng.randrange(count)] = rng.choice(rng.choice(pools))
+    return values
+
+
+@pytest.mark.usefixtures("as_if_large")
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("kind", ["csv", "json"])
+def test_the_result_does_not_depend_on_blocks_or_workers(save, tmp_path, monkeypatch, kind, seed):
+    rng = random.Random(seed)
+    context = data.DataContext.get_current()
+    for _ in range(2):
+        for number in range(2):
+            rows = list(zip(*(mostly(rng, CELLS if kind == "csv" else VALUES, 60) for _ in "abc"), strict=True))
+            if kind == "csv":
+                lines = map(rng.choice(",;\t").join, ["abc", *rows])
+            else:
+                lines = (json.dumps(dict(zip("abc", row, strict=True))) for row in rows)
+            save(rng.choice(["\n", "\r\n"]).join(lines), f"{number}.{kind}")
+        results = set()
+        for blocks, cpus, chunk in ((1, 1, 1 << 20), (3, 2, 300), (rng.randrange(4, 12), 2, rng.randrange(20, 200))):
+            monkeypatch.setattr(streams, "CHUNK_BYTES", chunk)
+            monkeypatch.setattr(context, "target_max_block_size", 20 * chunk)
+            monkeypatch.setattr(context.execution_options.resource_limits, "cpu", cpus)
+            source = getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=blocks, on_error="skip")
+            results |= {repr(source.take_all()), repr(list(source.iter_rows()))}
+        assert len(results) == 1
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("kind", ["csv", "json"])
+def test_written_files_are_read_back_unchanged(tmp_path, kind, seed):
+    rng = random.Random(seed)
+    texts = ["", " a ", "NA", "007", "a,b;c", 'say "x"', '"', "1,2\n3,4", "\r\n", "é😀", "\\", "#", "=1+1"]
+    makers = {
+        "id": lambda: rng.randrange(-(2**63), 2**63),
+        "unsigned": lambda: rng.randrange(2**64),
+        "float": lambda: rng.uniform(-1, 1) * 10.0 ** rng.randrange(-30, 30),
+        "flag": lambda: rng.random() < 0.5,
+        "text": lambda: rng.choice(texts),
+        "digits": lambda: str(rng.randrange(100)),
+    }
+    if kind == "csv":
+        makers["day"] = lambda: datetime.date.fromordinal(rng.randrange(700_000, 800_000))
+        makers["time"] = lambda: datetime.datetime(2026, 1, 1) + datetime.timedelta(seconds=rng.uniform(0, 1e6))
+    else:
+        makers["nested"] = lambda: {"items": [rng.randrange(9) for _ in range(rng.randrange(3))]}
+    rows = [{name: make() if rng.random() < 0.8 else None for name, make in makers.items()} for _ in range(200)]
+    rows.append(dict.fromkeys(makers))
+    getattr(
+        data.from_arrow(
+            data.from_items(rows, override_num_blocks=1).take_batch(999, batch_format="pyarrow"), override_num_blocks=3
+        ),
+        f"write_{kind}",
+    )(tmp_path)
+    assert getattr(data, f"read_{kind}")(tmp_path, override_num_blocks=rng.randrange(1, 20)).take_all() == rows

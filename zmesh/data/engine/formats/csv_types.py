@@ -1,0 +1,313 @@
+"""Converts columns of CSV from text, and finds the types to which they convert without losing a value.
+
+Each chunk of a column has a set of such types. The column gets the first of `ORDER` that is in all its sets, so the
+result does not depend on where files are split, or on the order of the chunks.
+"""
+
+import copy
+import decimal
+import re
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data.engine.blocks import EXACT_MAX
+from zmesh.data.engine.formats.csv_dialect import AMBIGUOUS_NUMBER, Dialect, Options
+from zmesh.data.engine.imports import without_pandas
+from zmesh.data.engine.imports.later import pc
+
+_TIMESTAMPS = [pa.timestamp(unit, zone) for zone in (None, "UTC") for unit in ("s", "ns")]
+_TEMPORAL = [pa.date32(), pa.time32("s"), *_TIMESTAMPS]
+ORDER = [pa.null(), pa.int64(), pa.uint64(), pa.bool_(), *_TEMPORAL, pa.float64(), pa.string()]
+_VERBATIM = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+FLOAT_DIGITS = 17  # significant digits that a program prints of a float
+PROBE_ROWS = 32  # converted first, as Arrow is slow to reject a whole column
+_NUMBER = r"-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?"
+_ADVICE = {  # {pattern of a value: why it stays text, and what to do}
+    r"\d{1,2}([./-])\d{1,2}\1(\d\d|\d{4})([ T].*)?|\d{4}([./])\d\d?\4\d\d?( .*)?|\d\d?[- ][A-Za-z]{3}[- ]\d{2,4}"
+    r"|[A-Z][a-z]{2,8} \d\d?, \d{4}|\d\d?\.? [A-Z][a-z]{2,8} \d{4}": (
+        "dates such as {!r} are not guessed; pass convert_options=pyarrow.csv.ConvertOptions(timestamp_parsers=[...])"
+    ),
+    r"-?[1-9]\d{0,2}([,.' \xa0\u202f\u2019]\d{3})+([.,]\d+)?": (
+        "{!r} may have a thousands separator; pass decimal= to say which mark is the decimal one"
+    ),
+    r"-?\d+,\d+([eE][-+]?\d+)?": "{!r} may have a decimal comma; pass decimal=','",
+    r"[-(]?[$€£] ?-?[\d.,]+\)?|-?[\d.,]+[ \xa0]?[%€$£]|\([\d.,]+\)|[\d.,]+-|\u2212[\d.,]+": (
+        "{!r} is a formatted number; convert it in a map"
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Profile:
+    """What is known of a column.
+
+    Attributes:
+        fits: Bit `n` is set if all values convert to `ORDER[n]`.
+        example: A value that keeps a column of text from being converted.
+        has_values: Some of the values are numbers, dates or the like, so the user may not expect text.
+    """
+
+    fits: int = (1 << len(ORDER)) - 1
+    example: str | None = None
+    has_values: bool = False
+
+    def __and__(self, other: "Profile") -> "Profile":
+        return Profile(self.fits & other.fits, self.example or other.example, self.has_values or other.has_values)
+
+    @property
+    def type(self) -> Any:
+        """The narrowest type that fits."""
+        return ORDER[(self.fits & -self.fits).bit_length() - 1]
+
+    def advice(self) -> str | None:
+        """Return why the column is text, if that may surprise."""
+        if self.type != pa.string() or re.fullmatch(r"0\d+", self.example or ""):
+            return None
+        if self.example is None:
+            return "its values are of different types; pass column_types= to choose one" if self.has_values else None
+        for pattern, advice in _ADVICE.items():
+            if re.fullmatch(pattern, self.example) and not re.fullmatch(r"\d+(\.\d+){3}", self.example):
+                return advice.format(self.example)
+        if self.has_values or re.fullmatch(rf"\+?{_NUMBER}", self.example):
+            return f"{self.example!r} cannot be converted without loss; pass column_types= to choose a type"
+        return None
+
+
+def _bits(*types: Any) -> int:
+    return sum(1 << ORDER.index(one) for one in types)
+
+
+_TEXT, _FLOAT, _BOOL, _UNSIGNED = _bits(pa.string()), _bits(pa.float64()), _bits(pa.bool_()), _bits(pa.uint64())
+TEXT = Profile(_TEXT)
+
+
+class Converter:
+    """Converts the columns of one file. They are arrays of strings."""
+
+    def __init__(self, options: Options, dialect: Dialect) -> None:
+        from pyarrow.csv import ConvertOptions
+
+        self._converting = given = options.converting
+        self._decimal, self._is_decimal_given = dialect.decimal, options.decimal is not None
+        self._accepts_both_marks = dialect.delimiter == ";" and options.decimal is None
+        self._has_default_nulls = given.null_values == ConvertOptions().null_values
+        extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
+        self._nulls = without_pandas.array([*given.null_values, *extra]).cast(pa.string())
+        self._true = without_pandas.array(given.true_values).cast(pa.string())
+        self._booleans = without_pandas.array([*given.true_values, *given.false_values]).cast(pa.string())
+
+    def profile(self, cells: Any) -> Profile:
+        """Return the types to which the cells convert without loss."""
+        head = self._values(cells[:PROBE_ROWS]).drop_null()
+        if len(head) and not self._candidates(head):
+            return self._text_profile(head)
+        values = self._values(cells)
+        if values.null_count == len(values):
+            return Profile()
+        head = head if len(head) else values.drop_null()[:PROBE_ROWS]
+        fits = _TEXT
+        for kind in self._candidates(head):
+            converted = self._lossless(values, kind)
+            if converted is None:
+                continue
+            fits |= _bits(kind)
+            if kind == pa.int64():
+                low, high = (one.as_py() for one in pc.min_max(converted).values())
+                if max(-low, high) <= EXACT_MAX:  # spares the other conversions
+                    is_boolean = self._lossless(head, pa.bool_()) and self._lossless(values, pa.bool_())
+                    is_unsigned = low >= 0 and self._lossless(values, pa.uint64()) is not None
+                    return Profile(fits | _FLOAT | _UNSIGNED * is_unsigned | _BOOL * bool(is_boolean), None, True)
+        return Profile(fits, None, True) if fits != _TEXT else self._text_profile(values.drop_null())
+
+    def _candidates(self, values: Any) -> list[Any]:
+        """Return the types, other than text, that fit the first of some values."""
+        first = values[0].as_py()
+        kinds = [pa.bool_()]
+        if self._converting.timestamp_parsers or re.match(r"\d{4}-\d\d-|\d\d:", first):
+            kinds += _TEMPORAL
+        if re.fullmatch(r"-?\d[\d.,' \xa0\u202f\u2019]*", first):
+            kinds = [pa.int64(), pa.uint64(), *kinds]
+        if re.fullmatch(r"[-+\d.,' \xa0\u202f\u2019eE]+|[-+]?(?i:inf|infinity|nan)", first):
+            kinds.append(pa.float64())
+        return [kind for kind in kinds if self._lossless(values[:1], kind) is not None]
+
+    def _text_profile(self, values: Any) -> Profile:
+        """Return the profile of values that stay text, with the first that is to blame."""
+        kinds = self._candidates(values)
+        if not kinds:
+            is_number = pc.match_substring_regex(values[:PROBE_ROWS], r"^-?(0|[1-9]\d*)(\.\d+)?$")
+            return Profile(_TEXT, values[0].as_py()[:100], 2 * is_number.true_count > len(is_number))
+        while len(values) > 1:
+            half = values[: len(values) // 2]
+            is_clean = any(self._lossless(half, kind) is not None for kind in kinds)
+            values = values[len(half) :] if is_clean else half
+        return Profile(_TEXT, values[0].as_py()[:100], has_values=True)
+
+    def inferred(self, cells: Any, kind: Any) -> Any:
+        """Return the cells as one of `ORDER`, or None if a value would be lost."""
+        if kind == pa.string():
+            return cells.dictionary_encode() if self._converting.auto_dict_encode else cells
+        values = self._values(cells)
+        if values.null_count == len(values):
+            return pa.nulls(len(values), kind)
+        return None if kind == pa.null() else self._lossless(values, kind)
+
+    def declared(self, cells: Any, kind: Any) -> Any:
+        """Return the cells as a type that the user gave.
+
+        Raises:
+            pyarrow.ArrowInvalid: A value is not of that type.
+        """
+        if (kind.value_type if pa.types.is_dictionary(kind) else kind) in _VERBATIM:
+            return cells.cast(kind)
+        values = self._values(cells)
+        if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+            values = self._with_decimal_point(values)
+            if pa.types.is_integer(kind) and _contains(values, b"+"):
+                values = pc.replace_substring_regex(values, r"^\+(\d)", r"\1")
+            return values.cast(kind)
+        return self._parsed_by_arrow(values, kind)
+
+    def _values(self, cells: Any) -> Any:
+        """Return the cells without surrounding blanks, and with null for each spelling of a missing value."""
+        data, starts, ends = _spans(cells)
+        if self._has_default_nulls and len(data):
+            is_empty = starts == ends
+            first, last = data.take(starts, mode="clip"), data.take(ends - 1, mode="clip")
+            if (is_empty | ((last - ord("0") < 10) & (first > ord(" ")))).all():  # no default null ends in a digit
+                if not is_empty.any():
+                    return cells
+                if not cells.offset:
+                    validity = pa.py_buffer(np.packbits(~is_empty, bitorder="little"))
+                    return pa.Array.from_buffers(cells.type, len(cells), [validity, *cells.buffers()[1:]])
+        trimmed = pc.ascii_trim(cells, " \t")
+        return pc.if_else(pc.is_in(trimmed, self._nulls), pa.nulls(1, pa.string())[0], trimmed)
+
+    def _lossless(self, values: Any, kind: Any) -> Any:
+        if len(values) > 8 * PROBE_ROWS and self._lossless(values[:PROBE_ROWS], kind) is None:
+            return None
+        try:
+            if kind == pa.bool_():
+                if pc.is_in(values, self._booleans).true_count + values.null_count < len(values):
+                    return None
+                return pc.if_else(values.is_valid(), pc.is_in(values, self._true), pa.nulls(1, kind)[0])
+            if kind in _TEMPORAL:
+                needs_parser = kind == pa.time32("s") or (self._converting.timestamp_parsers and kind in _TIMESTAMPS)
+                return self._parsed_by_arrow(values, kind) if needs_parser else values.cast(kind)
+            values = self._with_decimal_point(values)
+            if _has_significant_prefix(values):
+                return None
+            numbers = values.cast(kind)
+        except pa.ArrowInvalid:
+            return None
+        return numbers if kind != pa.float64() or _floats_are_exact(values, numbers) else None
+
+    def _with_decimal_point(self, values: Any) -> Any:
+        """Return numbers in the notation that Arrow reads.
+
+        Raises:
+            pyarrow.ArrowInvalid: A mark is not the decimal mark of the file.
+        """
+        other = "." if self._decimal == "," else ","
+        if self._is_decimal_given:
+            separators = f"[{other}' \xa0\u202f\u2019]"
+            if any(_contains(values, sign) for sign in (other.encode(), b"'", b" ", b"\xa0", b"\xe2")):
+                grouped = rf"^[-+]?[1-9]\d{{0,2}}({separators}\d{{3}})+(\{self._decimal}\d*)?$"
+                is_grouped = pc.match_substring_regex(values, grouped)
+                values = pc.if_else(is_grouped, pc.replace_substring_regex(values, separators, ""), values)
+        if _contains(values, other.encode()):
+            pattern = f"^{AMBIGUOUS_NUMBER.replace('.,', other)}$" if self._accepts_both_marks else f"[{other}]"
+            wrong = values.filter(pc.match_substring_regex(values, pattern))
+            if len(wrong):
+                raise pa.ArrowInvalid(f"{wrong[0].as_py()!r} is not a number with decimal={self._decimal!r}")
+        has_commas = (self._decimal == "," or self._accepts_both_marks) and _contains(values, b",")
+        return pc.replace_substring(values, ",", ".") if has_commas else values
+
+    def _parsed_by_arrow(self, values: Any, kind: Any) -> Any:
+        """Convert with Arrow's CSV reader, which knows more types and formats than its casts do."""
+        from pyarrow import csv
+
+        if not len(values):
+            return pa.nulls(0, kind)
+        sink = pa.BufferOutputStream()
+        csv.write_csv(pa.table({"v": values}), sink, csv.WriteOptions(include_header=False))
+        text = sink.getvalue()
+        converting = copy.copy(self._converting)
+        converting.column_types, converting.include_columns, converting.null_values = {"v": kind}, [], [""]
+        reading = csv.ReadOptions(use_threads=False, block_size=text.size + 1, column_names=["v"])
+        parsing = csv.ParseOptions(ignore_empty_lines=False, newlines_in_values=True)
+        return csv.read_csv(pa.BufferReader(text), reading, parsing, converting)[0].combine_chunks()
+
+
+def _spans(cells: Any) -> tuple[Any, Any, Any]:
+    """Return the bytes of an array of strings, and the offsets at which each begins and ends, without copying."""
+    _, offsets, data = cells.buffers()
+    bounds = np.frombuffer(offsets, np.int32, len(cells) + 1, 4 * cells.offset) if len(cells) else np.zeros(1, np.int32)
+    return np.frombuffer(data or b"", np.uint8), bounds[:-1], bounds[1:]
+
+
+def lengths(cells: Any) -> Any:
+    """Return the number of bytes in each string."""
+    _, starts, ends = _spans(cells)
+    return ends - starts
+
+
+def is_blank(cells: Any) -> Any:
+    """Return for each string whether it is empty or has only spaces."""
+    data, starts, ends = _spans(cells)
+    if len(data) and (data.take(starts, mode="clip") == ord(" ")).any():
+        return lengths(pc.ascii_trim(cells, " ")) == 0
+    return starts == ends
+
+
+def _contains(cells: Any, byte: bytes) -> bool:
+    data, starts, ends = _spans(cells)
+    return bool(len(cells) and (data[starts[0] : ends[-1]] == ord(byte)).any())
+
+
+def _has_significant_prefix(values: Any) -> bool:
+    """Return whether a value begins like a code or a phone number: 007, 0x1A, +49."""
+    data, starts, ends = _spans(values)
+    if not len(data):
+        return False
+    first = data.take(starts, mode="clip")
+    suspects = np.flatnonzero((first <= ord("0")) & (ends - starts > 1))
+    if not len(suspects):
+        return False
+    starts, ends, first = starts[suspects], ends[suspects], first[suspects]
+    if (first == ord("+")).any() and pc.match_substring_regex(values, r"^\+\d+$").true_count:
+        return True
+    starts = starts + ((first == ord("-")) | (first == ord("+")))
+    second = data.take(starts + 1, mode="clip")
+    continues = (second - ord("0") < 10) | (second | 0x20 == ord("x"))
+    return bool(((data[starts] == ord("0")) & continues & (ends - starts > 1)).any())
+
+
+def _floats_are_exact(values: Any, numbers: Any) -> bool:
+    """Return whether floats keep all that was written. Scientific notation is approximate, so only its range counts."""
+    size, length = np.abs(without_pandas.to_numpy(numbers)), lengths(values)
+    is_suspect = (size >= EXACT_MAX) | ((size == 0) & (length > 5))
+    long = np.flatnonzero(length > FLOAT_DIGITS + 1)
+    if len(long):
+        data, starts, _ = _spans(values)
+        zeros = np.maximum(0, -np.floor(np.log10(np.maximum(size[long], 1e-300))))
+        digits = length[long] - 1 - zeros - (data[starts[long]] == ord("-"))
+        is_suspect[long[digits > FLOAT_DIGITS]] = True
+    if not is_suspect.any():
+        return True
+    suspects = values.filter(without_pandas.array(is_suspect))
+    harmless = r"[eE][-+]?0*[12]?\d?\d$|^-?0\.0*$|[nN]"
+    return all(map(_is_exact, suspects.filter(pc.invert(pc.match_substring_regex(suspects, harmless))).to_pylist()))
+
+
+def _is_exact(text: str) -> bool:
+    number = float(text)
+    if "e" in text.lower():
+        return 0 < abs(number) < float("inf") or not re.search(r"[1-9].*[eE]", text)
+    written, places = decimal.Decimal(text), len(text.partition(".")[2])
+    digits = len(text.lstrip("+-0.").rstrip("0").replace(".", ""))
+    is_short = abs(number) < EXACT_MAX and digits <= FLOAT_DIGITS
+    return is_short or written in (decimal.Decimal(repr(number)), decimal.Decimal(f"{number:.{places}f}"))
