@@ -1,0 +1,146 @@
+"""What does reading a clean CSV file cost, beside an earlier zmesh, polars and DuckDB? Prints a table.
+
+Each engine takes turns in a fresh interpreter, in rotated order, and warms up on a small file. Every measurement opens
+the file anew, so detection is included. The table has the medians of seconds, of CPU seconds of all processes, and of
+the highest peak of resident memory of one process. DuckDB runs if it is installed.
+
+    mkdir /tmp/earlier && git archive COMMIT zmesh | tar -x -C /tmp/earlier
+    python perf/csv_reading.py --megabytes 1000 --baseline /tmp/earlier
+"""
+
+import argparse
+import importlib
+import importlib.util
+import json
+import os
+import pathlib
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+
+from data_engines import cpu_seconds
+from processes import descendants_of
+
+WORK = ("count", "sum", "load", "batches", "parquet")
+Work = dict[str, Callable[[str], object]]
+
+
+def generate(path: pathlib.Path, megabytes: float, quoted: bool) -> None:
+    """Write rows of two integers, two floats, a string and a date."""
+    import numpy as np
+    import pyarrow as pa
+    from pyarrow import csv
+
+    random, rows = np.random.default_rng(0), 20_000
+    table = pa.table(
+        {
+            "id": np.arange(rows) + 10**6,
+            "count": random.integers(0, 1000, rows),
+            "price": random.integers(0, 10**5, rows) / 100,
+            "score": random.random(rows),
+            "city": random.choice(["Ulm", "Köln", "San Francisco"], rows),
+            "day": pa.array(random.integers(10_000, 20_000, rows, "i4")).cast("date32"),
+        }
+    )
+    with path.open("wb") as file:
+        file.write(",".join(table.column_names).encode() + b"\n")
+        while file.tell() < megabytes * 1e6:
+            csv.write_csv(
+                table, file, csv.WriteOptions(include_header=False, quoting_style="needed" if quoted else "none")
+            )
+
+
+def work_of(engine: str, out: str) -> Work:
+    """Return {name: function of the path} for an engine."""
+    if engine == "polars":
+        import polars as pl
+
+        def scan(path: str) -> pl.LazyFrame:
+            return pl.scan_csv(path, try_parse_dates=True)
+
+        return {
+            "count": lambda path: scan(path).select(pl.len()).collect().item(),
+            "sum": lambda path: scan(path).select(pl.sum("count")).collect().item(),
+            "load": lambda path: len(scan(path).collect()),
+            "batches": lambda path: sum(map(len, scan(path).collect_batches())),
+            "parquet": lambda path: scan(path).sink_parquet(f"{out}/a.parquet"),
+        }
+    if engine == "duckdb":
+        sql = importlib.import_module("duckdb").sql
+        return {
+            "count": lambda path: sql(f"select count(*) from '{path}'").fetchone()[0],
+            "sum": lambda path: sql(f"select sum(count) from '{path}'").fetchone()[0],
+            "load": lambda path: len(sql(f"from '{path}'").to_arrow_table()),
+            "batches": lambda path: sum(map(len, sql(f"from '{path}'").to_arrow_reader())),
+            "parquet": lambda path: sql(f"copy (from '{path}') to '{out}/a.parquet'"),
+        }
+    import zmesh
+
+    zmesh.init("local")
+    read = zmesh.data.read_csv
+    return {
+        "count": lambda path: read(path).count(),
+        "sum": lambda path: read(path).sum("count"),
+        "load": lambda path: read(path).materialize().count(),
+        "batches": lambda path: sum(map(len, read(path).iter_batches(batch_size=None, batch_format="pyarrow"))),
+        "parquet": lambda path: read(path).write_parquet(out),
+    }
+
+
+def peak_megabytes() -> float:
+    """Return the highest peak of resident memory among this process and those it has started."""
+    statuses = (pathlib.Path(f"/proc/{pid}/status").read_text() for pid in (os.getpid(), *descendants_of(os.getpid())))
+    return max(int(text.partition("VmHWM:")[2].split()[0]) for text in statuses if "VmHWM:" in text) / 1e3
+
+
+def take_turn(engine: str, folder: str, name: str) -> None:
+    """Do one piece of work, and print a line of JSON."""
+    os.mkdir(f"{folder}/out")
+    work = work_of(engine, f"{folder}/out")[name]
+    work(f"{folder}/small.csv")
+    cpu, began = cpu_seconds(), time.perf_counter()
+    result = work(f"{folder}/large.csv")
+    print(json.dumps([time.perf_counter() - began, cpu_seconds() - cpu, peak_megabytes(), result]))
+    shutil.rmtree(f"{folder}/out")
+
+
+def main() -> None:
+    """Measure, and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--megabytes", type=float, default=100)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--quoted", action="store_true", help="put the strings in quotes")
+    parser.add_argument("--baseline", help="a directory with an earlier zmesh package")
+    parser.add_argument("--others", default="polars,duckdb", help="default: %(default)s")
+    parser.add_argument("--only", default=",".join(WORK), help="of %(default)s")
+    parser.add_argument("--turn", nargs=3, help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.turn:
+        take_turn(*given.turn)
+        return
+    others = [name for name in given.others.split(",") if name and importlib.util.find_spec(name)]
+    engines = ["zmesh", *["baseline"] * bool(given.baseline), *others]
+    print(f"| seconds (CPU seconds), peak MB | {' | '.join(engines)} |\n|---|{'---:|' * len(engines)}")
+    with tempfile.TemporaryDirectory(prefix="zp") as folder:
+        generate(pathlib.Path(folder, "small.csv"), 8, given.quoted)
+        generate(pathlib.Path(folder, "large.csv"), given.megabytes, given.quoted)
+        for name in given.only.split(","):
+            turns: dict[str, list[list[float]]] = {engine: [] for engine in engines}
+            for number in range(given.rounds):
+                for engine in engines[number % len(engines) :] + engines[: number % len(engines)]:
+                    path = {"PYTHONPATH": given.baseline} if engine == "baseline" else {}
+                    command = [sys.executable, __file__, "--turn", engine, folder, name]
+                    output = subprocess.check_output(command, env=os.environ | path | {"XDG_RUNTIME_DIR": folder})
+                    turns[engine].append(json.loads(output.splitlines()[-1]))
+            assert len({turn[3] for each in turns.values() for turn in each}) == 1, f"different results: {turns}"
+            medians = ([statistics.median(turn[n] for turn in each) for n in range(3)] for each in turns.values())
+            cells = (f"{seconds:.2f} ({cpu:.2f}), {peak:.0f}" for seconds, cpu, peak in medians)
+            print(f"| {name} | {' | '.join(cells)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()
