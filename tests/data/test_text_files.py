@@ -276,6 +276,8 @@ def test_a_wrong_guess_never_shows(save):
 
     data.read_csv(path, override_num_blocks=4).map_batches(logged).count()
     assert path.with_suffix(".csv.log").read_text() == "float64\n" * 301
+    data.read_csv(path, override_num_blocks=4).write_parquet(path.with_name("out"))
+    assert [data.read_parquet(one).schema().types for one in path.with_name("out").iterdir()] == [[pa.float64()]] * 4
 
 
 @pytest.mark.usefixtures("as_if_large")

@@ -40,15 +40,6 @@ Listing = tuple[list[paths_.File], list[paths_.File], int]  # the arguments of a
 PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_types"}
 
 
-class _Default(str):
-    """A default that can be told from the same value passed explicitly."""
-
-    __slots__ = ()
-
-
-_UTF8_OR_DETECTED = _Default("utf-8")
-
-
 def takes_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
     """Let a function take `parallelism=`, which is Ray's older name of `override_num_blocks`; -1 says nothing."""
 
@@ -472,12 +463,21 @@ def read_json(paths: Any, *, lines: bool = False, encoding: str | None = None, *
     return _reads(_surveyed("read_json", survey), options)
 
 
+def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
+    """Pass `encoding=None` if the caller gave none, so that an explicit "utf-8" differs from the released default."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **options: Any) -> Dataset:
+        options.setdefault("encoding", None)
+        return function(*args, **options)
+
+    return call
+
+
 @takes_parallelism
-def read_text(
-    paths: Any, *, encoding: str | None = _UTF8_OR_DETECTED, drop_empty_lines: bool = True, **options: Any
-) -> Dataset:
-    """Read the lines of files, in the column `text`. An `encoding` that is not given is detected; see `read_csv`."""
-    encoding = None if encoding is _UTF8_OR_DETECTED else encoding
+@_detects_encoding
+def read_text(paths: Any, *, encoding: str | None = "utf-8", drop_empty_lines: bool = True, **options: Any) -> Dataset:
+    """Read the lines of files, in the column `text`. Unless `encoding` is passed, it is detected; see `read_csv`."""
     read, cut = partial(files.text_, _checked_encoding(encoding), drop_empty_lines), partial(files.cut_text, encoding)
     return _read_files("read_text", paths, (), partial(files.line_pieces, read, "text", cut), options)
 

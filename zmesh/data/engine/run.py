@@ -156,10 +156,8 @@ def blocks_of(
         source, line = fuse(node, settings.cpus)
         settings.modules = max(settings.modules, _needed(source, line), key=len)
         sizes = _sizes(line, settings, may_be_few)
-        steps = [step for chain in line for step in chain.steps]
-        is_held = is_held or may_be_few or any(step.reduces for step in steps)
-        if isinstance(source, Read) and is_held and rows_max is None and not any(step.is_users for step in steps):
-            guessed = _guessed(source, line, settings, sizes)
+        if isinstance(source, Read) and rows_max is None:
+            guessed = _guessed(source, line, settings, sizes, is_held or may_be_few)
             if guessed is not None:
                 while guessed:
                     yield guessed.popleft()
@@ -174,13 +172,21 @@ def blocks_of(
         yield from _Run(pieces, line, settings, rows_max, source if isinstance(source, Read) else None).blocks()
 
 
-def _guessed(source: Read, line: list[Chain], settings: Settings, sizes: Sizes) -> deque[Block] | None:
+def _guessed(source: Read, line: list[Chain], settings: Settings, sizes: Sizes, is_held: bool) -> deque[Block] | None:
     """Run a line with the schema of the first rows, which spares the survey. Return None if that was not enough.
 
-    Nothing may show of a run that is given up, so the line has no function of the user, and its blocks are held back.
+    Nothing may show of a run that is given up, so the line neither writes nor calls a function of the user, and its
+    blocks are held back. Unless the caller holds them anyway, they must fit into the budget.
     """
-    pieces = source.guess(sizes) if source.guess else None
+    steps = [step for chain in line for step in chain.steps]
+    is_held = is_held or any(step.reduces for step in steps)
+    may_write = not is_held and any(step.whole for step in steps)
+    if source.guess is None or may_write or any(step.is_users for step in steps):
+        return None
+    pieces = source.guess(sizes)
     if pieces is None:
+        return None
+    if not is_held and (any(one.is_once for one in pieces) or sum(one.bytes for one in pieces) > settings.budget_bytes):
         return None
     report = settings.report
     before = [*report.counts], {**report.left_out}

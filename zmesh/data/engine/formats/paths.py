@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from zmesh._urls import redact, redacted_errors
 from zmesh.data.engine.imports.later import fs
+from zmesh.util._private_api import private_api
 
 NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 WAITING = ".zmesh-"  # and the id of a write: the directory of its files until all are there; with .json, its plan
@@ -407,7 +408,9 @@ def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     """Return the filesystem of Arrow and the path there."""
     if filesystem is not None:
         if not isinstance(filesystem, fs.FileSystem):
-            return fs.PyFileSystem(fs.FSSpecHandler(filesystem)), filesystem._strip_protocol(path)
+            with private_api("fsspec", "2026.9"):
+                path = filesystem._strip_protocol(path)
+            return fs.PyFileSystem(fs.FSSpecHandler(filesystem)), path
         return filesystem, path.partition("://")[2] or path
     if "://" not in path:
         return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
