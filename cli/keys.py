@@ -6,7 +6,7 @@ from typing import BinaryIO
 import click
 
 from zmesh import keys
-from zmesh._text import decode_settings
+from zmesh._text import decode
 from zmesh.exceptions import ConfigError
 
 _FILE = click.option("--key-file", metavar="FILE", help="Keyring, instead of the one `zmesh key path` prints.")
@@ -60,7 +60,7 @@ def import_command(key_file: str | None, force: bool, file: BinaryIO) -> None:
     if name == "<stdin>" and sys.stdin.isatty():
         click.echo("paste the key, then press Ctrl-D", err=True)
     try:
-        text = decode_settings(file.read(), name)
+        text = decode(file.read(), name, warn=lambda _: None)  # a key is ASCII: anything else is refused below
     except UnicodeDecodeError as error:
         raise ConfigError(f"this is not a key: {error.reason}") from None
     taken = keys.import_text(text, key_file, force=force)

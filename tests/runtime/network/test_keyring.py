@@ -6,6 +6,7 @@ import json
 import os
 import pathlib
 import pickle
+import pwd
 import stat
 import threading
 import traceback
@@ -205,3 +206,13 @@ def test_where_the_keyring_lies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/me")
     assert keyring_path("other") == "/home/me/.config/zmesh/other/keyring.json"
     assert keyring_path(key_file="~/k.json") == "/home/me/k.json"
+
+
+def test_a_user_without_a_home_is_told_where_a_key_can_go(path, monkeypatch):
+    for name in ("HOME", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(pwd, "getpwuid", lambda uid: {}[uid])
+    with pytest.raises(ConfigError, match="set HOME or XDG_CONFIG_HOME"):
+        keyring_path()
+    with pytest.raises(ConfigError, match="there is no key"):
+        Keyring.load(path)

@@ -28,7 +28,7 @@ from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh._formats import check_format
-from zmesh._text import decode_settings
+from zmesh._text import decode
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host.processes import from_here
 
@@ -118,10 +118,18 @@ def _check_format(found: Any, what: str) -> None:
 
 
 def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
-    """Return the path of the keyring of a mesh."""
+    """Return the path of the keyring of a mesh.
+
+    Raises:
+        ConfigError: There is no `key_file`, and the user has no home directory.
+    """
     if key_file:
         return from_here(os.path.expanduser(key_file))
     config = os.environ.get("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")
+    if not os.environ.get("XDG_CONFIG_HOME") and config.startswith("~"):
+        raise ConfigError(
+            "this user has no home directory for the key: set HOME or XDG_CONFIG_HOME, or pass --key-file"
+        )
     return from_here(os.path.join(config, "zmesh", mesh, "keyring.json"))
 
 
@@ -171,7 +179,9 @@ class Keyring:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
         except FileNotFoundError:
-            there = "" if path == keyring_path() else f" --key-file {shlex.quote(path)}"
+            there = f" --key-file {shlex.quote(path)}"
+            with contextlib.suppress(ConfigError):
+                there = "" if path == keyring_path() else there
             make = f"`zmesh key create{there}` makes one, `zmesh key import{there}` takes the key of another host"
             raise ConfigError(f"there is no key for a mesh at {path}: {make}") from None
         except OSError as error:
@@ -194,7 +204,7 @@ class Keyring:
     @classmethod
     def _parse(cls, path: str, data: bytes) -> "Keyring":
         try:
-            content = json.loads(decode_settings(data, path))
+            content = json.loads(decode(data, path, warn=lambda _: None))
             _check_format(content["version"], path)
             cluster = bytes.fromhex(content["cluster"])
             keys = tuple(Key(Secret(bytes.fromhex(one["secret"])), str(one["created"])) for one in content["keys"])
@@ -262,7 +272,7 @@ class Keyring:
             self._write_file(path, replace=replace)
         except OSError as error:
             text = f"cannot write the key to {self.path}: {error.strerror}. Choose another file with --key-file"
-            raise ConfigError(text) from None
+            raise ConfigError(f"{text}, or set HOME or XDG_CONFIG_HOME") from None
 
     def _write_file(self, path: str, *, replace: bool) -> None:
         directory = os.path.dirname(path)
