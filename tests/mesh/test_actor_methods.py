@@ -127,6 +127,9 @@ class Grouped:
     async def set(self):
         self.event.set()
 
+    async def sleep(self):
+        await asyncio.sleep(HANGS_S)
+
     async def count(self, limit):
         for number in range(limit):
             yield await zmesh.remote(abs).remote(number)
@@ -168,8 +171,7 @@ def test_an_event_that_another_group_sets_wakes_its_waiter(any_mesh, waits, sets
     ref = in_group(actor.wait, waits).remote(tmp_path / "began")
     until((tmp_path / "began").exists)
     get(in_group(actor.where, waits).remote())  # behind the first step of `wait`
-    in_group(actor.set, sets).remote()
-    assert get(ref)
+    assert get([ref, in_group(actor.set, sets).remote()]) == [True, None]
 
 
 @with_processes
@@ -181,6 +183,6 @@ def test_calls_of_a_group_stream_are_cancelled_and_end_the_actor(any_mesh, tmp_p
     zmesh.cancel(ref)
     with pytest.raises(TaskCancelledError):
         get(ref)
-    for ref in (in_group(actor.exit, "health").remote(), actor.wait.remote(tmp_path / "began")):
+    for ref in (in_group(actor.exit, "health").remote(), actor.sleep.remote()):
         with pytest.raises(ActorDiedError, match="exit_actor"):
             get(ref)

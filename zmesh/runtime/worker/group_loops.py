@@ -1,6 +1,7 @@
 """A thread with an event loop for each concurrency group of an async actor, so that no group can block another."""
 
 import asyncio
+import functools
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -15,8 +16,12 @@ class SharedLoop(asyncio.SelectorEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
         """Schedule a callback. Any thread."""
-        if asyncio._get_running_loop() is self:
+        running = asyncio._get_running_loop()
+        if running is self:
             return super().call_soon(callback, *args, context=context)
+        if isinstance(running, SharedLoop):
+            # Only after the caller's current step: Event.set iterates over waiters that remove themselves when woken.
+            return running.call_soon(functools.partial(self.call_soon_threadsafe, callback, *args, context=context))
         return self.call_soon_threadsafe(callback, *args, context=context)
 
 
