@@ -213,8 +213,18 @@ def test_finalizers_inside_the_lock_never_wait_for_it(mesh: Any) -> None:
 
 
 INTERRUPTED = """
-import signal, threading, time, os
+import signal, sys, threading, time, traceback
 import zmesh
+
+def call(value):
+    assert zmesh.get(same.remote(value)) == value
+
+def interrupt(number, frame):
+    # Not between two `try` blocks of the loop below.
+    if any(one.f_code is call.__code__ for one, _ in traceback.walk_stack(sys._getframe())):
+        raise KeyboardInterrupt
+
+signal.signal(signal.SIGINT, interrupt)
 zmesh.init(num_cpus=2)
 
 @zmesh.remote
@@ -231,29 +241,21 @@ def annoy():
 
 thread = threading.Thread(target=annoy)
 interrupts = good = 0
-try:
-    thread.start()
-except KeyboardInterrupt:
-    pass
+thread.start()
 i = 0
 begun = time.monotonic()
 while interrupts < 300 and time.monotonic() - begun < 20:
     try:
         i += 1
-        value = zmesh.get(same.remote(i))
-        assert value == i, (value, i)
+        call(i)
         good += 1
     except KeyboardInterrupt:
         interrupts += 1
     except zmesh.exceptions.TaskCancelledError:
         pass
-while True:
-    try:
-        going = False
-        thread.join()
-        break
-    except KeyboardInterrupt:
-        pass
+going = False
+thread.join()
+assert interrupts
 assert zmesh.get([same.remote(i) for i in range(1000)]) == list(range(1000))
 print(interrupts, "interrupts,", good, "good")
 """
