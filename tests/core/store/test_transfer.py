@@ -122,7 +122,19 @@ def test_one_receiver_gets_each_chunk_once_within_its_window() -> None:
     net.run()
     assert whole(net, net.names[0])
     assert net.sent[S] == 40
-    assert net.most_asked == transfer.WINDOW_CHUNKS
+    assert transfer.WINDOW_CHUNKS <= net.most_asked <= transfer.FAST_WINDOW_CHUNKS
+
+
+@pytest.mark.parametrize(
+    ("gap_s", "window", "lanes"), [(0.1, transfer.WINDOW_CHUNKS, {0}), (0.001, transfer.FAST_WINDOW_CHUNKS, {0, 1, 2})]
+)
+def test_only_a_fast_source_gets_a_wide_window_and_several_connections(gap_s, window, lanes):
+    asks = []
+    receiver = Receiver(asks, reachable=lambda node: True, lanes=3)
+    receiver.start(OID, 1, 200 * CHUNK_BYTES, S, 0.0)
+    for index in range(50):
+        receiver.arrived(S, OID, asks[index].offset, index * gap_s)
+    assert (len(asks) - 50, {ask.lane for ask in asks}) == (window, lanes)
 
 
 def test_a_broadcast_is_a_tree_and_the_source_sends_two_copies() -> None:

@@ -3,7 +3,8 @@
 The receiver asks for a window of chunks at a time, which bounds the flow. It asks again for a chunk that does not come,
 at another node if need be. A chunk is written in place, so a second arrival changes nothing. A node sends an object to
 FANOUT receivers and refers others to those: each receiver serves what it has so far. So a broadcast becomes a tree, in
-which all links are busy at once. runtime/network/bulk.py has the sockets and the memory.
+which all links are busy at once. While a source delivers fast, the window widens, and chunks are spread over several
+connections, each with its own thread for encryption. runtime/network/bulk.py has the sockets and the memory.
 
 Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """
@@ -11,6 +12,7 @@ Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-drive
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import field
+from itertools import cycle
 from math import inf
 from typing import Any
 
@@ -19,6 +21,8 @@ from zmesh.wire.ids import NODE_ID_BYTES, NodeID, ObjectID
 
 CHUNK_BYTES = 1024 * 1024  # one frame holds up all behind it: libzmq encrypts a frame at a time
 WINDOW_CHUNKS = 16  # asked for and not here, per transfer
+FAST_WINDOW_CHUNKS = 64  # the same from a fast source: 800 MB/s at a round trip of 80 ms
+FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if so much has come within this time
 ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further transfers are queued
 TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
 FANOUT = 2
@@ -37,6 +41,7 @@ class Ask:
     offset: int
     length: int
     insist: bool
+    lane: int = 0  # which of the connections to that node
 
 
 @dataclass(slots=True)
@@ -84,10 +89,21 @@ class Origin:
     running_bytes: int = 0
 
 
-class Receiver:
-    """The transfers to this host. Effects: Ask and Finished."""
+@dataclass(slots=True)
+class Rate:
+    """What has come from one source lately."""
 
-    def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool]) -> None:
+    since_s: float = -inf
+    nbytes: int = 0
+    fast_until_s: float = -inf
+
+
+class Receiver:
+    """The transfers to this host, over at most `lanes` connections to each source. Effects: Ask and Finished."""
+
+    def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
+        self._lanes = cycle(range(lanes))
+        self._rates: dict[NodeID, Rate] = {}
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
@@ -131,12 +147,24 @@ class Receiver:
 
     def _ask(self, transfer: Transfer, now: float) -> None:
         # The first chunk alone: its answer may refer to another node.
-        window = WINDOW_CHUNKS if transfer.here or transfer.insist else 1
+        fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
+        window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.here or transfer.insist else 1
         while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
             offset = transfer.wanted.popleft()
             transfer.asked[offset] = now
             length = min(CHUNK_BYTES, transfer.nbytes - offset)
-            self._effects.append(Ask(transfer.source, transfer.oid, transfer.segment, offset, length, transfer.insist))
+            lane = next(self._lanes) if fast else 0
+            self._effects.append(
+                Ask(transfer.source, transfer.oid, transfer.segment, offset, length, transfer.insist, lane)
+            )
+
+    def _count(self, source: NodeID, nbytes: int, now: float) -> None:
+        rate = self._rates.setdefault(source, Rate())
+        if now - rate.since_s > FAST_S:
+            rate.since_s, rate.nbytes = now, 0
+        rate.nbytes += nbytes
+        if rate.nbytes >= FAST_BYTES:
+            rate.fast_until_s = now + FAST_S
 
     def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float) -> None:
         """A chunk was written in place."""
@@ -148,7 +176,9 @@ class Receiver:
         elif offset in transfer.wanted:
             transfer.wanted.remove(offset)
         transfer.chunks[offset] = True
-        transfer.here += min(CHUNK_BYTES, transfer.nbytes - offset)
+        length = min(CHUNK_BYTES, transfer.nbytes - offset)
+        transfer.here += length
+        self._count(node, length, now)
         if node == transfer.source:
             transfer.heard_s = now
         if transfer.here == transfer.nbytes:
@@ -209,6 +239,7 @@ class Receiver:
     def node_gone(self, node: NodeID, now: float) -> None:
         """A member is gone; what came from it comes from elsewhere, or not at all."""
         self._last_chunk.pop(node, None)
+        self._rates.pop(node, None)
         for transfer in [one for one in self.transfers.values() if one.source == node]:
             if node == transfer.origin:
                 self._give_up(transfer, GONE, now)

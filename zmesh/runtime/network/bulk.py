@@ -48,6 +48,7 @@ SAMPLE_EVERY = 16  # chunks
 PAYS_BELOW = 0.6  # compress if a sample shrinks below this share; lz4 is as fast as the encryption that it saves
 POST_ID = b"\x04"  # precedes a NodeID, in place of ROUTING_ID, if messages to it go over the control sockets
 FULL_THERE = "it is on the disk of a host whose store is full, so it cannot be read. Raise --store-memory on that host"
+LANES_MAX = 8  # I/O threads, and connections to one node; each thread encrypts about 0.75 GB/s
 FRAMES_MAX = 32  # frames read from one socket before the others have their turn
 
 _REQUEST = struct.Struct(f">c{OBJECT_ID_BYTES}sQQQ?")
@@ -139,9 +140,10 @@ class Bulk:
         self._answers = Mailbox()
         self._effects: list[Any] = []
         self._addresses: dict[NodeID, Address] = {}
-        self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__)
+        lanes = min(LANES_MAX, len(os.sched_getaffinity(0)))
+        self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
         self._server = Server()
-        self._links: dict[NodeID, Dialled] = {}
+        self._links: dict[tuple[NodeID, int], Dialled] = {}  # {(node, lane): connection}
         self._objects: dict[ObjectID, Mapped] = {}
         # Mapped pages are what costs: a fresh mapping of touched memory takes in 2.5 GB/s, an old one 11.
         self._places: dict[int, memoryview] = {}  # {segment of ours: its bytes, writable}
@@ -150,7 +152,7 @@ class Bulk:
         self._opening: dict[ObjectID, list[tuple[bytes, int, int, bool]]] = {}  # requests that wait for the loop thread
         self._running = True
         self._changed = True  # the list of sockets is not what it was
-        self._context = new_context(io_threads=1)
+        self._context = new_context(io_threads=lanes)  # which gives each connection the least used one
         self._gate = Gate(self._context, keys)
         self._router: Any = None
         self._bind()
@@ -239,20 +241,21 @@ class Bulk:
             poller = zmq.Poller()
             for one in (self._orders.fileno(), self._gate.fileno(), self._router):
                 poller.register(one, zmq.POLLIN)
-            for link in self._links.values():
-                poller.register(link.socket, zmq.POLLIN)
-                poller.register(link.monitor, zmq.POLLIN)
+            keys = {one: key for key, link in self._links.items() for one in (link.socket, link.monitor)}
+            for one in keys:
+                poller.register(one, zmq.POLLIN)
             self._changed = False
             while self._running and not self._changed:
                 busy = self._receiver.transfers or self._objects or self._sources
                 self._gate.serve()
-                poller.poll(int(LOOK_S * 1000) if busy else None)
+                ready = poller.poll(int(LOOK_S * 1000) if busy else None)
                 self._orders.empty()
                 self._gate.serve()
                 self._serve()
-                for node, link in list(self._links.items()):
-                    self._receive(node, link.socket)
-                    self._watch(node, link)
+                for key in {keys[one] for one, _ in ready if one in keys}:
+                    if (link := self._links.get(key)) is not None:
+                        self._receive(key[0], link.socket)
+                        self._watch(key[0], link)
                 now = monotonic()
                 if now - looked_s >= LOOK_S:
                     looked_s = now
@@ -290,10 +293,15 @@ class Bulk:
                 self._receiver.reconnected(node, monotonic())
         same_key = self._known_by.get(node, key_id) == key_id
         self._addresses[node], self._known_by[node] = address, key_id
-        if not same_key and node in self._links:
-            self._links.pop(node).close()
-            self._changed = True
+        if not same_key:
+            self._hang_up(node)
             self._receiver.reconnected(node, monotonic())
+
+    def _hang_up(self, node: NodeID) -> None:
+        for lane in range(LANES_MAX):
+            if (link := self._links.pop((node, lane), None)) is not None:
+                link.close()
+                self._changed = True
 
     def _forget_node(self, node: NodeID) -> None:
         self._addresses.pop(node, None)
@@ -301,10 +309,7 @@ class Bulk:
         self._by_post.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._server.node_gone(node)
-        link = self._links.pop(node, None)
-        if link is not None:
-            link.close()
-            self._changed = True
+        self._hang_up(node)
 
     def _take_keys(self, keys: list[CurveKeys]) -> None:
         self._keys = {one.id: one for one in keys}
@@ -339,17 +344,17 @@ class Bulk:
         if ask.node in self._by_post:
             self._say_to(POST_ID + ask.node, request)
             return
-        link = self._links.get(ask.node)
+        link = self._links.get((ask.node, ask.lane))
         if link is None:
             address = self._addresses.get(ask.node)
             if address is None:
                 self._receiver.node_gone(ask.node, monotonic())
                 return
             socket = tune(self._context.socket(zmq.DEALER), address[0], FRAME_BYTES_MAX)
-            socket.routing_id = ROUTING_ID + self._me
+            socket.routing_id = ROUTING_ID + self._me + bytes([ask.lane])
             socket.sndhwm = socket.rcvhwm = 0
             secure_client(socket, self._keys.get(self._known_by.get(ask.node, ""), self._key))
-            link = self._links[ask.node] = Dialled(socket, address)
+            link = self._links[ask.node, ask.lane] = Dialled(socket, address)
             self._changed = True
             with contextlib.suppress(zmq.ZMQError):
                 socket.connect(endpoint(address[0], address[1] + 2))
@@ -413,7 +418,8 @@ class Bulk:
                 self._send_chunk(who, oid, mapped, at, size)
 
     def _watch(self, node: NodeID, link: Dialled) -> None:
-        if link.events():
+        was_connected = link.connected  # until the first handshake, requests wait in the socket
+        if link.events() and was_connected:
             self._receiver.reconnected(node, monotonic())
 
     def _finished(self, effect: Finished) -> None:
@@ -465,7 +471,7 @@ class Bulk:
             if not self._gate.admits(frames[-1]):
                 continue
             who, request = frames[0].bytes, frames[-1].bytes
-            if len(frames) == 2 and len(who) == len(ROUTING_ID) + NODE_ID_BYTES:
+            if len(frames) == 2 and len(who) == len(ROUTING_ID) + NODE_ID_BYTES + 1:
                 self._request(who, request)
 
     def _request(self, who: bytes, request: bytes) -> None:
@@ -495,7 +501,7 @@ class Bulk:
             return
         # It was made here: we know all nodes that fetch it. Guests serve no other node.
         if not insist and mapped.view.readonly and who[:1] == ROUTING_ID:
-            parent = self._server.parent(who[len(ROUTING_ID) :], oid, monotonic())
+            parent = self._server.parent(who[len(ROUTING_ID) : -1], oid, monotonic())
             if parent is not None:
                 self._say(who, b"S", oid, parent)
                 return
