@@ -1,5 +1,7 @@
 """An application on three hosts with a network between them: it is cut, each side goes on, and they meet again."""
 
+import os
+import signal
 import sys
 from collections.abc import Iterator
 
@@ -62,3 +64,17 @@ def test_a_cut_mesh_serves_on_both_sides_and_the_later_version_wins(three: Clust
     assert fetch(three, 0) == "second"
     three.hosts.heal()
     until(lambda: fetch(three, 0) == "HTTPError")  # 404
+
+
+def test_hosts_that_hear_only_a_few_others_serve_outlive_their_leader_and_delete():
+    with Cluster(6) as cluster:
+        cluster.start()
+        deploy(cluster, 0, "first", 1)
+        assert [fetch(cluster, host) for host in range(6)] == ["first"] * 6
+        os.kill(cluster.pid(0), signal.SIGKILL)
+        for host in range(1, 6):
+            until(lambda host=host: fetch(cluster, host) == "first")
+        states = "serve.status().applications['default'].deployments['version'].replica_states"
+        until(lambda: cluster.ask(5, f"from zmesh import serve; print(json.dumps({states}))") == {"RUNNING": 1})
+        cluster.ask(5, "from zmesh import serve; serve.delete('default'); print(1)")
+        assert [fetch(cluster, host) for host in range(1, 6)] == ["HTTPError"] * 5

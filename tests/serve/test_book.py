@@ -170,3 +170,17 @@ def test_the_highest_configuration_wins_and_what_lives_or_is_over_spreads() -> N
     assert (one.own.config, one.own.live, one.own.deleted) == ((2, 2), True, False)
     other.hear("a", Told((1, 1), deleted=True))
     assert (other.own.config, other.own.deleted) == ((2, 2), True)
+
+
+def test_a_follower_hears_only_the_first_hosts_and_those_with_replicas():
+    hosts = [f"host-{index}" for index in range(32)]
+    leader = Book("app", hosts[0], hosts[0], Told((0, None)))
+    for host in hosts[1:]:
+        leader.hear(host, Told((0, None)))
+    leader.decide({"model": 5})
+    assert sorted(leader.to_hear(hosts)) == sorted(hosts)
+    follower = Book("app", leader.to_hear(hosts)[-1], hosts[0], Told((0, None)))
+    follower.hear(hosts[0], leader.own)
+    assert follower.to_hear(hosts) == [host for host, number in leader.own.shares["model"].items() if number]
+    follower.lose(hosts[0])
+    assert len(follower.to_hear(hosts[1:])) == 31, "it leads until it hears a better one"

@@ -180,7 +180,8 @@ def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_mo
             others._hear_all([])
 
     async def steps() -> None:
-        others._hear_all(["there"])
+        others._members = ["there"]
+        others._listen(["there"])
         await others._listening["there"]
 
     monkeypatch.setattr(others, "_find", find)

@@ -4,12 +4,16 @@ Each host tells only of itself, and the latest word counts. The first host in an
 decides how many replicas each has. After a cut each side has a leader of its own; when they meet again one is left.
 """
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any
 
 from zmesh.serve.hosts.plan import ROOM_MAX, Standing, shares
+
+SUCCESSORS = 3  # all hosts hear the first so many, and so agree at once on who leads after a death
+RANKS_MAX = 4096  # cached
 
 
 @dataclass(slots=True)
@@ -77,9 +81,26 @@ class Book:
         self.told = {me: own}
         self._app = app
         self._home = home
+        self._rank = functools.lru_cache(RANKS_MAX)(self._compute_rank)
 
-    def _rank(self, host: str) -> tuple[bool, bytes]:
+    def _compute_rank(self, host: str) -> tuple[bool, bytes]:
         return host != self._home, blake2b(f"{self._app} {host}".encode()).digest()
+
+    def to_hear(self, members: Collection[str]) -> list[str]:
+        """Return the members that this host must hear: all if it leads, else those that may lead or have replicas."""
+        ranked, leader = sorted(members, key=self._rank), self.leader
+        if leader == self.me:
+            return ranked
+        shares = self.told[leader].shares.values()
+        return [
+            host
+            for place, host in enumerate(ranked)
+            if place < SUCCESSORS or self._rank(host) <= self._rank(leader) or any(one.get(host) for one in shares)
+        ]
+
+    def first(self, members: Collection[str]) -> list[str]:
+        """Return the members that are most likely to lead."""
+        return sorted(members, key=self._rank)[:SUCCESSORS]
 
     @property
     def leader(self) -> str:

@@ -1,6 +1,6 @@
 """The keeper of an application on one host: it has as many replicas there as the leader says, and tells the others.
 
-The keepers of all hosts hear each other. One of them leads: it decides how many replicas each host has; see book.py. An
+One keeper leads: it hears all others and decides how many replicas each host has; see book.py and peers.py. An
 update with new code has keepers of its own. Only when all its replicas are healthy do they take the place of the old
 ones, so a failed update changes nothing. If they do not fit beside the old ones, see room.py.
 """
@@ -412,7 +412,7 @@ class Keeper:
         number = self._book.own.config[0] + 1
         self._book.own.config = (number, (prefix, options))
         self._settle()
-        others = [one.configured.remote(number) for one in self._peers.keepers.values()]
+        others = [one.configured.remote(number) for one in await self._peers.everyone()]
         await self.configured(number)
         for one in others:
             with contextlib.suppress(ActorError):
@@ -483,8 +483,8 @@ class Keeper:
 
     async def delete(self) -> None:
         """End the application on all hosts, and then this actor."""
+        ends = [one.live.remote() for one in await self._peers.everyone()]
         self._book.own.deleted = True
-        ends = [one.live.remote() for one in self._peers.keepers.values()]
         self._settle()
         for end in ends:
             with contextlib.suppress(MeshError):

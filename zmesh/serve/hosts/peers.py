@@ -1,6 +1,11 @@
-"""Finds the keepers of an application on other hosts, and hears what they tell. One of them makes those that miss."""
+"""Finds the keepers of an application on other hosts, and hears what they tell.
+
+The leader hears all, and makes those that are missing. The others hear only a few, so that the traffic grows linearly
+with the hosts.
+"""
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -39,21 +44,37 @@ class Peers:
         self._book = book
         self._changed = changed
         self._members: list[str] = []
-        self._plants = served.home == book.me  # others first hear who leads
+        self._plants = self._knows_leader = served.home == book.me  # others first hear who leads
         self._listening: dict[str, asyncio.Task[None]] = {}  # {host: the task that hears it}
         self._asked: dict[str, asyncio.Event] = {}  # {host: set when it was heard, or could not be}
 
     async def begin(self) -> None:
-        """Hear all hosts that there are. Returns when each has told something, or cannot."""
-        self._hear_all(await self._door.members.remote([]))
+        """Start to hear other hosts. Returns when each has told something, or cannot."""
+        self._members = await self._door.members.remote([])
+        self._listen(self._book.first(self._members))
         self._watching = asyncio.ensure_future(self._watch())
         try:
             async with asyncio.timeout(FIRST_S):
-                for asked in list(self._asked.values()):
-                    await asked.wait()
+                await self._all_asked()
+                self._knows_leader = True
+                self._update()
+                await self._all_asked()
         except TimeoutError:
             _log.warning("application %s starts without some hosts, which do not answer", self._served.name)
-        self._plants = True
+        self._plants = self._knows_leader = True
+        self._update()
+
+    async def _all_asked(self) -> None:
+        while waiting := [asked for asked in self._asked.values() if not asked.is_set()]:
+            await waiting[0].wait()
+
+    async def everyone(self) -> list[Any]:
+        """Return the keepers of all other hosts, also of those that this one does not hear."""
+        found = dict(self.keepers)
+        for host in [host for host in self._members if host not in self._listening and host != self._book.me]:
+            with contextlib.suppress(MeshError):
+                found[host] = await self._look_up(host)
+        return list(found.values())
 
     def close(self) -> None:
         """Hear nothing any more."""
@@ -62,12 +83,16 @@ class Peers:
 
     async def _watch(self) -> None:
         while True:
-            self._hear_all(await self._door.members.remote(self._members))
+            self._members = await self._door.members.remote(self._members)
+            self._update()
 
-    def _hear_all(self, members: list[str]) -> None:
-        """Hear each host for as long as it is a member."""
-        self._members = members
-        for host in members:
+    def _update(self) -> None:
+        if self._knows_leader:
+            self._listen(self._book.to_hear(self._members))
+
+    def _listen(self, hosts: list[str]) -> None:
+        """Hear each of these hosts for as long as it is a member."""
+        for host in hosts:
             if host != self._book.me and host not in self._listening:
                 self._asked[host] = asyncio.Event()
                 self._listening[host] = asyncio.ensure_future(self._hear(host))
@@ -90,10 +115,13 @@ class Peers:
             pause = min(2 * pause, most)
         del self._listening[host], self._asked[host]
 
+    async def _look_up(self, host: str) -> Any:
+        return await home.in_thread(actor.get_actor, self._served.keeper_on(host), router.NAMESPACE)
+
     async def _find(self, host: str) -> Any:
         """Return the keeper of a host. The leader makes it if there is none."""
         try:
-            return await home.in_thread(actor.get_actor, self._served.keeper_on(host), router.NAMESPACE)
+            return await self._look_up(host)
         except ActorNotFoundError:
             own = self._book.own
             if not self._plants or self._book.leader != self._book.me or own.replaced or own.deleted:
@@ -110,9 +138,12 @@ class Peers:
                 version, told = await keeper.news.options(max_task_retries=0).remote(version)
                 self.keepers[host] = keeper
                 self._book.hear(host, told)
+                if host == self._book.leader:
+                    self._update()
                 self._asked[host].set()
                 self._changed()
         except ActorError:
             self.keepers.pop(host, None)
             self._book.lose(host)
+            self._update()
             self._changed()
