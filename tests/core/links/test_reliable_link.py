@@ -173,18 +173,15 @@ def test_the_last_frame_lost_is_sent_again_though_nothing_follows_it() -> None:
     assert pair.sides[B].got == [b"alone"]
 
 
-def test_a_connection_through_which_nothing_comes_is_made_anew() -> None:
+def test_a_connection_through_which_nothing_comes_is_made_anew_ever_more_rarely() -> None:
     pair = Pair(loss=1.0)
     pair.send(b"into the void")
-    side = pair.sides[A]
-    redialled = 0
-    while redialled < 2:
-        deadline = side.timers.next_deadline()
-        assert deadline is not None
-        assert deadline < 12
+    side, redials = pair.sides[A], []
+    while (deadline := side.timers.next_deadline()) < 90:
         side.timers.tick(deadline)
-        redialled += sum(isinstance(effect, fx.Redial) for effect in side.effects)
+        redials += [deadline for effect in side.effects if isinstance(effect, fx.Redial)]
         side.effects.clear()
+    assert redials == [3.5, 15.5, 39.5, 63.5, 87.5]
 
 
 def test_a_large_frame_travels_in_fragments() -> None:

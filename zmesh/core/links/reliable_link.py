@@ -26,7 +26,10 @@ ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
 RESEND_S = 0.5  # without progress; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
-REDIAL_S = 2.0  # a pause so long says that it is not the parcels, but the connection
+# After so many resends without progress the connection is suspected. As the other side may merely be overloaded, and
+# a handshake adds to that, the number doubles each time.
+REDIAL_RESENDS = 3
+REDIAL_RESENDS_MAX = 12
 RESEND_FRAMES = 16  # of the oldest, each time, and the youngest
 CLOSED_MAX = 256  # links of dead nodes that are remembered, in case they come back
 
@@ -63,6 +66,8 @@ class Link:
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
     progress_s: float = 0.0  # since when the same parcel has been the oldest one
     pause_s: float = RESEND_S
+    resends: int = 0  # since the last progress or redial
+    redial_after: int = REDIAL_RESENDS
 
 
 class Links:
@@ -137,7 +142,9 @@ class Links:
             link.resend_timer = self._timers.set(due, lambda then: self._overdue(link, then))
         elif link.open and link.unacked:
             self.resends += 1
-            if link.pause_s >= REDIAL_S:
+            link.resends += 1
+            if link.resends >= link.redial_after:
+                link.resends, link.redial_after = 0, min(2 * link.redial_after, REDIAL_RESENDS_MAX)
                 self._effects.append(Redial(link.node))
             link.pause_s = min(2 * link.pause_s, RESEND_MAX_S)
             link.progress_s = now
@@ -212,7 +219,10 @@ class Links:
             progress = True
         if progress:
             link.progress_s = now
-            if link.pause_s != RESEND_S:
+            link.resends = 0
+            if link.pause_s == RESEND_S:
+                link.redial_after = REDIAL_RESENDS
+            else:
                 link.pause_s = RESEND_S
                 self._timers.cancel(link.resend_timer)
                 link.resend_timer = 0
