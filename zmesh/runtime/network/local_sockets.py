@@ -11,6 +11,7 @@ Source: traps and settings in docs/design/network.md.
 """
 
 import contextlib
+import select
 from collections.abc import Callable, Container
 from typing import Any
 
@@ -39,6 +40,7 @@ SOCKETS_MAX = 16_384  # limit for a node, which has a link to each member; libzm
 # Limit for a client, which may have a link to each actor of its host, among at most 4,096 workers. libzmq fills a table
 # of this size at once, in each worker.
 CLIENT_SOCKETS_MAX = 4_352
+FEW_SOCKETS = 8  # up to so many are read one by one
 SOME_FRAMES = 32  # frames read from a socket before the reader checks whether it has what it waits for
 ALL_FRAMES = 1 << 30
 CLOSE_LINGER_MS = 500  # time for the last results of a process that ends to be sent
@@ -78,6 +80,7 @@ class ClientSockets:
         self._path_of = path_of
         self._context: Any = None
         self.changed = True  # `descriptors` has changed since it was last called
+        self._poll: select.poll | None = None  # over all sockets; None after a change
         self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # {descriptor: (peer, socket)}; the ROUTER's peer is b""
         self._touched: dict[int, tuple[PeerID, Any]] = {}  # those that may hold a frame whose event was consumed
         self._seen: dict[int, bool] = {}  # {descriptor: True} that a poll found readable; it may be closed by now
@@ -108,7 +111,7 @@ class ClientSockets:
         fd = link.get(FD)
         self._links[peer] = (fd, link)
         self._by_fd[fd] = (peer, link)
-        self.changed = True
+        self.changed, self._poll = True, None
 
     def listen(self) -> None:
         """Bind the ROUTER to which thieves connect. A worker does this with the first task that it submits."""
@@ -120,7 +123,7 @@ class ClientSockets:
             self._router = router
             self._router_fd = router.get(FD)
             self._by_fd[self._router_fd] = (b"", router)
-            self.changed = True
+            self.changed, self._poll = True, None
 
     def take_direct_links(
         self, nodes: Container[NodeID], send: Callable[[PeerID, bytes], None], close: Callable[[], None]
@@ -153,7 +156,7 @@ class ClientSockets:
             self._touched.pop(fd, None)
             self._seen.pop(fd, None)
             link.close()
-            self.changed = True
+            self.changed, self._poll = True, None
 
     def send(self, to: PeerID, frame: bytes) -> None:
         """Send one frame. If the peer is dead, it is lost; the core learns of the death from the node."""
@@ -197,14 +200,14 @@ class ClientSockets:
         """Also watch a socket of another owner: `drain` reads it."""
         self._by_fd[fd] = (_ADOPTED, drain)
         self._touched[fd] = (_ADOPTED, drain)
-        self.changed = True
+        self.changed, self._poll = True, None
 
     def disown(self, fd: int) -> None:
         """Stop watching an adopted socket, as it is closed."""
         self._by_fd.pop(fd, None)
         self._touched.pop(fd, None)
         self._seen.pop(fd, None)
-        self.changed = True
+        self.changed, self._poll = True, None
 
     def touch(self, fd: int) -> None:
         """Note that the owner of an adopted socket has sent on it, which may have consumed its event."""
@@ -248,6 +251,7 @@ class ClientSockets:
         Args:
             of_all: read all sockets.
         """
+        of_all = of_all and not self._poll_many()
         self.take_seen(deliver)
         touched = dict(self._by_fd if of_all else self._touched)
         self._touched.clear()
@@ -279,11 +283,24 @@ class ClientSockets:
 
     def drain(self, deliver: Deliver) -> None:
         """Read all sockets to their end."""
-        self._touched.clear()
-        self._seen.clear()
-        for peer, socket in list(self._by_fd.values()):
-            self._drain(peer, socket, deliver)
+        if not self._poll_many():
+            self._touched.clear()
+            self._seen.clear()
+            for peer, socket in list(self._by_fd.values()):
+                self._drain(peer, socket, deliver)
         self.drain_touched(deliver)  # reading an adopted socket may have touched another one
+
+    def _poll_many(self) -> bool:
+        """If there are many sockets, find the readable ones with one system call and return True."""
+        if len(self._by_fd) <= FEW_SOCKETS:
+            return False
+        if self._poll is None:
+            self._poll = select.poll()
+            for fd in self._by_fd:
+                self._poll.register(fd, select.POLLIN)
+        for fd, _ in self._poll.poll(0):
+            self._seen[fd] = True
+        return True
 
     def _drain(self, peer: PeerID, socket: Any, deliver: Deliver, frames_max: int = ALL_FRAMES) -> bool:
         """Read `frames_max` frames of a socket at most. Return whether none is left."""

@@ -126,6 +126,11 @@ class Reactor:
         """There are futures, for which no thread waits: the background thread polls the sockets soon."""
         self._watch_s = WATCH_FUTURES_S
 
+    @property
+    def has_sleeper(self) -> bool:
+        """Whether a thread sleeps on the sockets."""
+        return self._leader != _NOBODY
+
     # Entering.
 
     @contextmanager
@@ -204,7 +209,7 @@ class Reactor:
                     break
         except Exception as error:  # a bug of zmesh: threads that wait must get an error instead of waiting for ever
             self._break(error)
-        self.last_pump = now
+        self.last_pump = monotonic()  # not `now`: a long poll must not make the next one due at once
         leading = self._leading
         if leading is not None and leading.sleeping:
             concerned = leading.condition is not None and leading.condition()
