@@ -55,13 +55,14 @@ MAY_GROW = {
     "_timers": "cancelled ones stay until they come up",
     "_mesh.": "who died is remembered for a day, and connections to who lives are made when they are needed",
     "core.groups.coordinator._groups": "the last that were removed",
+    "core.groups.coordinator._ended": "the same",
     "core.hold_reporter._gone": "who died in the last minute",
-    "core.node_leases._parked": "other members have nothing to do",
-    "core.node_leases._spare": "the same",
+    "core.offers.": "other members have nothing to do",
+    "core.node_leases._offers": "the same",
     "core.offered_links.": "programs on other nodes, and the last ways to them",
     "core.clients._far_configs": "programs",
     "core.dead_holders._sent_to": "programs",
-    "core.node_leases._numbers": "programs",
+    "core.matchmaking.fair_shares._ranks": "programs, in a bounded cache",
     "core.remote_nodes.": "programs",
 }
 AT_THE_END = (
@@ -71,16 +72,18 @@ AT_THE_END = (
         "_watch.",
         "_workers.recordings.",
         "core.groups.coordinator._groups",
+        "core.groups.coordinator._ended",
         "core.hold_reporter._gone",
     ),
-    *("core.node_leases._parked", "core.node_leases._spare", "core.foreign_work._told_shapes"),
-    "core.matchmaking._slots",
+    *("core.offers._parked", "core.offers._used", "core.node_leases._offers", "core.foreign_work._announced"),
+    *("core.matchmaking._slots", "core.matchmaking.fair_shares._ranks"),
 )
 # Tables with an entry for each other member (or for the node itself), and some for each that died not long ago.
 OF_MEMBERS = (
     *("core.links._links", "core.remote_nodes.totals", "core.remote_nodes._watched", "core.remote_nodes._watchers"),
     "core.groups.coordinator._heard",
     "core.remote_nodes.hosts",
+    "core.actors.names._known_homes",
 )
 OF_DEAD = ("core.links._links", "core.links._closed", "core.links._early")
 # Of a program: functions, also those for groups, and what is cached, live as long as it does.

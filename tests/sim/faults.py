@@ -148,9 +148,9 @@ class Faulty(Members, StoreUsers):
         if not self._lose(what):
             super()._post(process, effect)
 
-    def _hear(self, node: bytes, load: dict[str, Any], *, flooded: bool) -> None:
+    def _hear(self, node: bytes, load: dict[str, Any]) -> None:
         if not self._lose("gossip"):
-            super()._hear(node, load, flooded=flooded)
+            super()._hear(node, load)
 
     def _lose(self, what: str) -> bool:
         number, fault = self._count(what), self.fault

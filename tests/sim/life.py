@@ -21,7 +21,7 @@ from zmesh.wire import messages as m
 
 # What may differ at the end: {table: why}.
 KEPT = {
-    "foreign_work._told_shapes": "what was told urgently last",
+    "foreign_work._announced": "what was told urgently last",
     "submission._times._seqs": "a time for every few tasks, and a few thousand at most",
     "submission._times._times": "the same",
     "looks._failures._kept": "the latest failures",
@@ -29,10 +29,12 @@ KEPT = {
     "victim.queues": "one for each shape",
     "victim.totals": "grows with the mesh",
     "groups.coordinator._heard": "what each member has free",
-    "node_leases._spare": "the same",
-    "node_leases._backlogs": "the same",
-    "node_leases._parked": "the same",
-    "node_leases._numbers": "one for each shape",
+    "node_leases._offers": "the same",
+    "offers._backlogs": "the same",
+    "offers._parked": "the same",
+    "offers._used": "the same",
+    "matchmaking.fair_shares._ranks": "a bounded cache",
+    "actors.names._known_homes": "one for each member",
     "matchmaking._slots": "places for workers: actors of programs that live may take some",
     "remote_nodes.totals": "one for each member",
     "remote_nodes._watched": "living clients of others that we dealt with",

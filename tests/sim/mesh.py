@@ -124,10 +124,10 @@ class Mesh:
             guest.core.set_relay(self.rng.choice(others).name, self.now)
             self.carry_out_all(guest)
 
-    def full(self, size: int) -> list[Node]:
+    def full(self, size: int, names: list[bytes] | None = None) -> list[Node]:
         """Start that many nodes that know each other from the beginning."""
         rows = []
-        names = [self.rng.randbytes(8) for _ in range(size)]
+        names = names or [self.rng.randbytes(8) for _ in range(size)]
         for index, name in enumerate(names):
             address = (f"10.{index >> 16}.{index >> 8 & 255}.{index & 255}", 27700)
             meta = {"total": {"CPU": 10000}, "major": GOSSIP_MAJOR, "minor": 0}

@@ -88,6 +88,8 @@ class Reader:
 class UserCode(ActorCode):
     """Runs programs; mixed into Simulation."""
 
+    poll_s = 0.0005  # how often a task looks at its children
+
     def _execute(self, process: Any, running: Any, code: dict[str, Any], closings: list[Callable[[], None]]) -> None:
         seconds = code.get("seconds", 0.001)
 
@@ -157,7 +159,7 @@ class UserCode(ActorCode):
             if not process.alive or core.thief.running is not running:
                 return
             if any(task.status == m.PENDING for task in tasks):
-                self.at(0.0005, look)
+                self.at(self.poll_s, look)
                 return
             core.blocking.end()
             failed = [task for task in tasks if task.status in (m.FAILED, m.ERROR)]
@@ -170,7 +172,7 @@ class UserCode(ActorCode):
                 end(m.INLINE, msgpack.packb(values), [])
             self.carry_out_all(process)
 
-        self.at(0.0005, look)
+        self.at(self.poll_s, look)
 
     def _stream(self, process: Any, running: Any, code: dict[str, Any], end: Callable[..., None]) -> None:
         items, seconds = code["items"], code.get("seconds", 0.001)

@@ -21,7 +21,6 @@ from zmesh.core import effects as fx
 from zmesh.core.actors.names import SURE_S
 from zmesh.core.host_calls import HostCalls
 from zmesh.core.links.direct_links import LINK_NAME
-from zmesh.core.members.limits import GossipLimits
 from zmesh.core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
 from zmesh.core.roles.client import ClientCore
 from zmesh.core.roles.node import NodeCore
@@ -33,6 +32,11 @@ from zmesh.wire.ids import node_peer
 
 NODE = b"simnode."
 UNIT = m.UNIT
+
+
+def node_id(index: int) -> bytes:
+    """Return the ID of a host; that of the first is NODE."""
+    return (int.from_bytes(NODE) + index).to_bytes(len(NODE))
 
 
 @dataclass
@@ -117,26 +121,30 @@ class Simulation(UserCode, Network):
         self.cuts = 0.0  # which part of what nodes send each other is lost
         self.apart: dict[tuple[bytes, bytes], bool] = {}  # {(node, node): True} between which nothing passes
         self.lags: dict[tuple[bytes, bytes], float] = {}  # {(from node, to node): what passes takes up to so much more}
+        self.delay_s = 0.0  # of everything between two hosts, one way
         self.hosts: dict[bytes, Host] = {}
         for index in range(hosts):
             has = 0 if guest and not index else cpus
-            host = self._host(NODE[:7] + bytes([NODE[7] + index]), index, has, limits or Limits())
+            host = self._host(node_id(index), index, has, limits or Limits())
             self.hosts[host.id] = host
             self.processes[host.process.peer] = host.process
         self.node = self.hosts[NODE].core
         self.node_process = self.hosts[NODE].process
+        self._introduce()
+
+    def _introduce(self) -> None:
+        """Make the nodes members. Each hears all others, as in a small mesh; see large.py for a large one."""
         for host in self.hosts.values():
             for other in self.hosts.values():
                 host.core.member_up(other.id, dict(other.core.resources.total), -SURE_S)
             self.carry_out_all(host.process)
-            if hosts > 1:
+            if len(self.hosts) > 1:
                 self._beat(host)
 
     def _beat(self, host: Host) -> None:
-        """Gossip: every second a node tells its subscribers its load. Every third time it floods a backlog."""
+        """Gossip: every second a node tells all others its load."""
         if host.process.alive:
-            load = host.core.status.load()
-            self._hear(host.id, load, flooded=bool(load["backlog"]) and int(self.now) % 3 == 0)
+            self._hear(host.id, host.core.status.load())
             self.at(1.0, lambda: self._beat(host))
 
     def _host(self, node: bytes, index: int, cpus: int, limits: Limits) -> Host:
@@ -144,32 +152,23 @@ class Simulation(UserCode, Network):
         timers = Timers()
         boxes: dict[int, Executing] = {}
 
-        def announce(load: dict[str, Any], now: float, urgent: bool) -> None:
-            del now
-            self.at(0.03 if urgent else 0.5, lambda: self._hear(node, load, flooded=urgent))
-
         total = {"CPU": cpus * UNIT, "GPU": 0} if cpus else {}
         limits = limits if cpus else replace(limits, workers_max=0)
         core = NodeCore(
             node, total, random.Random(self.seed + index), effects, timers, limits,
             HostCalls(
-                black_box=boxes.get, announce=announce,
+                black_box=boxes.get, announce=lambda load, now, urgent: self._announce(node, load, urgent),
                 address=lambda: ("simulated", 1) if self.direct_links else None,
             ),
         )  # fmt: skip
         process = Process(f"node{index}" if index else "node", node_peer(node), core)
         return Host(node, core, timers, effects, boxes, process)
 
-    def _subscribers(self, node: bytes) -> list[Host]:
-        """Return the hosts that hear a node's heartbeats: all in a small mesh, otherwise the next few on a ring."""
-        hosts, limits = list(self.hosts.values()), GossipLimits()
-        if len(hosts) <= limits.view_all:
-            return hosts
-        first = list(self.hosts).index(node) + 1
-        return (hosts + hosts)[first : first + len(hosts).bit_length() + limits.view_extra]
+    def _announce(self, node: bytes, load: dict[str, Any], urgent: bool) -> None:
+        self.at(0.03 if urgent else 0.5, lambda: self._hear(node, load))
 
-    def _hear(self, node: bytes, load: dict[str, Any], *, flooded: bool) -> None:
-        for host in self.hosts.values() if flooded else self._subscribers(node):
+    def _hear(self, node: bytes, load: dict[str, Any]) -> None:
+        for host in self.hosts.values():
             if host.id != node and host.process.alive:
                 host.core.foreign_work.load_changed(node, load, self.now)
                 if host.effects:
@@ -310,8 +309,11 @@ class Simulation(UserCode, Network):
             for effect in taken:
                 self._carry_out(process, effect)
         if process.alive:
-            process.core.check()
+            self._check(process)
             self._alarm(process)
+
+    def _check(self, process: Process) -> None:
+        process.core.check()
 
     def _alarm(self, process: Process) -> None:
         timers = self.host_of(process).timers if self._is_node(process) else process.core.timers
@@ -445,8 +447,9 @@ class Simulation(UserCode, Network):
     def _carry(self, process: Process, target: Process, receive: Callable[[], None], late: Any = None) -> None:
         """Do something at `target` after a while; what one process sends another stays in order."""
         link = (process.peer, target.peer)
-        longest = 0.0003 + self.lags.get((process.peer[:8], target.peer[:8]), 0.0)
-        arrival = max(self._last.get(link, 0.0), self.now + self.rng.uniform(0.00002, longest))
+        hosts = (process.peer[:8], target.peer[:8])
+        delay = self.rng.uniform(0.00002, 0.0003 + self.lags.get(hosts, 0.0)) + self.delay_s * (hosts[0] != hosts[1])
+        arrival = max(self._last.get(link, 0.0), self.now + delay)
         self._last[link] = arrival
         delivery: list[Any] = []
         process.sent.append(delivery)

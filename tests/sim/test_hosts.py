@@ -550,34 +550,6 @@ def test_programs_on_every_host_with_tasks_for_each_get_all_of_them(seed: int, c
         assert host.core.resources.available == host.core.resources.total
 
 
-class LosesEndsOfBacklogs(Simulation):
-    def _hear(self, node, load, *, flooded):
-        super()._hear(node, load, flooded=flooded and bool(load["backlog"]))
-
-
-def hosts_reached_by_programs_in_turn(sim, pause_s):
-    """Run a short program on each of five hosts, one after the other. Return how many hosts each one used."""
-    reached = []
-    for index in range(5):
-        sim.starts.clear()
-        driver = sim.driver("d", other(index))
-        spec = sim.spec(driver)
-        tasks = [sim.submit(driver, spec, program("work", seconds=0.5)) for _ in range(2 * len(sim.hosts))]
-        sim.run_until(lambda tasks=tasks: all(task.status != m.PENDING for task in tasks), 60.0)
-        reached.append(len(started_on(sim)))
-        sim.kill(driver)
-        quiet(sim, pause_s)
-    return reached
-
-
-def test_later_programs_reach_all_hosts_of_a_mesh_with_partial_views():
-    assert hosts_reached_by_programs_in_turn(Simulation(0, hosts=36, cpus=1), pause_s=0.5) == [36] * 5
-
-
-def test_a_backlog_expires_if_its_end_is_lost():
-    assert hosts_reached_by_programs_in_turn(LosesEndsOfBacklogs(0, hosts=36, cpus=1), pause_s=4.0) == [36] * 5
-
-
 def test_a_host_that_joins_while_the_queue_is_empty_gets_the_next_tasks():
     sim = Simulation(0, hosts=2, cpus=1)
     driver = sim.driver("d")

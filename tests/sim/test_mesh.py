@@ -224,7 +224,7 @@ def test_loads_are_heard_and_urgent_ones_at_once() -> None:
             heard.setdefault(node.index, now) if load.get("backlog") and who == mesh.nodes[0].name else None
         )
     start = mesh.now
-    mesh.nodes[0].core.set_load({"backlog": [({"CPU": 1}, 5)]}, mesh.now, urgent=True)
+    mesh.nodes[0].core.set_load({"backlog": [({"CPU": 1}, 5, b"")]}, mesh.now, urgent=True)
     mesh.carry_out_all(mesh.nodes[0])
     mesh.until(lambda: len(heard) == 99, 3.0)
     assert max(heard.values()) - start < 0.5
@@ -413,11 +413,11 @@ def test_a_changed_row_is_known_to_all_and_a_load_that_is_too_large_is_cut() -> 
     node.core.sync(mesh.now)
     assert len(node.effects) == 3
     mesh.carry_out_all(node)
-    node.core.set_load({"backlog": [({"x" * 100: 1}, 1)] * 9, "workers": 1}, mesh.now, urgent=False)
+    node.core.set_load({"backlog": [({"x" * 100: 1}, 1, b"")] * 9, "workers": 1}, mesh.now, urgent=False)
     mesh.run(2)
     assert all(0 < len(o.core.members[node.name].load["backlog"]) < 9 for o in others)
     for load, told in (
-        ({"backlog": [({"x" * 900: 1}, 1)], "workers": 1}, {"backlog": (), "workers": 1}),
+        ({"backlog": [({"x" * 900: 1}, 1, b"")], "workers": 1}, {"backlog": (), "workers": 1}),
         ({"available": {"x" * 900: 1}}, {}),
     ):
         node.core.set_load(load, mesh.now, urgent=False)

@@ -38,10 +38,10 @@ def host_of(shape: Shape) -> NodeID:
     return b""
 
 
-def add_to(target: Shape, shape: Shape) -> None:
-    """Add amounts to those of a shape."""
+def add_to(target: Shape, shape: Shape, times: int = 1) -> None:
+    """Add the amounts of `shape` to `target`, any number of times."""
     for name, amount in shape.items():
-        target[name] = target.get(name, 0) + amount
+        target[name] = target.get(name, 0) + times * amount
 
 
 def without_environment(shape: Shape) -> Shape:
@@ -431,7 +431,21 @@ class Actor:
 class Thief:
     """A worker attached to this client, for one shape."""
 
-    __slots__ = ("alone", "closing", "credit_s", "epoch", "far", "leased", "load_s", "paused", "peer", "queue", "specs")
+    __slots__ = (
+        "alone",
+        "closing",
+        "credit_s",
+        "epoch",
+        "far",
+        "leased",
+        "load_s",
+        "paused",
+        "peer",
+        "queue",
+        "round_trip_s",
+        "sent_s",
+        "specs",
+    )
 
     def __init__(self, peer: PeerID, epoch: int, queue: "TaskQueue", credit_s: float, *, far: bool = False) -> None:
         self.peer = peer
@@ -441,6 +455,8 @@ class Thief:
         self.credit_s = credit_s
         self.leased: dict[int, Task] = {}  # {seq: task} sent and not answered, in the order sent
         self.load_s = 0.0  # expected seconds of work leased
+        self.round_trip_s: float | None = None  # the shortest seen, of a far one
+        self.sent_s: float | None = None  # when it was sent work while idle, until its first result
         self.alone = False  # the only lease must stay the only one
         self.paused = False  # gave work back: it gets nothing before its next Done
         self.closing = False  # withdrew its steal, or died
@@ -459,14 +475,17 @@ class TaskQueue:
         "count",
         "far",
         "first_s",
+        "gathering",
         "idle",
         "key",
         "levels",
         "most",
+        "most_of",
         "order",
         "peak",
         "shape",
         "spec",
+        "streak",
         "thieves",
         "timer",
         "told",
@@ -486,6 +505,9 @@ class TaskQueue:
         self.idle: dict[PeerID, Thief] = {}  # those with nothing leased and open for more; last in is first served
         self.far: dict[PeerID, Thief] = {}  # the same on other hosts: they are served after those of this one
         self.most = 1 << 30  # workers of this shape the node can have at once, once it is known
+        self.most_of: Any = None  # the totals of the members from which that was worked out
+        self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
+        self.gathering = False  # a timer is about to send what is queued
         self.told = 0  # workers of the last Demand
         self.told_depth = 0
         self.told_priority = 0

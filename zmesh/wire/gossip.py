@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 from zmesh.wire.codec import Codec
-from zmesh.wire.ids import NODE_ID_BYTES, NodeID
+from zmesh.wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 from zmesh.wire.schema import AMOUNT_MAX, COUNT_MAX, is_shape, message
 from zmesh.wire.versions import PROTOCOL_MAJOR
 
@@ -34,7 +34,7 @@ GUEST_ADDRESS = ("guest", 1)  # stands in the row of a node that cannot be diall
 # Rumours, the items of News.rumours: [kind, ...].
 ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser heard, whether a redial was refused]
 VOUCH = 1  # [VOUCH, NodeID, inc, seq, age in seconds]: the member was heard at this seq so long ago
-LOAD = 2  # [LOAD, NodeID, seq, load]: an urgent change, for nodes that do not subscribe to that member
+LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change, for nodes that do not subscribe to that member
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -272,7 +272,7 @@ def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
     load = dict(raw)
     # Fields behind the known ones were added by a newer minor version here, too.
     if "backlog" in raw:
-        load["backlog"] = tuple(pair[:2] for pair in raw["backlog"])
+        load["backlog"] = tuple(entry[:3] for entry in raw["backlog"])
     if "store" in raw:
         load["store"] = raw["store"][:2]
     return load
@@ -284,6 +284,13 @@ def _fits(told: dict[Any, Any], checks: dict[str, Callable[[Any], bool]]) -> boo
 
 
 def _backlog(value: Any) -> bool:
+    """Whether that is a list of [shape, workers, job]. The job is empty for tasks in a placement group."""
+    return _counted_shapes(value) and all(
+        len(entry) >= 3 and type(entry[2]) is bytes and len(entry[2]) in (0, PEER_ID_BYTES) for entry in value
+    )
+
+
+def _counted_shapes(value: Any) -> bool:
     return _sequence(value) and all(
         _sequence(pair) and len(pair) >= 2 and is_shape(pair[0]) and _count(pair[1], COUNT_MAX) for pair in value
     )
@@ -322,7 +329,8 @@ _LOAD: dict[str, Callable[[Any], bool]] = {
     "groups": lambda value: (
         _sequence(value)
         and all(
-            _sequence(one) and len(one) == 3 and _text(one[0]) and _text(one[1]) and _backlog(one[2]) for one in value
+            _sequence(one) and len(one) == 3 and _text(one[0]) and _text(one[1]) and _counted_shapes(one[2])
+            for one in value
         )
     ),
     "busy": lambda value: _count(value),

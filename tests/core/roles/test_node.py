@@ -469,7 +469,7 @@ def test_no_tasks_go_between_nodes_on_different_pythons(host: Host) -> None:
     host.demand(5)
     host.said()
     host.core.receive(far + bytes(8), m.FreeResources(many), 0.0)
-    host.core.foreign_work.load_changed(far, {"backlog": [(CPU, 3)]}, 0.0)
+    host.core.foreign_work.load_changed(far, {"backlog": [(CPU, 3, b"")]}, 0.0)
     assert not [word for word in host.said() if isinstance(word, m.NodeLease | m.FreeResources)]
     host.core.link_ended(far, "it took us for dead", 0.0)
     host.core.member_up(near, many, 0.0, "3.11")

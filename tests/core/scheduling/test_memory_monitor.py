@@ -141,12 +141,12 @@ def test_while_memory_is_short_nothing_is_taken_from_other_nodes() -> None:
     host = Host(cpus=4)
     there = b"t" * 8
     host.core.member_up(there, {"CPU": 4 * UNIT}, 0.0)
-    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9)]}, 0.0)
+    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
     assert [type(message).__name__ for message in host.said(node_peer(there))] == ["FreeResources"]
     host.core.job_workers.memory(0.85, told, 0.0)
     (withdrawn,) = host.said(node_peer(there))
     assert withdrawn == FreeResources({})
-    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9)]}, 0.0)
+    host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
     assert host.said(node_peer(there)) == []
 
 

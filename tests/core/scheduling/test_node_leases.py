@@ -1,56 +1,62 @@
 """What a node offers to whom: few at once, but never so few that a bundle's tasks find nobody."""
 
-import random
-from typing import Any
-
-from zmesh.core.effects import Effect
+from tests.core.roles.test_node import CPU, Host
+from zmesh.core.effects import Send
 from zmesh.core.roles.status import NAMES_MAX, ending, labels
-from zmesh.core.scheduling.node_leases import PARKED_AT_MAX, NodeLeases
-from zmesh.core.scheduling.resources import Resources
-from zmesh.wire.messages import UNIT
+from zmesh.core.scheduling.offers import PARKED_AT_MAX
+from zmesh.wire import messages as m
 
-CPU = {"CPU": UNIT}
 VICTIMS = [bytes([65 + index]) * 8 for index in range(6)]
+GROUP = b"g" * 16
 
 
-class Thief:
-    def __init__(self) -> None:
-        self.effects: list[Effect] = []
-        self.node_leases = NodeLeases(
-            random.Random(1),
-            self.effects,
-            demands=list,
-            fits=Resources.count,
-            congested=lambda node: False,
-            config_of=lambda job: {},
-            members=VICTIMS,
-        )
+class Thief(Host):
+    def __init__(self):
+        super().__init__(2)
+        for victim in VICTIMS:
+            self.core.member_up(victim, CPU, 0.0)
 
-    def told(self) -> list[tuple[bytes, Any]]:
-        found = [(effect.to[:8], effect.message.free) for effect in self.effects]
+    def hears(self, victim, *shapes):
+        load = {"backlog": [(shape, 3, victim + b"program.") for shape in shapes]}
+        self.core.foreign_work.load_changed(victim, load, self.now)
+
+    def offers(self):
+        sent = [effect for effect in self.effects if isinstance(effect, Send)]
         self.effects.clear()
-        return found
+        return {effect.to[:8]: effect.message.free for effect in sent if isinstance(effect.message, m.FreeResources)}
 
 
-def test_what_is_free_is_offered_to_few_and_to_others_when_those_have_nothing_to_do() -> None:
+def test_what_is_free_is_offered_to_few_and_to_others_when_those_have_nothing_to_do():
     thief = Thief()
-    for victim in VICTIMS[:5]:
-        thief.node_leases.backlog(victim, [(CPU, 3)], CPU, 0.0)
-    assert [victim for victim, _ in thief.told()] == VICTIMS[:PARKED_AT_MAX]
-    thief.node_leases.backlog(VICTIMS[1], [], CPU, 0.0)
-    assert thief.told()[0] == (VICTIMS[1], {}), "its offer is withdrawn"
-    thief.node_leases.offer(CPU)
-    assert len(thief.told()) <= 1
+    for victim in VICTIMS:
+        thief.hears(victim, CPU)
+    parked = [victim for victim, free in thief.offers().items() if free]
+    assert len(parked) == PARKED_AT_MAX
+    thief.hears(parked[0])
+    changes = thief.offers()
+    assert changes.pop(parked[0]) == {}, "its offer is withdrawn"
+    assert [free["CPU"] for free in changes.values()] == [2 * m.UNIT]
 
 
-def test_a_node_with_tasks_for_a_bundle_here_is_told_in_any_case() -> None:
-    thief = Thief()
-    free = {"CPU": UNIT, "bundle@ab": 1000, "CPU@ab": UNIT}
+def test_a_bundle_is_offered_in_any_case_and_only_to_nodes_with_tasks_for_groups():
+    thief, name = Thief(), f"bundle@{GROUP.hex()}"
+    thief.core.resources.hold(GROUP, {0: CPU})
+    thief.core.resources.open(GROUP, 0)
     for victim in VICTIMS[:5]:
-        thief.node_leases.backlog(victim, [(CPU, 3)], free, 0.0)
-    thief.told()
-    thief.node_leases.backlog(VICTIMS[5], [({"bundle@ab": 1}, 1)], free, 0.0)
-    assert thief.told() == [(VICTIMS[5], free)]
+        thief.hears(victim, CPU)
+    assert not any(name in free for free in thief.offers().values())
+    thief.hears(VICTIMS[5], {name: 1})
+    assert name in thief.offers()[VICTIMS[5]]
+
+
+def test_an_offer_is_repeated_if_a_lease_on_it_came_to_nothing():
+    thief, client = Thief(), VICTIMS[0] + b"program."
+    thief.hears(VICTIMS[0], CPU)
+    offered = thief.offers()
+    thief.core.clients.dead_elsewhere[client] = True
+    thief.core.receive(VICTIMS[0] + bytes(8), m.NodeLease(client, client, CPU, 2, 0, 0, {}, 1), 0.0)
+    thief.hears(VICTIMS[0], CPU)
+    assert thief.offers() == offered
 
 
 def test_what_ends_with_a_node_is_told_by_name_but_not_without_end() -> None:

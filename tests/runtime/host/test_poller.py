@@ -61,8 +61,8 @@ def test_a_reader_may_end_the_watch_of_one_that_is_readable_too() -> None:
 def test_a_set_is_replaced_as_a_whole() -> None:
     watch, pipes = Watch(), [Pipe() for _ in range(3)]
     seen: list[int] = []
-    watch.replace([pipes[0].fd, pipes[1].fd, pipes[1].fd], seen.append)
-    watch.replace([pipes[1].fd, pipes[2].fd], seen.append)
+    watch.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
+    watch.replace({pipe.fd: pipe for pipe in pipes[1:]}, seen.append)
     look(watch)
     assert sorted(seen) == sorted([pipes[1].fd, pipes[2].fd])
     for pipe in pipes:
@@ -73,13 +73,24 @@ def test_a_number_that_a_set_gave_up_belongs_to_who_has_it_now() -> None:
     # A library closes a socket of the set; before the set is told anew, a process begins whose pipe gets the number.
     watch, gone, stays = Watch(), Pipe(), Pipe()
     seen: list[int] = []
-    watch.replace([gone.fd, stays.fd], seen.append)
+    watch.replace({gone.fd: gone, stays.fd: stays}, seen.append)
     gone.close()
     new = Pipe(gone.fd)
     watch.add(new.fd, new.read)
-    watch.replace([stays.fd], seen.append)
+    watch.replace({stays.fd: stays}, seen.append)
     look(watch)
     assert (new.seen, seen) == (1, [stays.fd])
     watch.remove(new.fd)
     new.close()
     stays.close()
+
+
+def test_a_number_that_a_new_socket_of_the_set_has_is_watched_again():
+    watch, gone, seen = Watch(), Pipe(), []
+    watch.replace({gone.fd: gone}, seen.append)
+    gone.close()
+    new = Pipe(gone.fd)
+    watch.replace({new.fd: new}, seen.append)
+    look(watch)
+    assert seen == [new.fd]
+    new.close()

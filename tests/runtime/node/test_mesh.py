@@ -36,7 +36,7 @@ META = {
     "pid": 7, "key": "k1", "keys": ["k1"], "major": g.GOSSIP_MAJOR, "minor": 0,
 }  # fmt: skip
 LOAD = {
-    "backlog": [({"CPU": m.UNIT}, 3)], "available": {"CPU": 1.5}, "held": {}, "workers": 2, "store": [10, 100],
+    "backlog": [({"CPU": m.UNIT}, 3, b"")], "available": {"CPU": 1.5}, "held": {}, "workers": 2, "store": [10, 100],
     "objects": 1,
 }  # fmt: skip
 # What a node sends is lost: nobody is at the addresses it hears of.
@@ -155,7 +155,7 @@ def test_a_load_that_makes_no_sense_is_dropped_and_its_member_lives(node: Node, 
 def test_what_a_newer_version_adds_is_ignored(node: Node) -> None:
     """So hosts can be upgraded one after the other."""
     newer = [*row(OTHERS[0], new={"a": [1]}), "new"]
-    load = LOAD | {"backlog": [({"CPU": m.UNIT}, 3, "new")], "store": [10, 100, "new"], "new": 1}
+    load = LOAD | {"backlog": [({"CPU": m.UNIT}, 3, b"", "new")], "store": [10, 100, "new"], "new": 1}
     node.says(g.Join, OTHERS[0], newer, g.GOSSIP_MAJOR, 7)
     node.hears(OTHERS[0], WORD, msgpack.packb([0, node.cluster, OTHERS[0], 1, 0, 0.0, load, "new"]))
     rumours = [[g.ROW, [*row(OTHERS[1]), "new"], b"", 0, False, "new"], [g.LOAD, OTHERS[1], 5, load, "new"]]
@@ -170,7 +170,7 @@ def test_what_a_newer_version_adds_is_ignored(node: Node) -> None:
         node.warned.clear()
         node.hears(OTHERS[0], parcel_head(0, number, 0, False, ids), msgpack.packb(fields))
         assert not node.warned
-    assert node.core.node_leases._spare
+    assert node.core.node_leases._offers
 
 
 def words(node: Node, rng: Any, number: int) -> tuple[bytes, Any]:

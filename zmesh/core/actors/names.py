@@ -4,21 +4,18 @@ A name has a home, the living node that comes first in an order that each pair o
 decides which actor gets a name. It hears of names only from the nodes of the actors that have them: when members come
 or go, each node reports its names to their new homes. So a new home says "free" only after SURE_S. Placement groups
 have a namespace of their own, and their coordinator takes names for them.
-
-Source: rendezvous hashing, Thaler and Ravishankar, IEEE/ACM ToN 1998: of n nodes, one that comes or goes moves 1/n of
-the names.
 """
 
 from collections.abc import Callable
 
 from zmesh._dataclass import dataclass
 from zmesh.core.effects import Effect, Send
+from zmesh.core.rendezvous import hash64
 from zmesh.core.timers import Timers
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
 from zmesh.wire.messages.actors import GROUPS, NAME_DROP, NAME_FIND, NAME_KEEP, NAME_TAKE, NameReply, NameRequest
 
 SURE_S = 1.0  # so long after members came or went all nodes have noticed, and have told a new home their names
-_MASK = (1 << 64) - 1
 
 Key = tuple[str, str]  # (namespace, name)
 Entry = tuple[str, str, ObjectID, bytes]  # see messages.NameRequest
@@ -70,6 +67,7 @@ class Names:
         self._left: dict[NodeID, int] = {}  # {member that went a moment ago: timer}: homes that this node may follow
         self._new = 0  # a timer, while this node may be the home of any name that it has not heard of
         self._requests = 0
+        self._known_homes: dict[NodeID, None] = {}  # as of the last change of members
         self._takers: dict[int, Callable[[Entry], None]] = {}  # {request of this node's own: what takes the answer}
 
     def home(self, key: Key) -> NodeID:
@@ -77,8 +75,8 @@ class Names:
         return self._first(key, self._homes())
 
     def _first(self, key: Key, nodes: list[NodeID]) -> NodeID:
-        mark = _mixed(f"{key[0]}\0{key[1]}".encode())
-        return min(nodes or [self._node], key=lambda node: _mixed(node, mark))
+        mark = hash64(f"{key[0]}\0{key[1]}".encode())
+        return min(nodes or [self._node], key=lambda node: hash64(node, mark))
 
     # Questions.
 
@@ -184,14 +182,24 @@ class Names:
             self._left[gone] = self._timers.set(now + SURE_S, lambda then: self._forget_left(gone))
         elif len(members) == 1:
             self.met(now)
+        living = dict.fromkeys((self._node, *members))
+        homes = dict.fromkeys(self._homes())
+        added = [node for node in homes if node not in self._known_homes]
+        self._known_homes = homes
+
+        def moved(key: Key, home: NodeID) -> bool:
+            if home not in homes:
+                return self.home(key) != home
+            return bool(added) and self._first(key, [home, *added]) != home
+
         for key, entry in list(self._entries.items()):
-            if self.home(key) != self._node or entry[2][:NODE_ID_BYTES] not in (self._node, *members):
+            if moved(key, self._node) or entry[2][:NODE_ID_BYTES] not in living:
                 del self._entries[key]
         for entry, home in list(self._ours.values()):
-            if self.home(entry[:2]) != home:
+            if moved(entry[:2], home):
                 self._tell_home(NAME_KEEP, entry)
         for request, asked in list(self._asked.items()):
-            if self.home((asked.message.namespace, asked.message.name)) != asked.home:
+            if moved((asked.message.namespace, asked.message.name), asked.home):
                 del self._asked[request]
                 self.ask(asked.asker, asked.message)
         self._ask_again()
@@ -244,13 +252,3 @@ class Names:
         assert all(key == entry[:2] for key, entry in self._entries.items())
         assert all(actor == entry[2] for actor, (entry, _) in self._ours.items())
         assert all(self.home(key) == self._node for key in self._entries)
-
-
-def _mixed(data: bytes, start: int = 0xCBF29CE484222325) -> int:
-    """Return 64 bits that depend on all of `data`: FNV-1a, then splitmix64's finish."""
-    value = start
-    for byte in data:
-        value = ((value ^ byte) * 0x100000001B3) & _MASK
-    value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
-    value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK
-    return value ^ (value >> 31)

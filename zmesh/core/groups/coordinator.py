@@ -12,8 +12,10 @@ coordinator, and with its program unless it is detached.
 """
 
 import random
+from collections import deque
 from collections.abc import Callable
 from dataclasses import field
+from itertools import islice
 from typing import Any
 
 from zmesh._dataclass import dataclass
@@ -115,6 +117,8 @@ class GroupCoordinator:
         self._free = free
         self._pool_for = pool_for
         self._groups: dict[bytes, Group] = {}
+        self._incomplete: dict[bytes, Group] = {}  # those that lack bundles, the oldest first
+        self._ended: deque[bytes] = deque()  # those that were removed, likewise
         # {group that waits for its name: what clients want of it meanwhile, to be called with the time}
         self._naming: dict[bytes, list[Callable[[float], None]]] = {}
         self._heard: dict[NodeID, tuple[Shape, Shape]] = {}  # {other member: (available, held by bundles) as it said}
@@ -167,7 +171,7 @@ class GroupCoordinator:
             count = len(m.bundles)
             shapes = [dict(shape) for shape in m.bundles]
             group = Group(m.group, m.job, m.name, m.strategy, shapes, [b""] * count, [0] * count)
-            self._groups[m.group] = group
+            self._groups[m.group] = self._incomplete[m.group] = group
             self._try(group, now)
 
     def remove(self, peer: PeerID, m: RemoveGroup, now: float) -> None:
@@ -256,14 +260,17 @@ class GroupCoordinator:
 
     def load_changed(self, node: NodeID, available: Shape, held: Shape, now: float) -> None:
         """Gossip says what is free at a member."""
-        self._heard[node] = (available, held)
-        self.retry_waiting(now)
+        if self._heard.get(node) != (available, held):
+            self._heard[node] = (available, held)
+            self.retry_waiting(now)
 
     def retry_waiting(self, now: float) -> None:
         """A member came, or something has become free: groups that wait for that may have their bundles now."""
-        for group in list(self._groups.values()):
-            if not group.failures:
+        failed: Group | None = None  # there is no use in planning again for a group like this
+        for group in list(self._incomplete.values()):
+            if not (group.failures or group.asked or (failed is not None and _alike(group, failed))):
                 self._try(group, now)
+                failed = failed if group.asked else group
 
     def node_gone(self, node: NodeID, now: float) -> None:
         """A member is gone: its bundles go elsewhere. Its clients are told of by `client_gone`."""
@@ -289,7 +296,7 @@ class GroupCoordinator:
             available, held = self._heard.get(node, (total, {}))
             if node == self._node:
                 available, held = self._resources.available, self._resources.held
-            free[node] = {name: amount for name, amount in available.items() if name in total}
+            free[node] = {name: available[name] for name in total if name in available}
             after[node] = {name: amount - held.get(name, 0) for name, amount in total.items()}
         return [free, after]
 
@@ -373,14 +380,18 @@ class GroupCoordinator:
         self._free(group.id)
         self._set(group, REMOVED, text)
         group.watchers.clear()
-        ended = [one.id for one in self._groups.values() if one.state == REMOVED]
-        for old in ended[:-ENDED_MAX]:
-            del self._groups[old]
+        self._ended.append(group.id)
+        if len(self._ended) > ENDED_MAX:
+            del self._groups[self._ended.popleft()]
 
     # Outputs.
 
     def _set(self, group: Group, state: str, text: str) -> None:
         group.state, group.text = state, text
+        if state in (CREATED, REMOVED):
+            self._incomplete.pop(group.id, None)
+        else:
+            self._incomplete[group.id] = group
         self._effects += [Send(peer, self._state_of(group)) for peer in group.watchers]
 
     @staticmethod
@@ -390,7 +401,7 @@ class GroupCoordinator:
     def waiting(self) -> list[list[Any]]:
         """Return [group, strategy, [[bundle, how many], ...]] for those that lack bundles, the oldest first."""
         told = []
-        for group in [one for one in self._groups.values() if one.state not in (CREATED, REMOVED)][:WAITING_MAX]:
+        for group in islice(self._incomplete.values(), WAITING_MAX):
             counts: dict[ShapeKey, int] = {}
             for shape, node in zip(group.bundles, group.nodes, strict=True):
                 if not node:
@@ -431,3 +442,13 @@ class GroupCoordinator:
             assert (group.state == CREATED) == (group.state != REMOVED and all(group.nodes))
             assert all(bool(node) == bool(epoch) for node, epoch in zip(group.nodes, group.epochs, strict=True))
             assert group.state != REMOVED or not group.asked
+            assert (group.id in self._incomplete) == (group.state not in (CREATED, REMOVED))
+
+
+def _alike(one: Group, other: Group) -> bool:
+    return (one.strategy, one.bundles, one.nodes, one.state) == (
+        other.strategy,
+        other.bundles,
+        other.nodes,
+        other.state,
+    )

@@ -145,7 +145,7 @@ class NodeGroups:
         """Gossip says how busy a member is. Loads that are too large come without amounts."""
         if "available" in load:
             self.coordinator.load_changed(node, _units(load["available"]), _units(load.get("held", {})), now)
-        for shape, _ in load.get("backlog", ()):
+        for shape, _, _ in load.get("backlog", ()):
             group = group_of(shape)
             if group:
                 self._make_way(group, now)

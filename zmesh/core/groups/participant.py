@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh._dataclass import dataclass
-from zmesh.core.records import in_group, is_bundle
+from zmesh.core.records import is_bundle
 from zmesh.core.scheduling.resources import Resources
 from zmesh.core.timers import Timers
 from zmesh.wire.constraints import is_constraint
@@ -67,7 +67,8 @@ class GroupParticipant:
         self._unwant = unwant
         self._evict = evict
         self._refuse = refuse
-        self._reservations: dict[tuple[bytes, int], Reservation] = {}  # {(group, epoch): part}
+        self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: part}}
+        self._waiting: dict[tuple[bytes, int], Reservation] = {}  # {(group, epoch): part} of those that are WAITING
 
     # From coordinators.
 
@@ -75,13 +76,14 @@ class GroupParticipant:
         """Set these bundles aside, now or when tasks have made way; answered by Reserved or Refused."""
         shapes = _sane(m.bundles)
         whole = _sum(shapes)
-        if m.group[:NODE_ID_BYTES] != node or (m.group, m.epoch) in self._reservations:
+        if m.group[:NODE_ID_BYTES] != node or m.epoch in self._reservations.get(m.group, ()):
             return
         taken = any((m.group, index) in self._resources.bundles for index in shapes)
         if not shapes or taken or self._refuse() or not self._resources.room(whole):
             self._tell(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
             return
-        part = self._reservations[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes)
+        part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes)
+        self._reservations.setdefault(m.group, {})[m.epoch] = part
         part.timer = self._timers.set(now + m.patience_s, lambda then: self._give_up(part, then))
         self._want(m.group, whole, lambda then: self._granted(part, then), now)
 
@@ -91,18 +93,28 @@ class GroupParticipant:
             return
         self._timers.cancel(part.timer)
         part.state = HELD
+        del self._waiting[part.group, part.epoch]
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
         self._tell(part.group[:NODE_ID_BYTES], Reserved(part.group, part.epoch), now)
-        for other in [other for other in self._reservations.values() if other.state == WAITING]:
+        for other in list(self._waiting.values()):
             if not self._resources.room(_sum(other.shapes)):
                 self._give_up(other, now)
 
     def _give_up(self, part: Reservation, now: float) -> None:
         """Wait no longer for tasks to make way."""
-        self._timers.cancel(part.timer)
         self._unwant(part.group)
-        del self._reservations[part.group, part.epoch]
+        self._forget(part)
         self._tell(part.group[:NODE_ID_BYTES], Refused(part.group, part.epoch, self._free()), now)
+
+    def _forget(self, part: Reservation) -> None:
+        self._timers.cancel(part.timer)
+        self._waiting.pop((part.group, part.epoch), None)
+        del self._reservations[part.group][part.epoch]
+        if not self._reservations[part.group]:
+            del self._reservations[part.group]
+
+    def _all(self) -> list[Reservation]:
+        return [part for parts in self._reservations.values() for part in parts.values()]
 
     def _ask(self, part: Reservation, now: float) -> None:
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
@@ -110,7 +122,7 @@ class GroupParticipant:
 
     def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
         """Let tasks run in what was reserved under that epoch. A second time it changes nothing."""
-        part = self._reservations.get((group, epoch))
+        part = self._reservations.get(group, {}).get(epoch)
         if part is not None and part.state == HELD and group[:NODE_ID_BYTES] == node:
             self._timers.cancel(part.timer)
             part.state = COMMITTED
@@ -120,20 +132,17 @@ class GroupParticipant:
     def release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
         """Give back what was reserved under an epoch, or, for epoch 0, all of a group. Again it changes nothing."""
         if m.group[:NODE_ID_BYTES] == node:
-            parts = [
-                part for part in self._reservations.values() if part.group == m.group and m.epoch in (0, part.epoch)
-            ]
-            self._drop(parts, now)
+            parts = self._reservations.get(m.group, {}).values()
+            self._drop([part for part in parts if m.epoch in (0, part.epoch)], now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
         """A coordinator is gone, and its groups with it."""
-        self._drop([part for part in self._reservations.values() if part.group[:NODE_ID_BYTES] == node], now)
+        self._drop([part for part in self._all() if part.group[:NODE_ID_BYTES] == node], now)
 
     def _drop(self, parts: list[Reservation], now: float) -> None:
         dropped = []
         for part in parts:
-            self._timers.cancel(part.timer)
-            del self._reservations[part.group, part.epoch]
+            self._forget(part)
             if part.state == WAITING:
                 self._unwant(part.group)
             else:
@@ -142,16 +151,14 @@ class GroupParticipant:
             self._evict(dropped, now)
 
     def _free(self) -> Shape:
-        return {
-            name: amount
-            for name, amount in self._resources.available.items()
-            if amount > 0 and not in_group(name) and not is_constraint(name)
-        }
+        free = self._resources.available
+        return {name: free[name] for name in self._resources.total if free[name] > 0 and not is_constraint(name)}
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         held: dict[tuple[bytes, int], bool] = {}
-        for part in self._reservations.values():
+        for part in self._all():
+            assert (part.state == WAITING) == ((part.group, part.epoch) in self._waiting)
             for index in part.shapes if part.state != WAITING else ():
                 assert (part.group, index) not in held, "a bundle is held once"
                 held[part.group, index] = True

@@ -18,10 +18,12 @@ class GossipLimits:
     load_bytes_max: int = 600
     load_news_s: float = 1.0  # urgent loads of one node are flooded so often at most
     load_changes_per_s: float = 8.0  # other changes of load that the whole mesh floods, on average at most
+    backlog_repeat_s: float = 3.0  # a backlog is flooded again so often: a node that could serve it may have come
+    backlogs_passed_on: int = 16  # by one node, on average at most, however many members have one
     load_floods: int = 2  # times that such a change is flooded, as PUB may drop one
 
     # The partial view.
-    view_all: int = 32  # up to so many members each subscribes to all others
+    view_all: int = 12  # up to so many members each subscribes to all others
     view_extra: int = 4  # log2 N + this above. Source: HyParView's log n + c
     shuffle_s: float = 30.0  # one slot of the view is drawn anew: a PUB has no other randomness
     shuffle_jitter: float = 0.5

@@ -2,9 +2,14 @@
 
 A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
 end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
+
+When many members have a backlog, as under a program with nested tasks, a node passes on only a random few. An idle node
+then still hears of enough of them, and the traffic of a node does not grow with the mesh.
 """
 
+import random
 from collections.abc import Callable
+from itertools import takewhile
 from typing import Any
 
 from zmesh.core.members.limits import GossipLimits
@@ -19,7 +24,7 @@ class Loads:
 
     Args:
         tell: publishes our own load now.
-        pass_on: floods a member's: (node, seq, load, now).
+        pass_on: floods a member's: (node, seq, load, urgent, now).
         warn: told of what was dropped.
         heard: called with (node, load, now) when a member told a newer load.
 
@@ -31,14 +36,16 @@ class Loads:
         self,
         members: Members,
         limits: GossipLimits,
+        rng: random.Random,
         timers: Timers,
         tell: Callable[[float], None],
-        pass_on: Callable[[NodeID, int, dict[str, Any], float], None],
+        pass_on: Callable[[NodeID, int, dict[str, Any], bool, float], None],
         warn: Callable[[str], None],
         heard: Callable[[NodeID, dict[str, Any], float], None],
     ) -> None:
         self._members = members
         self._limits = limits
+        self._rng = rng
         self._timers = timers
         self._tell = tell
         self._pass_on = pass_on
@@ -47,10 +54,11 @@ class Loads:
         self.own: dict[str, Any] = {}
         self._told_s = -1e9
         self._timer = 0
-        self._passed: dict[NodeID, tuple[int, bool]] = {}  # {member: (seq, has a backlog)} of its last flooded load
+        self._passed: dict[NodeID, tuple[int, bool]] = {}  # {member: (seq of its last rumour, backlog was passed on)}
+        self._backlogs: dict[NodeID, float] = {}  # {member with a backlog: when that was heard}, the earliest first
         self._batch: dict[NodeID, tuple[int, dict[str, Any]]] = {}  # {member: (seq, load)} to pass on with a heartbeat
         self._floods_due = 0  # of our own load
-        self._next_flood_s = 0.0
+        self._next_flood_s: float | None = None
 
     def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
         """Take our own load; too large a one is cut down to what others act on."""
@@ -82,12 +90,21 @@ class Loads:
 
     def flood(self, seq: int, now: float) -> None:
         """Pass on the batch of loads that are not urgent, and our own as of publication `seq` if it has changed."""
-        if self._floods_due and now >= self._next_flood_s:
-            self._floods_due -= 1
-            self._next_flood_s = now + self._members.living / self._limits.load_changes_per_s
-            self._pass_on(self._members.me.node, seq, self.own, now)
+        limits = self._limits
+        if self.own.get("backlog") and now - self._told_s >= limits.backlog_repeat_s:
+            self._told_s = now
+            self._pass_on(self._members.me.node, seq, self.own, True, now)
+        # Members take turns, as a program changes the loads of all at the same moment.
+        period_s = self._members.living / limits.load_changes_per_s
+        if self._next_flood_s is None:
+            self._next_flood_s = now + self._rng.uniform(0.0, period_s)
+        if now >= self._next_flood_s:
+            self._next_flood_s = now + period_s * self._rng.uniform(0.75, 1.25)
+            if self._floods_due:
+                self._floods_due -= 1
+                self._pass_on(self._members.me.node, seq, self.own, False, now)
         for node, (their_seq, load) in self._batch.items():
-            self._pass_on(node, their_seq, load, now)
+            self._pass_on(node, their_seq, load, False, now)
         self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
@@ -100,27 +117,39 @@ class Loads:
             self._warn("load")
             return False
         self._members.set_load(node, parsed, seq, now)
+        self._backlogs.pop(node, None)
+        if parsed.get("backlog"):
+            self._backlogs[node] = now
         self._heard(node, parsed, now)
         return True
 
-    def news(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> None:
+    def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
         """Take a load that other members passed on, and pass it on once."""
-        passed_seq, had_backlog = self._passed.get(node, (-1, False))
-        if node not in self._members or passed_seq >= seq:
+        last_seq, passed_backlog = self._passed.get(node, (-1, False))
+        if last_seq >= seq or node not in self._members:
             return
         has_backlog = bool(load.get("backlog"))
-        self._passed[node] = (seq, has_backlog)
+        self._passed[node] = (seq, passed_backlog and has_backlog)
         self.take(node, load, seq, now)
         if not self._members[node].alive or parse_load(load, self._limits.load_bytes_max) is None:
             return
         # Even if a heartbeat has overtaken the rumour, members further on still need it.
-        if has_backlog or had_backlog:
+        if self._is_drawn(now) if has_backlog else passed_backlog:
+            self._passed[node] = (seq, has_backlog)
             self._batch.pop(node, None)
-            self._pass_on(node, seq, load, now)
-        else:
+            self._pass_on(node, seq, load, True, now)
+        elif not (urgent or has_backlog):
             self._batch[node] = (seq, load)
+
+    def _is_drawn(self, now: float) -> bool:
+        """Decide whether to pass on a backlog: always, unless many members have one."""
+        oldest_s = now - 3 * self._limits.backlog_repeat_s
+        for node in list(takewhile(lambda node: self._backlogs[node] < oldest_s, self._backlogs)):
+            del self._backlogs[node]
+        return self._rng.random() * len(self._backlogs) < self._limits.backlogs_passed_on
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""
         self._passed.pop(node, None)
+        self._backlogs.pop(node, None)
         self._batch.pop(node, None)

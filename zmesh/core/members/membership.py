@@ -104,7 +104,7 @@ class Membership:
             died=lambda row, now, why: self._take(row.at(row.inc, DEAD), now, why),
         )  # fmt: skip
         self.loads = Loads(
-            self.members, self._limits, timers, self._tell_load, self._pass_load_on, self._warn, heard=heard_load
+            self.members, self._limits, rng, timers, self._tell_load, self._pass_load_on, self._warn, heard=heard_load
         )
         self._joiner = Joiner(self._sender, self.members, self._limits, rng, effects, timers)
         self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
@@ -199,10 +199,10 @@ class Membership:
         if not self._gone and self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
             if self._has_partial_view:
-                self._pass_load_on(self.me.node, self._sender.seq, self.loads.own, now)
+                self._pass_load_on(self.me.node, self._sender.seq, self.loads.own, True, now)
 
-    def _pass_load_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> None:
-        self._sender.spread(DETAIL, (LOAD, node), [LOAD, node, seq, load], now)
+    def _pass_load_on(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
+        self._sender.spread(DETAIL, (LOAD, node), [LOAD, node, seq, load, urgent], now)
 
     def leave(self, now: float) -> None:
         """Say goodbye: LEAVING now, LEFT several times in the next second. Nothing else is said after that."""
@@ -310,7 +310,7 @@ class Membership:
             elif rumour[0] == VOUCH:
                 self._accusations.vouched_for(list(rumour[:5]), now)
             else:
-                self.loads.news(rumour[1], rumour[2], rumour[3], now)
+                self.loads.news(rumour[1], rumour[2], rumour[3], len(rumour) > 4 and rumour[4] is True, now)
 
     def _rumoured(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
         """Take a rumour about a member, which may be this node."""

@@ -12,10 +12,11 @@ from zmesh.core.roles.status import NodeStatus
 from zmesh.core.scheduling.matchmaking import Matchmaking
 from zmesh.core.scheduling.memory_monitor import MemoryMonitor
 from zmesh.core.scheduling.node_leases import NodeLeases, lease_key
+from zmesh.core.scheduling.offers import Offers
 from zmesh.core.scheduling.remote_nodes import RemoteNodes
 from zmesh.core.scheduling.workers import SERVING
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
-from zmesh.wire.messages import FreeResources, NodeLease, ReduceNodeLease, Shape
+from zmesh.wire.messages import FreeResources, LeasePending, NodeLease, ReduceNodeLease
 from zmesh.wire.messages.nodes import StateSaved
 
 
@@ -36,6 +37,7 @@ class ForeignWork:
         memory_monitor: MemoryMonitor,
         remote_nodes: RemoteNodes,
         node_leases: NodeLeases,
+        offers: Offers,
         offered_links: OfferedLinks,
         groups: NodeGroups,
         status: NodeStatus,
@@ -47,16 +49,18 @@ class ForeignWork:
         self._memory_monitor = memory_monitor
         self._remote_nodes = remote_nodes
         self._node_leases = node_leases
+        self._offers = offers
         self._offered_links = offered_links
         self._groups = groups
         self._status = status
-        self._told_shapes: list[Any] = []  # of the backlog that was announced last
+        self._announced: dict[Any, bool] = {}  # {(job, shape): True} of the backlog that was announced last
         self.draining = False
         self._saving: dict[PeerID, bool] = {}  # {actor here that has not said yet that its state is saved: True}
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             FreeResources: self._free_resources,
             NodeLease: self._lease,
             ReduceNodeLease: self._reduce_lease,
+            LeasePending: self._lease_pending,
         }
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StateSaved: self._state_saved,
@@ -66,7 +70,8 @@ class ForeignWork:
         """Gossip says how busy a member is."""
         if node in self._remote_nodes.totals and node not in self._remote_nodes.foreign:
             self._groups.load_changed(node, load, now)
-            self._node_leases.backlog(node, load.get("backlog", ()), self._spare(), now)
+            if self._offers.backlog(node, load.get("backlog", ()), now):
+                self._offer(now)
 
     def _state_saved(self, peer: PeerID, message: StateSaved, now: float) -> None:
         del message, now
@@ -75,9 +80,10 @@ class ForeignWork:
     def _free_resources(self, node: NodeID, message: FreeResources, now: float) -> None:
         del now
         if node not in self._remote_nodes.foreign:
-            self._node_leases.spare(node, message.free)
+            self._node_leases.offered(node, message)
 
     def _lease(self, node: NodeID, m: NodeLease, now: float) -> None:
+        self._offers.leased(node)
         if m.client[:NODE_ID_BYTES] != node or not (self._clients.alive(m.client) and self._clients.alive(m.job)):
             return
         if m.workers:
@@ -90,33 +96,43 @@ class ForeignWork:
         self._matchmaking.demand(m.client, m.job, dict(m.shape), m.workers, m.depth, m.priority, now, lease=m.number)
 
     def _reduce_lease(self, node: NodeID, m: ReduceNodeLease, now: float) -> None:
-        key = lease_key(m.client, m.shape)
-        self._node_leases.came_back(node, self._matchmaking.demands.get(key), key, m.workers, m.number)
+        demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))
+        if demand is not None:
+            self._node_leases.came_back(node, demand, m.workers, m.number)
         self._matchmaking.match(now)
+
+    def _lease_pending(self, node: NodeID, m: LeasePending, now: float) -> None:
+        demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))
+        if demand is not None:
+            self._node_leases.delayed(node, demand, m.workers)
+            self._matchmaking.match(now)
 
     def matched(self, now: float) -> None:
         """Workers and demands were matched: what is left over on either side concerns other nodes."""
         if not self._remote_nodes.totals:
             return
         self._node_leases.lend()
-        for demand in [one for one in self._matchmaking.demands.values() if one.far and one.overflow > 0]:
-            self._node_leases.hand_back(demand)
-        self._node_leases.offer(self._spare())
-        shapes = [demand.key for demand in self._matchmaking.own() if demand.overflow > 0]
+        for demand in self._matchmaking.demands.values():
+            if demand.far:
+                self._offers.answer(demand)
+        self._offer(now)
+        backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
         # The end of a backlog is as urgent as its start: until others hear of it, it takes up one of their offers.
-        if any(shape not in self._told_shapes for shape in shapes) or (self._told_shapes and not shapes):
-            self._told_shapes = shapes
+        if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
+            self._announced = backlog
             self._host.announce(self._status.load(), now, True)
 
-    def _spare(self) -> Shape:
-        """Return what other nodes may use here."""
-        return {} if self.draining or self._memory_monitor.short else self._matchmaking.spare()
+    def _offer(self, now: float) -> None:
+        if self.draining or self._memory_monitor.short:
+            self._offers.withdraw()
+        else:
+            self._offers.update(now)
 
     def drain(self, now: float) -> None:
         """Take no further work of other hosts, and give back what has not started."""
         self.draining = True
         self._saving = {one.peer: True for one in self._matchmaking.workers.values() if one.state == SERVING}
-        self._node_leases.withdraw()
+        self._offers.withdraw()
         self._matchmaking.drain()
         self.matched(now)
 

@@ -32,6 +32,7 @@ from zmesh.core.roles.status import NodeStatus
 from zmesh.core.scheduling.matchmaking import Matchmaking
 from zmesh.core.scheduling.memory_monitor import MemoryMonitor
 from zmesh.core.scheduling.node_leases import NodeLeases
+from zmesh.core.scheduling.offers import Offers
 from zmesh.core.scheduling.remote_nodes import RemoteNodes
 from zmesh.core.scheduling.resources import Resources
 from zmesh.core.scheduling.workers import ATTACHED, DETACHING, SERVING
@@ -119,7 +120,7 @@ class NodeCore:
         self.foreign_work = ForeignWork(
             host, effects, clients=self.clients, matchmaking=self.matchmaking, memory_monitor=self.memory_monitor,
             remote_nodes=self.remote_nodes, node_leases=self.node_leases, offered_links=self.offered_links,
-            groups=self.groups, status=self.status,
+            groups=self.groups, status=self.status, offers=self.offers,
         )  # fmt: skip
         self.looks = Looks(node, host, effects, timers, clients=self._watched)
         self.pools = Pools(
@@ -143,9 +144,10 @@ class NodeCore:
         )  # fmt: skip
         self.outputs = OutputFlow(effects, self.matchmaking, alive=clients.alive, watchers=remote_nodes.watchers)
         self.node_leases = NodeLeases(
-            rng, effects, demands=self.matchmaking.own, fits=Resources.count, congested=self.links.congested,
+            rng, effects, demands=self.matchmaking.own, congested=self.links.congested,
             config_of=clients.config_of, members=remote_nodes.totals,
         )  # fmt: skip
+        self.offers = Offers(rng, effects, self.matchmaking)
         self.groups = NodeGroups(
             self.node, rng, effects, self._timers, self.resources, self.matchmaking, remote_nodes, clients.alive,
             draining=lambda: self.foreign_work.draining, take=lambda *name: self.actors.names.take(*name),
@@ -466,6 +468,7 @@ class NodeCore:
         self.replicas.node_gone(node)
         self.hold_reporter.home_gone(node)
         self.node_leases.node_gone(node, self.matchmaking.demands.get)
+        self.offers.node_gone(node)
         self.copies.node_gone(node, now)
         self.kept_segments.node_gone(node)
         self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.here]

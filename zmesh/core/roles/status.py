@@ -8,7 +8,7 @@ from zmesh.core.effects import Effect, Send
 from zmesh.core.groups.node_side import NodeGroups
 from zmesh.core.host_calls import HostCalls
 from zmesh.core.objects.directory import Directory
-from zmesh.core.records import BUNDLE, group_of, in_group, outside_group, shape_key, without_environment
+from zmesh.core.records import BUNDLE, ShapeKey, group_of, in_group, outside_group, shape_key, without_environment
 from zmesh.core.roles.clients import Clients
 from zmesh.core.scheduling.matchmaking import IN_USE, Matchmaking
 from zmesh.core.scheduling.memory_monitor import MemoryMonitor
@@ -18,7 +18,7 @@ from zmesh.core.scheduling.workers import ClientDemand, Worker
 from zmesh.core.store.copies import Copies
 from zmesh.wire.constraints import LABEL, is_constraint
 from zmesh.wire.ids import PEER_ID_BYTES, NodeID, PeerID
-from zmesh.wire.messages import UNIT, Shape, StatusReply, StatusRequest
+from zmesh.wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
 from zmesh.wire.messages.waiting import AskBooked, Booked
 
 BACKLOG_SHAPES_MAX = 16  # announced by gossip
@@ -70,15 +70,17 @@ class NodeStatus:
     def load(self) -> dict[str, Any]:
         """Return what gossip tells: overflows of groups first, as few nodes can serve them, then the largest."""
         groups: dict[bytes, int] = {}
-        others = []
+        others: dict[tuple[ShapeKey, PeerID], int] = {}
         for demand in self._matchmaking.own():
             group = group_of(demand.shape)
             if demand.overflow > 0 and group:
                 groups[group] = groups.get(group, 0) + demand.overflow
             elif demand.overflow > 0:
-                others.append((dict(demand.needs), demand.overflow))
-        backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow) for group, overflow in groups.items()]
-        backlog += sorted(others, key=lambda pair: -pair[1])
+                key = (shape_key(demand.needs), demand.job)
+                others[key] = others.get(key, 0) + demand.overflow
+        backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
+        largest_first = sorted(others.items(), key=lambda item: -item[1])
+        backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
         guests = list(self._host.guests().values())  # for their work, too, hosts of pools are started
         return {
             "backlog": backlog[:BACKLOG_SHAPES_MAX],

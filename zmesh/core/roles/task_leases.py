@@ -77,6 +77,7 @@ class TaskLeases:
             return
         leased = thief.leased
         victim.timed(self._specs, message.timings)
+        victim.answered(thief, message, now)
         for result in message.results:
             task = leased.get(result[0])
             if task is None:
@@ -116,7 +117,8 @@ class TaskLeases:
         thief = self._victim.thieves.get(peer)
         if thief is None:
             return
-        thief.paused = True
+        thief.paused, thief.sent_s = True, None
+        thief.queue.streak = 0
         thief.idlers.pop(peer, None)
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:

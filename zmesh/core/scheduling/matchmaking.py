@@ -9,10 +9,12 @@ Knows bookings and black boxes; core/roles/node.py knows what the death of a cli
 
 import random
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any
 
 from zmesh.core.effects import Effect, Send, Spawn, Warn
 from zmesh.core.records import Limits, ShapeKey, add_to, shape_key
+from zmesh.core.scheduling.fair_shares import FairShares
 from zmesh.core.scheduling.oversubscription import Oversubscription
 from zmesh.core.scheduling.preemption import Preemption
 from zmesh.core.scheduling.resources import Resources
@@ -25,11 +27,15 @@ from zmesh.core.scheduling.workers import (
     STARTING,
     STOPPING,
     ClientDemand,
+    Kind,
     Worker,
+    WorkerIndex,
+    kinds_for,
+    needs_own_start,
     template_of,
 )
 from zmesh.core.timers import Timers
-from zmesh.wire.constraints import START_VARIABLES, is_constraint
+from zmesh.wire.constraints import is_constraint
 from zmesh.wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
 from zmesh.wire.messages import Attach, Detach, Shape, Stop
 from zmesh.wire.messages.waiting import Infeasible
@@ -90,10 +96,15 @@ class Matchmaking:
         )  # fmt: skip
         self.workers: dict[PeerID, Worker] = {}
         self._takers: dict[PeerID, Worker] = {}  # those that take tasks: all but the actors, of which there may be many
-        self._preemption = Preemption(
-            limits, timers, resources, self._takers.values(), executes=self.executes, match=self.match
-        )
+        self._starting, self._idle = WorkerIndex(), WorkerIndex()
         self.demands: dict[tuple[PeerID, ShapeKey], ClientDemand] = {}
+        self._preemption = Preemption(
+            limits, resources, self._takers.values(), executes=self.executes, match_at=self.match_at
+        )
+        self.fair_shares = FairShares(
+            node, limits, self.workers.values(), self.demands.values(), executes=self.executes, match_at=self.match_at
+        )
+        self._match_timer, self._match_s = 0, 0.0
         self._slots = list(range(limits.workers_max - 1, -1, -1))
         self._orders = 0
         self._epochs = 0
@@ -199,10 +210,17 @@ class Matchmaking:
         if must_exit and worker.state == IDLE:  # the successor was given other GPUs
             self.stop(worker)
 
+    def _set_state(self, worker: Worker, state: str) -> None:
+        self._starting.discard(worker)
+        self._idle.discard(worker)
+        worker.state = state
+        if state == IDLE:
+            self._idle.add(worker)
+
     def _make_idle(self, worker: Worker, now: float) -> None:
-        worker.state = IDLE
+        self._set_state(worker, IDLE)
         worker.idle_s = now
-        worker.detached_for = None
+        _set_successor(worker, None)
         if not self._idle_timer:
             self._idle_timer = self._timers.set(now + self._limits.worker_idle_s, self._reap)
 
@@ -210,7 +228,7 @@ class Matchmaking:
         """Stop workers that were idle for long; look again when the next one will have been."""
         self._idle_timer = 0
         waiting = []
-        for worker in [worker for worker in self._takers.values() if worker.state == IDLE]:
+        for worker in list(self._idle):
             if worker.idle_s + self._limits.worker_idle_s <= now:
                 self.stop(worker)
             else:
@@ -220,7 +238,7 @@ class Matchmaking:
 
     def stop(self, worker: Worker, *, over: bool = False) -> None:
         """Ask an idle worker to end; one that owns something answers WorkerFree, unless its program is over."""
-        worker.state = STOPPING
+        self._set_state(worker, STOPPING)
         self._effects.append(Send(worker.peer, Stop(over)))
 
     def _unbook(self, worker: Worker) -> None:
@@ -232,6 +250,7 @@ class Matchmaking:
     def _leave_demand(self, worker: Worker) -> None:
         if worker.demand is not None:
             worker.demand.attached.pop(worker.peer, None)
+            worker.demand.blocked.pop(worker.peer, None)
             self._forget_empty(worker.demand)
             worker.demand = None
         worker.victim = b""
@@ -245,6 +264,9 @@ class Matchmaking:
                 self._timers.set(self._paused_until, self.match)
                 self._effects.append(Warn(f"{self._start_failures} workers ended before they were ready: see the log"))
         self._unbook(worker)
+        _set_successor(worker, None)
+        self._starting.discard(worker)
+        self._idle.discard(worker)
         del self.workers[worker.peer]
         self._takers.pop(worker.peer, None)
         self._slots.append(worker.slot)
@@ -253,7 +275,7 @@ class Matchmaking:
     def client_gone(self, client: PeerID) -> list[Worker]:
         """Forget a client's demands; returns the workers attached to it, for the caller to kill or detach."""
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
-            demand.workers = demand.lent = 0
+            demand.workers = demand.lent = demand.pending = 0
             self._forget_empty(demand)
         return [worker for worker in self.workers.values() if worker.victim == client]
 
@@ -264,13 +286,15 @@ class Matchmaking:
 
     def leave(self, worker: Worker) -> None:
         """Detach a worker from a client that is dead."""
-        worker.state = DETACHING
+        self._set_state(worker, DETACHING)
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, dead=True)))
 
     def blocked(self, worker: Worker, now: float) -> None:
         """The worker's task waits: what it has booked may be used meanwhile."""
         if worker.booking is not None:
             self._resources.block(worker.booking)
+            if worker.demand is not None:
+                worker.demand.blocked[worker.peer] = True
             self.match(now)
 
     def unblocked(self, worker: Worker, now: float) -> None:
@@ -279,6 +303,7 @@ class Matchmaking:
             self._resources.unblock(worker.booking)
             self._oversubscription.look(now)
         if worker.demand is not None:
+            worker.demand.blocked.pop(worker.peer, None)
             self._watch_surplus(worker.demand, now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
@@ -286,12 +311,13 @@ class Matchmaking:
         if worker.booking is None:
             return
         self._resources.reduce(worker.booking, shape)
-        worker.state = SERVING
+        self._set_state(worker, SERVING)
         self._takers.pop(worker.peer, None)
-        worker.detached_for = None
+        _set_successor(worker, None)
         demand, worker.demand = worker.demand, None
         if demand is not None:
             demand.attached.pop(worker.peer)
+            demand.blocked.pop(worker.peer, None)
             self._forget_empty(demand)
             one_of_many, demand.actor_s = now - demand.actor_s < AHEAD_S, now
             if one_of_many:
@@ -302,7 +328,9 @@ class Matchmaking:
 
     def _fork_ahead(self, demand: ClientDemand, now: float) -> None:
         """Have workers ready for the next actors while these are made; they book nothing before they are attached."""
-        ready = sum(w.state in (STARTING, IDLE) and not w.epoch and _free_for(w, demand) for w in self._takers.values())
+        kinds = kinds_for(demand)
+        ready = sum(len(self._starting.of_kind(kind)) for kind in kinds)
+        ready += sum(not worker.epoch for kind in kinds for worker in self._idle.of_kind(kind).values())
         while ready < min(demand.workers, AHEAD_MAX) and self._more_workers(demand, now):
             ready += 1
 
@@ -311,10 +339,21 @@ class Matchmaking:
     def match(self, now: float) -> None:
         """Serve what can be served; called after every change."""
         while self._match_one(now):
-            pass
+            self._preemption.end_round()
+        self._preemption.end_round()
         self._matched(now)
         for demand in list(self.demands.values()):
             self._forget_empty(demand)
+
+    def match_at(self, at: float) -> None:
+        """Match again at that time, or earlier."""
+        if not self._match_timer or at < self._match_s:
+            self._timers.cancel(self._match_timer)
+            self._match_timer, self._match_s = self._timers.set(at, self._match_due), at
+
+    def _match_due(self, now: float) -> None:
+        self._match_timer = 0
+        self.match(now)
 
     def drain(self) -> None:
         """Have every worker that serves another host come back as soon as its task is over."""
@@ -323,9 +362,22 @@ class Matchmaking:
             for worker in list(demand.attached.values()):
                 self.recall(worker)
 
-    def spare(self) -> Shape:
-        """Return what is free and not promised; {} if that is of no use to others."""
-        free = {name: amount - self._reserved.get(name, 0) for name, amount in self._resources.available.items()}
+    def _unpromised(self) -> Shape:
+        free = dict(self._resources.available)
+        add_to(free, self._reserved, -1)
+        return free
+
+    def claimable(self, job: PeerID, needs: Shape, now: float) -> int:
+        """Return how many further workers of a shape a program of another host would get if it asked."""
+        if not needs or self._resources.missing(needs):
+            return 0
+        return self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)[1]
+
+    def spare(self, surplus: Sequence[Worker] = ()) -> Shape:
+        """Return what is free and not promised, or booked by `surplus`; {} if that is of no use to others."""
+        free = self._unpromised()
+        for worker in surplus:
+            add_to(free, worker.booking.shape)
         free = {name: amount for name, amount in free.items() if amount > 0}
         return free if any(name != "memory" and not is_constraint(name) for name in free) else {}
 
@@ -339,13 +391,19 @@ class Matchmaking:
 
     def _match_one(self, now: float) -> bool:
         """Attach one worker, if any demand allows it; else start or detach workers so that it may, soon."""
-        shares = self._shares()
-        unmet = [demand for demand in self.demands.values() if demand.lacks > 0]
-        unmet.sort(key=lambda d: (not d.claiming, -d.priority, shares.get(d.job, 0), -d.depth, d.order))
         reserved = self._reserved = {}
+        unmet = []
         for demand in self.demands.values():
-            demand.overflow = 0
-        starting = [worker for worker in self._takers.values() if worker.state == STARTING]
+            demand.overflow = demand.delayed = 0
+            if demand.lacks > 0:
+                unmet.append(demand)
+            else:
+                demand.promised = 0
+        if not unmet:
+            return False
+        shares = self._shares() if len(unmet) > 1 else {}
+        unmet.sort(key=lambda d: (not d.claiming, -d.priority, shares.get(d.job, 0), -d.depth, d.order))
+        expected: dict[Kind, int] = {}  # starting workers that demands count on
         for demand in unmet:
             demand.waits_for = ""
             if not demand.needs and self._zero_cpu() >= self._limits.zero_cpu_workers_max:
@@ -354,7 +412,7 @@ class Matchmaking:
             # A guest has no workers, not even for a task that needs no resources.
             elsewhere = demand.lacks if self._resources.missing(demand.needs) or not self._limits.workers_max else 0
             lacks = demand.lacks - elsewhere
-            while lacks > 0 and self._resources.fits(demand.needs, reserved):
+            if room := self._resources.room_for(demand.needs, reserved, lacks):
                 if demand.grant is not None:
                     demand.workers, demand.claiming = 0, False
                     demand.grant(now)
@@ -363,23 +421,51 @@ class Matchmaking:
                 if worker is not None:
                     self._attach(worker, demand, now)
                     return True
-                lacks -= 1
-                coming = next((worker for worker in starting if _free_for(worker, demand)), None)
-                if coming is not None:
-                    starting.remove(coming)
-                elif not self._more_workers(demand, now):
-                    break
-                add_to(reserved, demand.needs)
+                coming = self._provide(demand, room, expected, now)
+                add_to(reserved, demand.needs, coming)
+                lacks -= coming + (coming < room)  # a worker that cannot start yet is not asked of other nodes
             demand.overflow = lacks + elsewhere
+            demand.promised = demand.lacks - demand.overflow
             if elsewhere and not demand.far and (pool := self._pool_for(demand.needs)):
                 demand.waits_for = f"no node has this: pool {pool} can start a host for it"
             if lacks > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
                 if (not demand.far or demand.host == self._node) and self._make_room(demand, now):
                     add_to(reserved, demand.needs)
+                    demand.promised += 1
                     if demand.far:
                         demand.overflow = 0  # it is for this node alone: no use in handing it back
+                elif demand.far:
+                    self._claim(demand, lacks, now)
         return False
+
+    def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
+        """Have workers on their way for a demand with free resources, and return how many are."""
+        coming = 0
+        while True:
+            for kind in kinds_for(demand):
+                unexpected = min(wanted - coming, len(self._starting.of_kind(kind)) - expected.get(kind, 0))
+                expected[kind] = expected.get(kind, 0) + unexpected
+                coming += unexpected
+            if coming == wanted:
+                return coming
+            if (parked := self._parked(demand, now)) is not None:
+                self._detach(parked, demand)
+                coming += 1
+            elif not self._fork(demand, now):
+                return coming
+
+    def _claim(self, demand: ClientDemand, wanted: int, now: float) -> None:
+        """Detach surplus workers, and workers of programs above their fair share, for a demand of another host."""
+        shares = self.fair_shares
+        donors, count = shares.claim(demand.job, demand.needs, wanted, self._unpromised(), now, demand.priority)
+        for worker in donors:
+            self._detach(worker, demand)
+        add_to(self._reserved, demand.needs, count)
+        demand.overflow -= count
+        demand.promised += count
+        demand.delayed = count if count and any(map(self.executes, shares.leaving())) else 0
+        demand.claiming = count > 0 or (demand.claiming and demand.promised > 0)
 
     def _shares(self) -> dict[PeerID, int]:
         """Workers by job that use resources now."""
@@ -390,20 +476,20 @@ class Matchmaking:
         return shares
 
     def _zero_cpu(self) -> int:
-        return sum(worker.demand is not None and not worker.demand.needs for worker in self._takers.values())
+        return sum(len(demand.attached) for demand in self.demands.values() if not demand.needs)
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker that may serve a demand: one of its job first, the last to become idle."""
-        fit = [w for w in self._takers.values() if w.state == IDLE and _free_for(w, demand)]
+        own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
         if demand.hardware[1]:  # CUDA reads the list of devices only once in a process
             gpus = self._resources.gpus_for(demand.needs)
-            fit = [w for w in fit if not w.gpus or w.gpus == gpus]
-        return max(fit, key=lambda w: (bool(w.gpus), w.job == demand.job, w.idle_s), default=None)
+            own = iter(sorted((w for w in own if w.gpus in ((), gpus)), key=lambda w: not w.gpus))
+        return next(chain(own, *others), None)
 
     def _attach(self, worker: Worker, demand: ClientDemand, now: float) -> None:
         self._epochs += 1
         config = {} if worker.epoch else self._config_of(demand.job)
-        worker.state = ATTACHED
+        self._set_state(worker, ATTACHED)
         _dedicate(worker, demand)
         worker.victim = demand.client
         worker.victims[demand.client] = True
@@ -412,7 +498,8 @@ class Matchmaking:
         worker.gpus = list(worker.booking.gpus)
         worker.attached_s = now
         worker.demand = demand
-        demand.claiming = False
+        demand.promised = max(0, demand.promised - 1)
+        demand.claiming = demand.far and demand.claiming and demand.promised > 0
         demand.attached[worker.peer] = worker
         self._effects.append(
             Send(
@@ -426,7 +513,10 @@ class Matchmaking:
         parked = self._parked(demand, now)
         if parked is not None:
             self._detach(parked, demand)
-            return True
+        return parked is not None or self._fork(demand, now)
+
+    def _fork(self, demand: ClientDemand, now: float) -> bool:
+        """Start a worker for a demand; False if none may be started."""
         if now < self._paused_until:
             demand.waits_for = "workers fail to start: see the node's log"
             return False
@@ -435,33 +525,31 @@ class Matchmaking:
             return False
         if not self._slots:
             demand.waits_for = f"the node has {self._limits.workers_max} workers already, as many as it may"
-            for worker in self._takers.values():
-                if worker.state == IDLE:  # of another job: its place is worth more
-                    self.stop(worker)
-                    break
+            if (idle := next(iter(self._idle), None)) is not None:  # of another job: its place is worth more
+                self.stop(idle)
             return False
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))
         worker = self.workers[peer] = self._takers[peer] = Worker(peer, self._slots.pop())
         config = self._config_of(demand.job)
         template = None if demand.environment else template_of(demand.job, config, self._limits.preload, demand)
-        if template is not None or _needs_own_start(demand):
+        if template is not None or needs_own_start(demand):
             _dedicate(worker, demand)
+        self._starting.add(worker)
         self._effects.append(Spawn(peer, worker.slot, template, demand.environment))
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
         """Return a worker of the same job that waits for work somewhere else, where it is not needed."""
-        for worker in self._takers.values():
-            if worker.state == ATTACHED and _alike(worker, demand) and worker.demand is not demand:
-                assert worker.demand is not None
-                needless = worker.demand.lacks < 0 or now - worker.attached_s >= self._limits.fresh_s
-                if needless and not self.executes(worker):
+        for other in self.demands.values():
+            for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
+                needless = other.lacks < 0 or now - worker.attached_s >= self._limits.fresh_s
+                if worker.state == ATTACHED and _alike(worker, demand) and needless and not self.executes(worker):
                     return worker
         return None
 
     def _detach(self, worker: Worker, demand: ClientDemand | None) -> None:
-        worker.state = DETACHING
-        worker.detached_for = demand
+        self._set_state(worker, DETACHING)
+        _set_successor(worker, demand)
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch)))
 
     def _make_room(self, demand: ClientDemand, now: float) -> bool:
@@ -485,18 +573,21 @@ class Matchmaking:
                 assert _alike(worker, worker.demand), worker
         for demand in self.demands.values():
             assert all(worker.demand is demand for worker in demand.attached.values())
-            assert demand.lent >= 0
+            assert demand.blocked == {peer: True for peer, one in demand.attached.items() if one.booking.blocked}
+            assert all(worker.detached_for is demand for worker in demand.incoming.values())
+            assert demand.lent >= demand.pending >= 0
+        for index, state in ((self._starting, STARTING), (self._idle, IDLE)):
+            assert sorted(w.peer for w in index) == sorted(w.peer for w in self.workers.values() if w.state == state)
         assert len(self._slots) + len(self.workers) == self._limits.workers_max
 
 
-def _free_for(worker: Worker, demand: ClientDemand) -> bool:
-    """Whether a worker is new and made for any job, or may serve the demand all the same."""
-    return _alike(worker, demand) if worker.job else not _needs_own_start(demand)
-
-
-def _needs_own_start(demand: ClientDemand) -> bool:
-    """Whether the workers of a demand must be started with variables of its environment."""
-    return START_VARIABLES in demand.environment
+def _set_successor(worker: Worker, demand: ClientDemand | None) -> None:
+    """Note for which demand a worker is detached."""
+    if worker.detached_for is not None:
+        del worker.detached_for.incoming[worker.peer]
+    worker.detached_for = demand
+    if demand is not None:
+        demand.incoming[worker.peer] = worker
 
 
 def _dedicate(worker: Worker, demand: ClientDemand) -> None:

@@ -93,7 +93,7 @@ class RemoteNodes:
 
     def elsewhere(self, shape: Shape) -> bool:
         """Whether some other member could ever give a shape."""
-        return any(_gives(total, shape) for total in self.usable)
+        return any(_gives(total, shape) and node not in self.foreign for node, total in self.totals.items())
 
     def explain(self, shape: Shape, missing: str) -> str:
         """Say why no member can give a shape; `missing` is what this node lacks."""

@@ -11,7 +11,7 @@ and what is free of a group is always the sum of what is free of its bundles.
 from dataclasses import field
 
 from zmesh._dataclass import dataclass
-from zmesh.core.records import BUNDLE, BUNDLE_TASKS_MAX, bundle_names, in_group
+from zmesh.core.records import BUNDLE, BUNDLE_TASKS_MAX, bundle_names, group_of, in_group
 from zmesh.core.scheduling.labels import amount_of, is_label_selector, label_text
 from zmesh.wire.constraints import is_constraint
 from zmesh.wire.messages import UNIT, Shape
@@ -79,6 +79,7 @@ class Resources:
         self.available = dict(total)
         self.held: Shape = {}  # what bundles hold of the total
         self.bundles: dict[tuple[bytes, int], Bundle] = {}
+        self._groups: dict[bytes, dict[int, Bundle]] = {}  # the same by group
         self._gpus = Gpus(dict.fromkeys(range(total.get("GPU", 0) // UNIT), UNIT))
 
     def missing(self, shape: Shape) -> str:
@@ -108,6 +109,12 @@ class Resources:
                 return False
         return self._choose(shape) is not None
 
+    def room_for(self, shape: Shape, reserved: Shape, most: int) -> int:
+        """Return how many bookings of a shape the free amounts allow, up to `most`, with `reserved` set aside."""
+        counts = [(self.free(name) - reserved.get(name, 0)) // amount for name, amount in shape.items() if amount]
+        count = min([most, *counts])
+        return count if count > 0 and self._choose(shape) is not None else 0
+
     def gpus_for(self, shape: Shape) -> list[int]:
         """Return the GPUs that a shape that fits would be given now."""
         chosen = self._choose(shape)
@@ -121,7 +128,7 @@ class Resources:
             gpus = self._gpus.choose(shape.get("GPU", 0))
             return None if gpus is None else (None, gpus)
         best = None
-        for bundle in self.bundles.values():
+        for bundle in self._groups.get(group_of(inside), {}).values():
             found = self._gpus_in(bundle, inside) if bundle.open else None
             if found is not None:
                 # The fullest that still has room: others stay free for tasks that need more.
@@ -233,7 +240,7 @@ class Resources:
             held = self.book(shape)
             gpus = Gpus({gpu: min(UNIT, shape["GPU"]) for gpu in held.gpus})
             made.append(Bundle(group, index, held, gpus))
-            self.bundles[group, index] = made[-1]
+            self.bundles[group, index] = self._groups.setdefault(group, {})[index] = made[-1]
             for name, amount in held.shape.items():
                 self.held[name] = self.held.get(name, 0) + amount
         return True
@@ -250,13 +257,16 @@ class Resources:
     def drop(self, group: bytes, index: int) -> Bundle:
         """End a bundle: nothing new is booked from it, and what it holds is free once its tasks have ended."""
         bundle = self.bundles.pop((group, index))
+        others = self._groups[group]
+        del others[index]
+        if not others:
+            del self._groups[group]
         if bundle.open:
             bundle.open = False
-            others = [other for other in self._open() if other.group == group]
             for base in bundle.amounts:
                 one, every = bundle.names(base)
                 self.available[every] -= self.available.pop(one)
-                if not any(base in other.amounts for other in others):
+                if not any(other.open and base in other.amounts for other in others.values()):
                     del self.available[every]
         self._give_up(bundle)
         return bundle

@@ -1,12 +1,13 @@
 """The workers of a node, and what clients demand of them: the records of core/scheduling/matchmaking.py. No rules."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import field
 from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh.core.effects import Template
 from zmesh.core.records import ShapeKey, environment_of, host_of, outside_group, without_environment
+from zmesh.wire.constraints import START_VARIABLES
 from zmesh.wire.ids import NodeID, PeerID
 from zmesh.wire.messages import UNIT, Shape
 
@@ -56,6 +57,8 @@ class ClientDemand:
     depth: int = 0
     priority: int = 0
     attached: dict[PeerID, Worker] = field(default_factory=dict)
+    blocked: dict[PeerID, bool] = field(default_factory=dict)  # {attached worker whose task waits: True}
+    incoming: dict[PeerID, Worker] = field(default_factory=dict)  # detached for it, and not yet free
     waits_for: str = ""
     claiming: bool = False  # workers were detached for it: what they free is its own, before any other's
     surplus_timer: int = 0
@@ -63,6 +66,10 @@ class ClientDemand:
     far: bool = False  # the client is on another host, whose node leased this
     number: int = 0  # of that lease
     lent: int = 0  # workers of other nodes that may serve it, by our leave
+    pending: int = 0  # those of them that wait for tasks of other programs to end
+    promised: int = 0  # workers it lacks for which this node has set resources aside
+    delayed: int = 0  # of a far demand: those of them that wait for tasks of other programs to end
+    delayed_told: int = 0  # what its node knows of that
     overflow: int = 0  # workers it lacks and this node cannot give now
     actor_s: float = -AHEAD_S  # when a worker of it became an actor
     modules: Sequence[str] = ()  # that its functions refer to
@@ -86,12 +93,54 @@ class ClientDemand:
     @property
     def lacks(self) -> int:
         """Workers it could use and does not have. A blocked one is of no use: what it waits for may be queued here."""
-        return self.workers - self.lent - self.serving
+        return self.workers - self.lent + self.pending - len(self.attached) + len(self.blocked)
 
     @property
     def serving(self) -> int:
         """Workers of this node attached and not blocked."""
-        return sum(not worker.booking.blocked for worker in self.attached.values())
+        return len(self.attached) - len(self.blocked)
+
+
+Kind = tuple[PeerID, str, Hardware] | None  # (job, environment, hardware) of a worker; None: it may serve any job
+
+
+class WorkerIndex:
+    """Workers by their kind, so that a demand finds those that may serve it without a search."""
+
+    def __init__(self) -> None:
+        self._kinds: dict[Kind, dict[PeerID, Worker]] = {}
+
+    def __iter__(self) -> Iterator[Worker]:
+        return (worker for workers in self._kinds.values() for worker in workers.values())
+
+    def add(self, worker: Worker) -> None:
+        """Add a worker, whose kind must not change until it is discarded."""
+        self._kinds.setdefault(_kind_of(worker), {})[worker.peer] = worker
+
+    def discard(self, worker: Worker) -> None:
+        """Remove a worker if it is here."""
+        kind = _kind_of(worker)
+        if self._kinds.get(kind, {}).pop(worker.peer, None) is not None and not self._kinds[kind]:
+            del self._kinds[kind]
+
+    def of_kind(self, kind: Kind) -> dict[PeerID, Worker]:
+        """Return the workers of a kind, in the order in which they were added."""
+        return self._kinds.get(kind, {})
+
+
+def _kind_of(worker: Worker) -> Kind:
+    return (worker.job, worker.environment, worker.hardware) if worker.job else None
+
+
+def kinds_for(demand: ClientDemand) -> list[Kind]:
+    """Return the kinds of workers that may serve a demand, the best first."""
+    own = (demand.job, demand.environment, demand.hardware)
+    return [own] if needs_own_start(demand) else [own, None]
+
+
+def needs_own_start(demand: ClientDemand) -> bool:
+    """Whether the workers of a demand must be started with variables of its environment."""
+    return START_VARIABLES in demand.environment
 
 
 def template_of(

@@ -36,6 +36,7 @@ from zmesh.wire.messages.actors import BecomeActor
 
 CREDIT_S = 0.005  # of work ahead: two round trips of a busy host, yet short enough that a give-back hardly matters
 FAR_CREDIT_S = 0.05  # from a victim on another host: round trips of a LAN, and of a busy relay
+FAR_STALL_MAX_S = 5.0  # tasks of such a victim wait behind one that takes its usual time, but no longer than this
 LINKS_MAX = 64  # open links to victims; a worker meets few in its life
 
 FREE, ATTACHED, CLOSING = "free", "attached", "closing"
@@ -303,7 +304,10 @@ class ThiefHalf:
         """
         if self.running is None:
             return None
-        due = self.running.started + STALL_S
+        patience_s = STALL_S
+        if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:  # it sends tasks ahead on purpose
+            patience_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), FAR_STALL_MAX_S)
+        due = self.running.started + patience_s
         if now < due:
             return due
         self._stalled = True

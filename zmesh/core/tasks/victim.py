@@ -2,8 +2,10 @@
 
 Credit is time, not a number of tasks: a worker gets as many as should take `credit_s`, by the decayed maximum of each
 function's run time. So short tasks travel in large batches, and few wait behind a long one. A function that has never
-run travels alone. Knows nothing of results, retries or references (core/tasks/lifecycle.py,
-core/objects/references.py).
+run travels alone. In a long run of very short tasks, batches also have a minimum size, or every idle worker would cost
+one message for each task. A distant worker gets enough to stay busy for a round trip.
+
+Knows nothing of results, retries or references (core/tasks/lifecycle.py, core/objects/references.py).
 
 Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked); measured in
 perf/throughput.py: batches of 256 carry 2.5 times the tasks of batches of 16.
@@ -33,13 +35,17 @@ from zmesh.core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
 from zmesh.core.timers import Timers
 from zmesh.wire.constraints import is_constraint
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID
-from zmesh.wire.messages import STORED, Demand, Shape, Work
+from zmesh.wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh.wire.schema import COUNT_MAX, SECONDS_MAX
 
 LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
 LOOK_AHEAD_MAX = 16  # tasks looked at for one with its arguments on the thief's host
 DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
 WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
+BATCH_MIN_S = 0.002  # of work: less is not worth a message of its own
+STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
+ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
+ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
 PEAK_DECAY = 0.7  # of a function's longest run, per Done: a one-off slow call is forgotten after a dozen messages
 
 
@@ -93,14 +99,28 @@ class Victim:
             level.append(task)
         queue.count += 1
         queue.spec = spec
-        if queue.idle:
-            self.fill(next(reversed(queue.idle.values())), now)
-        elif queue.far:
-            self.fill(next(reversed(queue.far.values())), now)
+        idlers = queue.idle or queue.far
+        if idlers and not self._gathers(queue, spec, now):
+            self.fill(next(reversed(idlers.values())), now)
         if queue.count and (
             queue.told < queue.most or task.depth > queue.told_depth or spec.priority > queue.told_priority
         ):
             self.ask(queue, now)
+
+    def _gathers(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
+        """Whether the task just queued waits for the next look at the timers, to leave in a batch."""
+        if queue.count == 1 and len(queue.idle) + len(queue.far) == len(queue.thieves):
+            queue.streak = 0
+        if queue.count >= _batch_min(queue, spec):
+            return False
+        if not queue.gathering:
+            queue.gathering = True
+            self._timers.set(now, lambda then: self._send_gathered(queue, then))
+        return True
+
+    def _send_gathered(self, queue: TaskQueue, now: float) -> None:
+        queue.gathering = False
+        self._serve(queue, now)
 
     def take_all(self, queue: TaskQueue) -> list[Task]:
         """Take all tasks out of a queue, to be queued elsewhere or to fail; returns them in its order."""
@@ -160,6 +180,16 @@ class Victim:
                 peak_s = spec.peak_s
                 spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
 
+    @staticmethod
+    def answered(thief: Thief, done: Done, now: float) -> None:
+        """Count results, and measure the round trip if the thief was idle before."""
+        thief.queue.streak += len(done.results)
+        if thief.sent_s is not None:
+            ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
+            shortest_s = ROUND_TRIP_MAX_S if thief.round_trip_s is None else thief.round_trip_s
+            thief.round_trip_s = min(shortest_s, max(0.0, now - thief.sent_s - ran_s))
+            thief.sent_s = None
+
     def refill(self, thief: Thief, now: float) -> None:
         """After a Done: give the thief more, or note that it is idle."""
         thief.paused = False
@@ -206,6 +236,12 @@ class Victim:
         load_s, credit_s = thief.load_s, thief.credit_s
         # No more than its share of what is left: the last call may have been short by chance, and others come.
         share = -(-queue.count // max(1, queue.told, len(queue.thieves)))
+        was_idle = not leased
+        if queue.count:
+            first = self._head(queue).spec
+            share = max(share, _batch_min(queue, first))
+            if thief.round_trip_s and queue.count > queue.told - len(queue.thieves):  # else others will take them
+                credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
         level = queue.levels[queue.order[0]] if queue.count else ()
         while queue.count and len(tasks) < tasks_max:
@@ -237,6 +273,8 @@ class Victim:
         thief.load_s = load_s
         if tasks:
             thief.idlers.pop(thief.peer, None)
+            if was_idle and thief.far:
+                thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
             useful = len(queue.thieves) - len(queue.idle) - len(queue.far)
             if useful > queue.peak:
@@ -279,13 +317,16 @@ class Victim:
     def serve(self, now: float) -> None:
         """Give queued tasks to idle thieves: after a give-back, a death or a new spec time."""
         for queue in self.queues.values():
-            for idlers in (queue.idle, queue.far):
-                while queue.count and idlers:
-                    thief = next(reversed(idlers.values()))
-                    self.fill(thief, now)
-                    if thief.peer in idlers:
-                        break
-            self._renew(queue, now)
+            self._serve(queue, now)
+
+    def _serve(self, queue: TaskQueue, now: float) -> None:
+        for idlers in (queue.idle, queue.far):
+            while queue.count and idlers:
+                thief = next(reversed(idlers.values()))
+                self.fill(thief, now)
+                if thief.peer in idlers:
+                    break
+        self._renew(queue, now)
 
     # Demand.
 
@@ -321,10 +362,13 @@ class Victim:
 
     def _workers_max(self, queue: TaskQueue) -> int:
         """How many workers of this shape the mesh can have at once: no use in asking for more."""
-        needs = without_environment(queue.shape)
+        if queue.most_of is self.totals:
+            return queue.most
+        needs, group = without_environment(queue.shape), group_of(queue.shape)
         if not self.totals or not needs:
             return 64
-        totals = [*self.totals, *self.groups.values()]
+        totals = [self.groups.get(group, {})] if group else self.totals
+        queue.most_of = None if group else self.totals
         return max(1, sum(min(amount_of(name, total) // amount for name, amount in needs.items()) for total in totals))
 
     def _tell(self, queue: TaskQueue, workers: int, now: float) -> None:
@@ -391,6 +435,21 @@ class Victim:
         text = ", ".join((*amounts, *marks)) or "no resources"
         group = group_of(shape)
         return f"{text} in placement group {group.hex()}" if group else text
+
+
+def _batch_min(queue: TaskQueue, spec: Spec) -> int:
+    """Return how many calls of a function should travel together."""
+    if spec.alone or spec.peak_s is None:
+        return 0
+    most = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
+    return most if most * spec.peak_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.peak_s)
+
+
+def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
+    """Return the credit that keeps a distant worker busy: the running task, the next one, and two round trips."""
+    if spec.peak_s is None or spec.peak_s > ROUND_TRIPS_PER_TASK * round_trip_s:
+        return 0.0
+    return 2 * (spec.peak_s + round_trip_s)
 
 
 def _bytes_on(task: Task, node: NodeID | None) -> int:

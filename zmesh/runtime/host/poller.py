@@ -2,7 +2,7 @@
 
 import contextlib
 import select
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 
 Read = Callable[[int], None]
 
@@ -13,6 +13,7 @@ class Watch:
     def __init__(self) -> None:
         self._poll = select.epoll()  # fast with thousands of descriptors, of which few are readable; a worker has four
         self._readers: dict[int, Read] = {}
+        self._owners: Mapping[int, object] = {}  # of the last `replace`
 
     def __contains__(self, fd: int) -> bool:
         return fd in self._readers
@@ -28,15 +29,19 @@ class Watch:
         with contextlib.suppress(OSError):
             self._poll.unregister(fd)
 
-    def replace(self, fds: Iterable[int], read: Read) -> None:
-        """Let `read` read these descriptors, and no others.
+    def replace(self, owners: Mapping[int, object], read: Read) -> None:
+        """Let `read` read these descriptors in place of those of the last call.
 
-        For sockets of ZeroMQ, which closes descriptors by itself, so that their numbers may be in use again.
+        Args:
+            owners: {descriptor: its socket}. ZeroMQ closes descriptors by itself, so a number may be in use again.
         """
-        for fd in [fd for fd, reader in self._readers.items() if reader == read]:
-            self.remove(fd)
-        for fd in dict.fromkeys(fds):
-            self.add(fd, read)
+        for fd, owner in self._owners.items():
+            if owners.get(fd) is not owner and self._readers.get(fd) == read:
+                self.remove(fd)
+        for fd, owner in owners.items():
+            if self._owners.get(fd) is not owner:
+                self.add(fd, read)
+        self._owners = owners
 
     def read(self, fd: int) -> None:
         """Call the reader of a descriptor."""

@@ -219,6 +219,7 @@ class MeshSockets:
         self._touched: dict[
             int, bool
         ] = {}  # {descriptor: True} if it was readable, or sending may have consumed its event
+        self.owners: dict[int, object] = {}  # {descriptor: its socket}, as of the last call of `descriptors`
         self._router: Any = None
         self._pub: Any = None
         self.bind()
@@ -442,14 +443,16 @@ class MeshSockets:
             self._router.getsockopt(zmq.FD): self._drain_control,
             self._pub.getsockopt(zmq.FD): self._drain_subscribers,
         }
+        owners: dict[int, object] = dict(zip(looks, (self._gate, self._router, self._pub), strict=True))
         for dialled in (*self._nodes.values(), *self._seeds.values()):
-            looks[dialled.fd] = functools.partial(take_edge, dialled.socket)
+            looks[dialled.fd], owners[dialled.fd] = functools.partial(take_edge, dialled.socket), dialled.socket
         for fd, dialled in self._subscriptions.items():
-            looks[fd] = functools.partial(self._drain_subscription, dialled)
+            looks[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
         for fd, (node, dialled) in self._monitored.items():
-            looks[fd] = functools.partial(self._drain_monitor, node, dialled)
-        self._looks = looks
-        self._touched = dict.fromkeys(looks, True)  # messages may have arrived before the loop sleeps on them
+            looks[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
+        # Messages may have arrived on a new socket before the loop sleeps on it.
+        self._touched |= {fd: True for fd, owner in owners.items() if self.owners.get(fd) is not owner}
+        self._looks, self.owners = looks, owners
         return list(looks)
 
     def ready(self, fd: int) -> None:
@@ -569,6 +572,10 @@ class MeshSockets:
         if dialled.failures:
             return "it has another key"
         return "no node listens there, or a firewall drops the packets" if dialled.refused else "no answer"
+
+    def seed_is_connected(self) -> bool:
+        """Return whether the handshake with any seed has succeeded."""
+        return any(dialled.connected for dialled in self._seeds.values())
 
     def shut_out(self, seeds: list[Address]) -> bool:
         """Return whether the handshake with each seed has failed SHUT_OUT times."""

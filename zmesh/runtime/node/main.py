@@ -60,6 +60,7 @@ END_S = GOODBYE_S + 0.9
 WORKERS_END_S = 0.5  # when a guest's program has ended, its workers on other hosts have so long to drop their refs
 TELL_S = 0.1  # time for the last messages of a guest to arrive
 GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
+JOIN_BUSY_S = 40.0  # a node waits so much longer to join if a member has accepted its connection
 TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_LOOK_S = 2.0
 UNKNOWN_MAX = 256
@@ -107,6 +108,7 @@ class Node:
         self._segments = self._make_store(settings)
         self._store_timer, self._store_due = 0, 0.0
         self._trimmed_s = 0.0
+        self._ticked_s = monotonic()
         core = NodeCore(
             self.node_id,
             total,
@@ -405,6 +407,8 @@ class Node:
             return
         started = monotonic()
         self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, timeout_s)
+        if mesh.joined is None and mesh.seed_is_connected:  # it is busy, as when hundreds join at once
+            self._serve_until(lambda: mesh.joined is not None, JOIN_BUSY_S)
         if mesh.refused or not mesh.joined:
             self._run_dir.remove()  # else it would look as if this node had been killed
         if mesh.refused:
@@ -416,26 +420,32 @@ class Node:
 
     def _work(self) -> None:
         """Run due timers, handle all messages that have arrived, and carry out effects."""
-        self._timers.tick(monotonic())
-        self._carry_out()
         mesh = self._mesh
         more = True
-        while more or self._effects:
+        while more:  # under overload this never ends, and heartbeats must still go out
+            self._tick()
             more = mesh is not None and mesh.drain(monotonic())
             more = self._socket.drain(self._deliver, self._forward) or more
+            more = bool(self._effects) or more
             self._carry_out()
-        self._look_at_store()
-        if mesh is not None and mesh.changed:
-            self._watch.replace(mesh.descriptors(), mesh.ready)
+            self._look_at_store()
+            if mesh is not None and mesh.changed:
+                self._watch.replace(mesh.descriptors(), mesh.ready)
+                more = True
+
+    def _tick(self) -> None:
+        now = monotonic()
+        late_s = now - max(self._timers.soonest_s, self._ticked_s)
+        self._ticked_s = now
+        if self._mesh is not None and late_s > LAG_S:
+            self._mesh.lagged(late_s)
+        self._timers.tick(now)
+        self._carry_out()
 
     def _sleep(self) -> None:
         """Sleep until the next deadline, or until a descriptor is ready."""
         deadline = self._timers.next_deadline()
-        timeout_s = None if deadline is None else max(0.0, deadline - monotonic())
-        ready = self._watch.wait(timeout_s)
-        if self._mesh is not None and deadline is not None and monotonic() - deadline > LAG_S:
-            self._mesh.lagged(monotonic() - deadline)
-        self._watch.dispatch(ready)
+        self._watch.dispatch(self._watch.wait(None if deadline is None else max(0.0, deadline - monotonic())))
 
     def _deliver(self, peer: PeerID, frame: bytes) -> None:
         if not self._is_client(peer):

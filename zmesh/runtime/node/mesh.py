@@ -34,6 +34,7 @@ from zmesh.runtime.node.log import say
 from zmesh.runtime.store.server import SegmentServer
 from zmesh.wire.gossip import ALIVE, GOSSIP_CODEC, Row
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh.wire.messages.nodes import IT_LEFT
 from zmesh.wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_release
 
 STATES = ("alive", "suspect", "dead", "leaving", "left")
@@ -42,7 +43,6 @@ PROBE_S = 0.5
 KEY_CHOICE_S = 0.05  # members that come within this time lead to one choice of a key, as each choice reads all members
 KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
 LOAD_S = 0.5  # the load in heartbeats is at most so old
-TELL_AGAIN_S = 3.0  # so often all members are told what waits here: one that could run it may just have come
 
 
 class Mesh:
@@ -82,7 +82,7 @@ class Mesh:
         self.joined: bool | None = None  # once the first member answered, or refused
         self.refused = ""
         self._probe: Probe | None = None
-        self._load_s = self._told_s = 0.0
+        self._load_s = 0.0
         self._versions: dict[str, bool] = {}  # {other version of Python: True} once a warning was logged
         host, port = settings["host"], settings["port"]
         self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
@@ -195,15 +195,21 @@ class Mesh:
         """Whether every member that this node asked has another key."""
         return bool(self._seeds) and self._sockets.shut_out(self._seeds)
 
+    @property
+    def seed_is_connected(self) -> bool:
+        """Whether a member that this node asked to join has accepted its connection."""
+        return isinstance(self._sockets, MeshSockets) and self._sockets.seed_is_connected()
+
     def why_not_joined(self, timeout_s: float) -> str:
         """Return the error text of a failed attempt to join."""
         if self.guest:
             return f"could not join the mesh: {self._sockets.state_of(self._seeds)}"
         seeds = ", ".join(f"{host}:{port}" for host, port in self._seeds)
+        overloaded = "That member may be overloaded. " if self.seed_is_connected else ""
         return (
             f"could not join the mesh at {seeds} in {timeout_s:.0f} s: {self._sockets.state_of(self._seeds)}. "
-            f"Members must also be able to connect to this host, at {self._host}, ports {self._port} to "
-            f"{self._port + 2}: check --host, --advertise and the firewall"
+            f"{overloaded}Members must also be able to connect to this host, at {self._host}, ports "
+            f"{self._port} to {self._port + 2}: check --host, --advertise and the firewall"
         )
 
     # The loop.
@@ -213,9 +219,11 @@ class Mesh:
         """Whether the list of descriptors has changed."""
         return self._sockets.changed
 
-    def descriptors(self) -> list[int]:
-        """Return the descriptors to sleep on. They are edge-triggered, so call `drain` before each sleep."""
-        return [*self._sockets.descriptors(), self._bulk.fileno()]
+    def descriptors(self) -> dict[int, object]:
+        """Return {descriptor to sleep on: its owner}. They are edge-triggered, so call `drain` before each sleep."""
+        fds = self._sockets.descriptors()
+        known = self._sockets.owners if isinstance(self._sockets, MeshSockets) else {}
+        return {fd: known.get(fd) or object() for fd in fds} | {self._bulk.fileno(): self._bulk}
 
     def ready(self, fd: int) -> None:
         """Handle a descriptor that became readable."""
@@ -228,10 +236,7 @@ class Mesh:
         """Handle messages from other hosts. Return whether more may be waiting."""
         if now - self._load_s >= LOAD_S:
             self._load_s = now
-            load = self._core.status.load()
-            again = bool(load["backlog"]) and now - self._told_s >= TELL_AGAIN_S
-            self._told_s = now if again else self._told_s
-            self.membership.set_load(load, now, urgent=again)
+            self.membership.set_load(self._core.status.load(), now, urgent=False)
         if now - self._keyring_looked_s >= KEYRING_LOOK_S:
             self._keyring_looked_s = now
             self._look_at_keyring(now)
@@ -240,7 +245,6 @@ class Mesh:
     def announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
         """Spread this node's load by gossip."""
         self._load_s = now
-        self._told_s = now if urgent else self._told_s
         self.membership.set_load(load, now, urgent=urgent)
 
     # Membership.
@@ -284,6 +288,10 @@ class Mesh:
             self._core.links.reconnected(row.node, monotonic())
 
     def _member_down(self, effect: fx.MemberDown) -> None:
+        member = self.membership.members.get(effect.node)
+        if effect.why != IT_LEFT and member is not None and not member.row.relay:
+            where = machine.format_address(*member.row.address)
+            say(f"zmesh node: node {effect.node.hex()} at {where} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
         self._sockets.forgets(effect.node)
         self._bulk.gone(effect.node)
@@ -366,7 +374,7 @@ class Mesh:
                 "available": loads[row.node].get("available", {}),
                 "store": loads[row.node].get("store", []),
                 "workers": loads[row.node].get("workers", 0),
-                "backlog": sum(workers for _, workers in loads[row.node].get("backlog", ())),
+                "backlog": sum(workers for _, workers, _ in loads[row.node].get("backlog", ())),
                 "work": loads[row.node].get("work", []),
                 "groups": loads[row.node].get("groups", []),
                 "busy": loads[row.node].get("busy", 1),

@@ -140,7 +140,7 @@ class Tasks:
                 task.need_share().made_at = calls.call_site()
             if now - reactor.last_pump > LOOK_S:
                 reactor.pump(now)
-            elif core.effects:
+            elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):  # it would miss a new timer
                 reactor.send_out(now)
             reactor.holder = 0
         if reactor.signalled is not None:

@@ -221,9 +221,13 @@ class NodeGone:
 
 @message(39)
 class FreeResources:
-    """Thief's node to victim's node: so much is free here. The latest counts, {} withdraws. Parked until it is used."""
+    """Thief's node to victim's node: so much is free here. The latest counts, {} withdraws. Parked until it is used.
+
+    `claimable`: `[job, shape, workers]`, further workers that other programs would give up for a job's fair share.
+    """
 
     free: Shape
+    claimable: list[tuple[PeerID, Shape, Count]] = field(default_factory=list)
 
 
 @message(40)
@@ -251,6 +255,15 @@ class ReduceNodeLease:
     shape: Shape
     workers: Count
     number: int
+
+
+@message(128)
+class LeasePending:
+    """Thief's node to victim's node: so many workers of a lease wait for tasks of other programs. The latest counts."""
+
+    client: PeerID
+    shape: Shape
+    workers: Count
 
 
 @message(42)
