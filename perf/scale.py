@@ -1,0 +1,257 @@
+"""What a large mesh does, with real nodes in network namespaces of this machine. Needs root.
+
+    python -m perf.scale [--hosts 64]           membership and scheduling, beside the targets for 64 hosts
+    python -m perf.scale --only join --hosts 128
+    python -m perf.scale --only driver          no-op tasks on one remote host and on eight
+    python -m perf.scale --only delay           two hosts with a round trip of 20 and of 80 ms
+    python -m perf.scale --only serve           CPU time and traffic of starting eight replicas on 8 and on 32 hosts
+
+Nodes declare two CPUs, and tasks sleep. All hosts share the cores of this machine, which limits most of the figures.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tests.hosts.cluster import ZMESH, Cluster
+from tests.relay import Relay
+
+PROGRAMS = str(Path(__file__).with_name("scale_programs.py"))
+PROGRAM_S = 300.0
+IDLE_S = 10.0
+PORT, RELAY_PORT = 27700, 27800
+
+# {key: (description, target for 64 hosts on two cores)}
+ROWS = {
+    "reach": ("hosts that a later program reaches, %", "100"),
+    "fetch": ("1,000 arrays of 200 kB from one host, s", "3"),
+    "share": ("share of a second program, %", "40"),
+    "stage": ("next stage of 1 s, s", "2.1"),
+    "nested": ("nested fan-out of 4 s, s", "13"),
+    "busy": ("busy with tasks of 1 s, %", "85"),
+    "task_cpu": ("driver CPU for a task of 50 ms, µs", "350"),
+    "noop_cpu": ("driver CPU for a no-op, µs", "250"),
+    "join": ("all join at once, s", "70"),
+    "failed": ("failed joins", "0"),
+    "false_deaths": ("living nodes declared dead", "0"),
+    "idle_bytes": ("idle node, kB/s out", "5"),
+    "idle_cpu": ("idle node, % of a core", "1.2"),
+    "killed": ("a tenth killed, known after, s", "3.5"),
+    "healed": ("a partition healed, s", "25"),
+    "status": ("`zmesh status`, s", "1"),
+}
+
+
+class Mesh(Cluster):
+    """A mesh that runs the programs of scale_programs.py."""
+
+    def __enter__(self) -> "Mesh":
+        return self
+
+    def join_all(self, *first_options: str) -> int:
+        """Start the first node, then all others at once. Return how many failed."""
+        self.up(0, None, *first_options)
+        joiners = [
+            self.hosts.popen(
+                host,
+                [ZMESH, "up", "--host", self.hosts.address(host), "--join", self.hosts.address(0), *self._options],
+                stdout=subprocess.DEVNULL,
+            )
+            for host in range(1, self.count)
+        ]
+        failed = sum(joiner.wait() != 0 for joiner in joiners)
+        for host in (0, self.count - 1) if not failed else ():
+            self.await_members(host, self.count, PROGRAM_S)
+        return failed
+
+    def launch(self, host: int, name: str, *arguments: Any) -> "subprocess.Popen[str]":
+        """Start a program on a host."""
+        argv = [sys.executable, PROGRAMS, name, *map(json.dumps, arguments)]
+        return self.hosts.popen(host, argv, stdout=subprocess.PIPE, text=True)
+
+    def run(self, host: int, name: str, *arguments: Any) -> Any:
+        """Run a program on a host, and return its result."""
+        return result_of(self.launch(host, name, *arguments))
+
+    def watch(self, members: int) -> "subprocess.Popen[str]":
+        """Start a program whose result is the time at which the first host knows of so many living members."""
+        watcher = self.launch(0, "await_members", members)
+        assert watcher.stdout is not None
+        watcher.stdout.readline()
+        return watcher
+
+    def usage(self) -> tuple[float, int]:
+        """Return the CPU seconds of all living processes of the hosts, and the bytes that the hosts have sent."""
+        seconds, sent = 0.0, 0
+        for pid in self.hosts.pids():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                seconds += sum(psutil.Process(pid).cpu_times()[:4])
+        for host in range(self.count):
+            with self.hosts.inside(host):
+                lines = Path("/proc/thread-self/net/dev").read_text().splitlines()
+            sent += next(int(line.split()[9]) for line in lines if "eth0:" in line)
+        return seconds, sent
+
+    def deaths(self) -> int:
+        """Return how often any node has declared another one dead."""
+        logs = [log for host in range(self.count) for log in Path(self.hosts.runtime(host)).rglob("*log")]
+        assert len(logs) >= self.count
+        return sum(log.read_text().count("is considered dead") for log in logs)
+
+
+def result_of(program: "subprocess.Popen[str]") -> Any:
+    """Wait for a program, and return its result."""
+    output, _ = program.communicate(timeout=PROGRAM_S)
+    assert program.returncode == 0, program.args
+    return json.loads(output.splitlines()[-1])
+
+
+def measure(hosts: int, *, join_only: bool = False) -> Iterator[tuple[str, float]]:
+    """Yield the figures of ROWS as they are measured."""
+    with Mesh(hosts, cpus=2) as mesh:
+        started = time.monotonic()
+        yield "failed", mesh.join_all()
+        yield "join", time.monotonic() - started
+        time.sleep(hosts / 3)  # after a join all loads are flooded twice
+        before = mesh.usage()
+        time.sleep(IDLE_S)
+        seconds, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
+        yield "idle_cpu", 100 * seconds / IDLE_S / hosts
+        yield "idle_bytes", sent / 1000 / IDLE_S / hosts
+        started = time.monotonic()
+        mesh.status(0)
+        yield "status", time.monotonic() - started
+        if not join_only:
+            yield from scheduling(mesh)
+        yield "false_deaths", mesh.deaths()
+        if not join_only:
+            yield from failures(mesh)
+
+
+def scheduling(mesh: Mesh) -> Iterator[tuple[str, float]]:
+    """Yield the figures of programs, each from another host."""
+    yield "fetch", mesh.run(0, "fetch", 1000, 200_000)
+    found = mesh.run(1, "efficiency")
+    yield from (("busy", 100 * found["busy"]), ("stage", found["stage_s"]))
+    yield from (("task_cpu", 1e6 * found["task_cpu_s"]), ("noop_cpu", 1e6 * found["noop_cpu_s"]))
+    yield "nested", mesh.run(2, "nested")
+    window = (time.time() + 14, time.time() + 19)
+    first = mesh.launch(3, "compete", *window)
+    time.sleep(7)
+    second = mesh.run(4, "compete", *window)
+    yield "share", 100 * second / (second + result_of(first))
+    yield "reach", 100 * mesh.run(5, "reach") / mesh.count
+
+
+def failures(mesh: Mesh) -> Iterator[tuple[str, float]]:
+    """Kill a tenth of the nodes, then cut the rest in two until each half has given up the other."""
+    living = mesh.count - max(1, mesh.count // 10)
+    pids, watcher = [mesh.pid(host) for host in range(living, mesh.count)], mesh.watch(living)
+    started = time.time()
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    yield "killed", result_of(watcher) - started
+    half = living // 2
+    watcher = mesh.watch(half)
+    mesh.hosts.partition(range(half), range(half, living))
+    result_of(watcher)
+    watcher = mesh.watch(living)
+    started = time.time()
+    mesh.hosts.heal()
+    yield "healed", result_of(watcher) - started
+
+
+def driver() -> None:
+    """Print the rate of no-op tasks of a driver whose own host has no CPUs."""
+    rates = {}
+    for remote in (1, 8):
+        with Mesh(1 + remote, cpus=4) as mesh:
+            mesh.join_all("--num-cpus", "0")
+            rates[remote] = sorted(mesh.run(0, "remote_noops") for _ in range(3))[1]
+    print(f"no-ops a second: {rates[1]:,.0f} on one remote host, {rates[8]:,.0f} on eight: {rates[8] / rates[1]:.2f}")
+
+
+def tcp_rate(mesh: Mesh, round_trip_s: float, size: int) -> float:
+    """Return the bytes a second of a plain TCP download through a delaying relay."""
+    address = mesh.hosts.address(1)
+    with mesh.hosts.inside(1):
+        server = socket.create_server((address, 0))
+        relay = Relay(address, server.getsockname()[1], address)
+
+    def send() -> None:
+        with server.accept()[0] as connection:
+            connection.recv(1)
+            connection.sendall(bytes(size))
+
+    with server, relay:
+        relay.delay(round_trip_s / 2)
+        threading.Thread(target=send).start()
+        with mesh.hosts.inside(0), socket.create_connection((address, relay.port)) as connection:
+            started = time.monotonic()
+            connection.send(b"?")
+            while connection.recv(1 << 20):
+                pass
+            return size / (time.monotonic() - started)
+
+
+def delay() -> None:
+    """Print how busy the workers of a distant host are, and how fast arrays come from it."""
+    print("| round trip, ms | busy with tasks of 50 ms, % | 500 arrays, MB/s | one of 100 MB | plain TCP |")
+    print("|---:|---:|---:|---:|---:|")
+    with Mesh(2, cpus=4) as mesh, contextlib.ExitStack() as stack:
+        address = mesh.hosts.address(1)
+        with mesh.hosts.inside(1):
+            relays = [stack.enter_context(Relay(address, PORT + i, address, RELAY_PORT + i)) for i in range(3)]
+        mesh.up(0, None, "--num-cpus", "0")
+        mesh.up(1, 0, "--port", str(PORT), "--advertise", f"{address}:{RELAY_PORT}")
+        for round_trip_s in (0.02, 0.08):
+            for relay in relays:
+                relay.delay(round_trip_s / 2)
+            rates = [100 / mesh.run(0, "fetch", count, 10**8 // count) for count in (500, 1)]
+            rates.append(tcp_rate(mesh, round_trip_s, 10**8) / 1e6)
+            cells = [1000 * round_trip_s, 100 * mesh.run(0, "busy", 0.05), *rates]
+            print("| " + " | ".join(f"{cell:.0f}" for cell in cells) + " |")
+
+
+def serve() -> None:
+    """Print what it costs all hosts together to start an application."""
+    print("| hosts | s | CPU s | MB sent |\n|---:|---:|---:|---:|")
+    for hosts in (8, 32):
+        with Mesh(hosts, cpus=2) as mesh:
+            mesh.join_all()
+            time.sleep(hosts / 3)
+            before = mesh.usage()
+            seconds = mesh.run(0, "serve_replicas", 8)
+            cpu_s, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
+            print(f"| {hosts} | {seconds:.1f} | {cpu_s:.1f} | {sent / 1e6:.1f} |", flush=True)
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--hosts", type=int, default=64, choices=range(8, 201), metavar="N", help="from 8 to 200")
+    parser.add_argument("--only", choices=("join", "driver", "delay", "serve"))
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the hosts are removed
+    if options.only not in (None, "join"):
+        {"driver": driver, "delay": delay, "serve": serve}[options.only]()
+        return
+    print(f"| | {options.hosts} hosts | target for 64 |\n|---|---:|---:|")
+    for key, figure in measure(options.hosts, join_only=bool(options.only)):
+        print(f"| {ROWS[key][0]} | {figure:.3g} | {ROWS[key][1]} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

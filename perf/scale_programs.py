@@ -1,0 +1,155 @@
+"""The programs that perf/scale.py runs on a mesh: `python scale_programs.py NAME ARGUMENT...` prints a line of JSON."""
+
+import json
+import os
+import socket
+import sys
+import time
+from typing import Any
+
+import numpy as np
+
+import zmesh
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+ARRAY_BYTES = 200_000
+
+
+@zmesh.remote
+def sleep(seconds: float) -> tuple[str, float]:
+    """Return the host and the time at which the task started."""
+    started = time.time()
+    time.sleep(seconds)
+    return socket.gethostname(), started
+
+
+@zmesh.remote
+def noop() -> None:
+    """Do nothing."""
+
+
+@zmesh.remote
+def parent(children: int) -> int:
+    """Run tasks of one second, and wait for them."""
+    return len(zmesh.get([sleep.remote(1.0) for _ in range(children)]))
+
+
+@zmesh.remote
+def random_bytes(size: int) -> Any:
+    """Return an array that does not compress."""
+    return np.frombuffer(os.urandom(size), dtype=np.uint8)
+
+
+def cpus() -> int:
+    """Return the CPUs of the mesh."""
+    return int(zmesh.cluster_resources()["CPU"])
+
+
+def wave(count: int, seconds: float, **options: Any) -> tuple[float, list[tuple[str, float]]]:
+    """Run sleeping tasks. Return how long they took, and their results."""
+    function, started = sleep.options(**options), time.monotonic()
+    results = zmesh.get([function.remote(seconds) for _ in range(count)])
+    return time.monotonic() - started, results
+
+
+def warm_up(**options: Any) -> None:
+    """Run tasks until all workers have started."""
+    slots = cpus() // options.get("num_cpus", 1)
+    for _ in range(10):
+        if wave(slots, 1.0, **options)[0] < 1.9:
+            return
+
+
+def reach() -> int:
+    """Return how many hosts a short program uses."""
+    return len({host for host, _ in wave(3 * cpus(), 2.0)[1]})
+
+
+def efficiency() -> dict[str, float]:
+    """Return how busy the workers are, how long stages take, and what a task costs the driver."""
+    warm_up(num_cpus=2)
+    warm_up()
+    found = {"busy": 6.0 / wave(6 * cpus(), 1.0)[0], "stage_s": wave(cpus() // 2, 1.0, num_cpus=2)[0]}
+    warm_up()
+    used_s, count = time.process_time(), 20 * cpus()
+    wave(count, 0.05)
+    found["task_cpu_s"] = (time.process_time() - used_s) / count
+    return found | noops()
+
+
+def noops(**options: Any) -> dict[str, float]:
+    """Return the rate of no-op tasks, and the driver's CPU time for one."""
+    function, count = noop.options(**options), 30_000
+    zmesh.get([function.remote() for _ in range(count // 10)])
+    used_s, started = time.process_time(), time.monotonic()
+    zmesh.get([function.remote() for _ in range(count)])
+    return {"noops_per_s": count / (time.monotonic() - started), "noop_cpu_s": (time.process_time() - used_s) / count}
+
+
+def remote_noops() -> float:
+    """Return the rate of no-op tasks with all workers started."""
+    warm_up()
+    return noops()["noops_per_s"]
+
+
+def nested() -> float:
+    """Return how long nested tasks take that have four seconds of work for each CPU."""
+    warm_up()
+    started = time.monotonic()
+    assert sum(zmesh.get([parent.remote(16) for _ in range(cpus() // 4)])) == 16 * (cpus() // 4)
+    return time.monotonic() - started
+
+
+def fetch(count: int, size: int) -> float:
+    """Return how long it takes to get arrays that lie on another host."""
+    here = zmesh.get_runtime_context().get_node_id()
+    there = NodeAffinitySchedulingStrategy(next(node["NodeID"] for node in zmesh.nodes() if node["NodeID"] != here))
+    make = random_bytes.options(scheduling_strategy=there)
+    zmesh.get(make.remote(ARRAY_BYTES))
+    refs = [make.remote(size) for _ in range(count)]
+    zmesh.wait(refs, num_returns=count, fetch_local=False)
+    started = time.monotonic()
+    assert sum(map(len, zmesh.get(refs))) == count * size
+    return time.monotonic() - started
+
+
+def compete(from_s: float, until_s: float) -> int:
+    """Keep a backlog of tasks of one second. Return how many started between two times of day."""
+    pending, count = [sleep.remote(1.0) for _ in range(3 * cpus())], 0
+    while time.time() < until_s + 1.5:
+        done, pending = zmesh.wait(pending, num_returns=len(pending), timeout=0.25)
+        count += sum(from_s <= started < until_s for _, started in zmesh.get(done))
+        pending += [sleep.remote(1.0) for _ in done]
+    for ref in pending:
+        zmesh.cancel(ref)
+    return count
+
+
+def busy(seconds: float) -> float:
+    """Return the fraction of the time for which workers run tasks of that length."""
+    warm_up()
+    count = int(5 / seconds) * cpus()
+    return count * seconds / cpus() / wave(count, seconds)[0]
+
+
+def await_members(count: int) -> float:
+    """Say "ready", wait until the mesh has so many living members, and return the time of day."""
+    print("ready", flush=True)
+    while sum(node["Alive"] for node in zmesh.nodes()) != count:
+        time.sleep(0.1)
+    return time.time()
+
+
+def serve_replicas(count: int) -> float:
+    """Start an application, and return how long that took."""
+    from zmesh import serve
+
+    started = time.monotonic()
+    handle = serve.run(serve.deployment(num_replicas=count)(lambda: 1).bind())
+    assert handle.remote().result() == 1
+    return time.monotonic() - started
+
+
+if __name__ == "__main__":
+    zmesh.init("auto")
+    print(json.dumps(globals()[sys.argv[1]](*map(json.loads, sys.argv[2:]))))
