@@ -177,7 +177,7 @@ def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_mo
     async def sleep(seconds: float) -> None:
         pauses.append(seconds)
         if len(pauses) == 6:
-            others._hear_all([])
+            others._members = []
 
     async def steps() -> None:
         others._members = ["there"]
