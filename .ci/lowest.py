@@ -3,13 +3,13 @@
 import configparser
 
 # Not rl-torch: the lowest torch on PyPI is a build for CUDA of several gigabytes.
-EXTRAS = ("data", "memo", "rl", "rl-show", "serve", "tune", "watch")
-OTHERS = ("fastapi", "dask[array,dataframe]")  # of the extra `libraries`: zmesh uses their private names
-INDIRECT = ("sqlalchemy==2.0.*",)  # for Optuna; it reads URLs differently from 2.1
+EXTRAS = ("data", "memo", "rl", "rl-show", "serve", "tune", "watch", "test", "libraries")
+INDIRECT = (
+    "sqlalchemy==2.0.*",  # for Optuna; it reads URLs differently from 2.1
+    *("aiobotocore==2.12.1", "boto3==1.34.51"),  # for s3fs and moto; pip would search for minutes for a pair that fits
+)
 
 setup = configparser.ConfigParser()
 setup.read("setup.cfg")
-extras = setup["options.extras_require"]
-lines = [line for text in (setup["options"]["install_requires"], *map(extras.get, EXTRAS)) for line in text.split()]
-lines += [line for line in extras["libraries"].split() if line.partition(">=")[0] in OTHERS]
-print(*sorted({line.replace(">=", "==") for line in lines}), *INDIRECT, sep="\n")
+lists = [setup["options"]["install_requires"], *(setup["options.extras_require"][extra] for extra in EXTRAS)]
+print(*sorted({line.replace(">=", "==") for text in lists for line in text.split()}), *INDIRECT, sep="\n")

@@ -68,6 +68,18 @@ SAMPLES = {
             for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "lasting")
         ),
     ),
+    # What depends on the version of a package in an extra, beyond the smoke tests.
+    "extras": (
+        "tests/serve/test_clients.py::",
+        "tests/serve/test_like_uvicorn.py::test_damaged_requests_are_refused_or_split_as_by_uvicorn[0]",
+        "tests/serve/test_responses.py::test_responses_without_a_body",
+        "tests/serve/test_responses.py::test_classes_that_share_an_app",
+        "tests/tune/test_optuna.py::",
+        "tests/tune/test_study_file.py::",
+        "tests/web/test_server.py",
+        "tests/test_private_names.py::",
+        f"{GUIDE}[docs/bridges.md]",
+    ),
     # What depends on the version of Python or of a core dependency: pickling, fork, asyncio, sockets, shared memory.
     "core": (
         "tests/test_dataclass.py",
