@@ -72,8 +72,8 @@ def work_of(engine: str, out: str) -> Work:
     if engine == "duckdb":
         sql = importlib.import_module("duckdb").sql
         return {
-            "count": lambda path: sql(f"select count(*) from '{path}'").fetchone()[0],
-            "sum": lambda path: sql(f"select sum(count) from '{path}'").fetchone()[0],
+            "count": lambda path: sql(f"select count(*) from '{path}'").fetchall()[0][0],
+            "sum": lambda path: sql(f"select sum(count) from '{path}'").fetchall()[0][0],
             "load": lambda path: len(sql(f"from '{path}'").to_arrow_table()),
             "batches": lambda path: sum(map(len, sql(f"from '{path}'").to_arrow_reader())),
             "parquet": lambda path: sql(f"copy (from '{path}') to '{out}/a.parquet'"),

@@ -341,6 +341,13 @@ def test_json_times_without_a_zone_are_timestamps_unless_lines_is_given(save):
     assert data.read_json(path, lines=True).take_all() == [json.loads(path.read_text())]
 
 
+def test_the_same_lines_of_a_rare_kind_are_skipped_wherever_the_file_is_split(save):
+    path = save("".join(json.dumps({"v": value}) + "\n" for value in (2**70, 0.5, 1, "a rare string in its own block")))
+    for blocks in (1, 9):
+        source = data.read_json(path, on_error="skip", override_num_blocks=blocks)
+        assert column(source, "v") == [str(2**70), "0.5", "1"]
+
+
 def test_an_explicit_json_schema_wins(save):
     parsing = arrow_json.ParseOptions(explicit_schema=pa.schema({"v": pa.float32()}))
     source = data.read_json(save('{"v": 1}\n{"v": "x"}\n{"v": 2}\n'), parse_options=parsing, on_error="skip")

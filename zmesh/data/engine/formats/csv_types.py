@@ -97,19 +97,20 @@ class Converter:
         extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
         self._nulls = without_pandas.array([*given.null_values, *extra]).cast(pa.string())
         self._true = without_pandas.array(given.true_values).cast(pa.string())
-        self._booleans = without_pandas.array([*given.true_values, *given.false_values]).cast(pa.string())
+        self._boolean_words = [*given.true_values, *given.false_values]
+        self._booleans = without_pandas.array(self._boolean_words).cast(pa.string())
 
     def profile(self, cells: Any) -> Profile:
         """Return the types to which the cells convert without loss."""
-        head = self._values(cells[:PROBE_ROWS]).drop_null()
-        if len(head) and not self._candidates(head):
-            return self._text_profile(head)
-        values = self._values(cells)
-        if values.null_count == len(values):
+        values = self._values(cells[:PROBE_ROWS])
+        candidates = self._candidates(values)
+        if len(cells) > PROBE_ROWS and candidates != []:  # most columns of text are recognized by their first value
+            values = self._values(cells)
+            candidates = candidates or self._candidates(values)
+        if candidates is None:
             return Profile()
-        head = head if len(head) else values.drop_null()[:PROBE_ROWS]
         fits = _TEXT
-        for kind in self._candidates(head):
+        for kind in candidates:
             converted = self._lossless(values, kind)
             if converted is None:
                 continue
@@ -117,15 +118,20 @@ class Converter:
             if kind == pa.int64():
                 low, high = (one.as_py() for one in pc.min_max(converted).values())
                 if max(-low, high) <= EXACT_MAX:  # spares the other conversions
-                    is_boolean = self._lossless(head, pa.bool_()) and self._lossless(values, pa.bool_())
-                    is_unsigned = low >= 0 and self._lossless(values, pa.uint64()) is not None
-                    return Profile(fits | _FLOAT | _UNSIGNED * is_unsigned | _BOOL * bool(is_boolean), None, True)
+                    is_boolean = pa.bool_() in candidates and self._lossless(values, pa.bool_()) is not None
+                    is_unsigned = low >= 0 and (not _contains(values, b"-") or self._lossless(values, pa.uint64()))
+                    return Profile(fits | _FLOAT | _UNSIGNED * bool(is_unsigned) | _BOOL * is_boolean, None, True)
         return Profile(fits, None, True) if fits != _TEXT else self._text_profile(values.drop_null())
 
-    def _candidates(self, values: Any) -> list[Any]:
-        """Return the types, other than text, that fit the first of some values."""
+    def _candidates(self, values: Any) -> list[Any] | None:
+        """Return the types, other than text, that fit the first value that is not null. None if all are null."""
+        values = values.drop_null() if values.null_count else values
+        if not len(values):
+            return None
         first = values[0].as_py()
-        kinds = [pa.bool_()]
+        kinds = [pa.bool_()] if first in self._boolean_words else []
+        if re.fullmatch(r"0|[1-9][0-9]{0,14}", first) and not self._converting.timestamp_parsers:
+            return [pa.int64(), pa.uint64(), *kinds, pa.float64()]
         if self._converting.timestamp_parsers or re.match(r"\d{4}-\d\d-|\d\d:", first):
             kinds += _TEMPORAL
         if re.fullmatch(r"-?\d[\d.,' \xa0\u202f\u2019]*", first):

@@ -348,8 +348,9 @@ def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> 
     if file.path in plan.refusals:
         raise ValueError(f"{file.path}: {plan.refusals[file.path]}")
     layout = file.layout or detect(file, options)
-    has_objects = any(kind is None for kind in plan.types.values())
-    schema = pa.schema({} if has_objects else plan.types)
+    # Arrow would keep the rare strings in a column of numbers that is read as text.
+    needs_python = any(kind is None for kind in plan.types.values()) or not plan.mixed.isdisjoint(options.usual)
+    schema = pa.schema({} if needs_python else plan.types)
     size = streams.CHUNK_BYTES if layout.form == LINES and 0 < len(schema) < 200 else SCAN_BYTES
     for batch in _batches(options, file, layout, span, size):
         table = batch.table(schema) if isinstance(batch, _Lines) else None
