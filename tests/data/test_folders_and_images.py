@@ -102,3 +102,9 @@ def test_an_orientation_is_applied_on_request_and_else_reported(tmp_path, caplog
     assert not caplog.messages
     assert pixels(tmp_path).shape == (8, 16, 3)
     assert "exif_transpose=True" in caplog.text
+
+
+def test_an_invalid_url_is_reported_without_its_secret():
+    with pytest.raises(ValueError, match="typo") as caught:
+        data.read_csv("s3://key:hush@bucket/x?region=us-east-1&scheme=http&endpoint_override=127.0.0.1:9&typo=1")
+    assert "hush" not in str(caught.value)

@@ -417,6 +417,8 @@ def place_of(path: str, filesystem: Any = None) -> tuple[Any, str]:
     try:
         space, place = fs.FileSystem.from_uri(path)
     except pa.ArrowInvalid:
+        if re.match(r"s3://([^/]*:.*@|.*\?\w+=)", path):  # s3fs would quote the credentials as a bucket's name
+            raise
         import fsspec
 
         other, place = fsspec.core.url_to_fs(path)
