@@ -1,0 +1,66 @@
+"""Datasets in an S3 server on loopback."""
+
+import pytest
+
+import zmesh
+from tests import s3
+
+pytest.importorskip("pyarrow")
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def server():
+    with s3.serving() as running, zmesh.testing.mesh(num_cpus=2):
+        yield running
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_an_overwrite_replaces_the_rows_behind_a_url_with_a_query(server, kind):
+    url = server.url()
+    getattr(zmesh.data.range(100, override_num_blocks=2), f"write_{kind}")(url)
+    assert getattr(zmesh.data, f"read_{kind}")(url).count() == 100
+    getattr(zmesh.data.range(10, override_num_blocks=2), f"write_{kind}")(url, mode="overwrite")
+    assert getattr(zmesh.data, f"read_{kind}")(url).take_all() == [{"id": number} for number in range(10)]
+
+
+def test_partitions_come_back(server):
+    url, rows = server.url(), [{"n": 1, "../km/h": "a/b"}, {"n": 2, "../km/h": "c?d=e"}]
+    zmesh.data.from_items(rows).write_parquet(url, partition_cols=["../km/h"])
+    assert zmesh.data.read_parquet(url).sort("n").take_all() == rows
+
+
+def test_no_secret_is_shown(server, caplog, capsys):
+    url, rows = server.url("shown"), zmesh.data.range(2)
+    rows.write_parquet(url)
+    server.put("shown/notes.md", b"not parquet")
+    read = zmesh.data.read_parquet(url, include_paths=True).materialize()
+    zmesh.data.read_parquet(url).explain()
+    assert s3.SECRET not in f"{read} {read.stats()} {read.take_all()} {caplog.text} {capsys.readouterr()}"
+    for fail in (
+        lambda: rows.write_parquet(url, mode="error"),
+        lambda: rows.map(lambda row: 1 / 0).write_parquet(url),
+        lambda: rows.write_parquet(f"{url}&nonsense=1"),
+        lambda: zmesh.data.read_parquet(server.url("missing")).count(),
+        lambda: zmesh.data.read_images(url).count(),
+        lambda: zmesh.data.read_parquet(f"{url}&nonsense=1").count(),
+    ):
+        with pytest.raises((OSError, ValueError, ZeroDivisionError)) as caught:
+            fail()
+        assert s3.SECRET not in s3.all_said(caught.value)
+
+
+@pytest.mark.usefixtures("server")
+def test_a_lost_connection_ends_the_run_even_if_errors_are_skipped():
+    with s3.serving() as doomed:
+        rows, readers = zmesh.data.range(8, override_num_blocks=2), []
+        for kind in ("csv", "json", "parquet"):
+            getattr(rows, f"write_{kind}")(doomed.url(kind))
+            readers.append(getattr(zmesh.data, f"read_{kind}")(doomed.url(kind), on_error="skip"))
+        readers.append(zmesh.data.read_text(doomed.url("json"), file_extensions=["json"], on_error="skip"))
+        assert [len(one.take_all()) for one in readers] == [8] * 4
+        doomed.kill()
+        for one in readers:
+            with pytest.raises(OSError, match=r"(?i)connect") as caught:
+                one.take_all()
+            assert s3.SECRET not in s3.all_said(caught.value)
