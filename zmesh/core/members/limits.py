@@ -19,7 +19,7 @@ class GossipLimits:
     load_news_s: float = 1.0  # urgent loads of one node are flooded so often at most
     load_changes_per_s: float = 8.0  # other changes of load that the whole mesh floods, on average at most
     backlog_repeat_s: float = 3.0  # a backlog is flooded again so often: a node that could serve it may have come
-    backlogs_passed_on: int = 16  # by one node, on average at most, however many members have one
+    backlogs_passed_on: int = 3  # at a time by one node, of members that lack the same for the same program
     load_floods: int = 2  # times that such a change is flooded, as PUB may drop one
 
     # The partial view.

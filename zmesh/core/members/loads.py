@@ -3,17 +3,17 @@
 A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
 end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
 
-When many members have a backlog, as under a program with nested tasks, a node passes on only a random few. An idle node
-then still hears of enough of them, and the traffic of a node does not grow with the mesh.
+Under a program with nested tasks, most members have a backlog. A node passes on only a few of each program and shape at
+a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh.
 """
 
 import random
 from collections.abc import Callable
-from itertools import takewhile
 from typing import Any
 
 from zmesh.core.members.limits import GossipLimits
 from zmesh.core.members.member_table import Members
+from zmesh.core.records import shape_key
 from zmesh.core.timers import Timers
 from zmesh.wire.gossip import packed_bytes, parse_load
 from zmesh.wire.ids import NodeID
@@ -54,8 +54,9 @@ class Loads:
         self.own: dict[str, Any] = {}
         self._told_s = -1e9
         self._timer = 0
-        self._passed: dict[NodeID, tuple[int, bool]] = {}  # {member: (seq of its last rumour, backlog was passed on)}
-        self._backlogs: dict[NodeID, float] = {}  # {member with a backlog: when that was heard}, the earliest first
+        self._seen: dict[NodeID, int] = {}  # {member: seq of its last rumour}
+        # {member whose backlog was passed on: (when, its programs and shapes)}
+        self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
         self._batch: dict[NodeID, tuple[int, dict[str, Any]]] = {}  # {member: (seq, load)} to pass on with a heartbeat
         self._floods_due = 0  # of our own load
         self._next_flood_s: float | None = None
@@ -117,39 +118,49 @@ class Loads:
             self._warn("load")
             return False
         self._members.set_load(node, parsed, seq, now)
-        self._backlogs.pop(node, None)
-        if parsed.get("backlog"):
-            self._backlogs[node] = now
         self._heard(node, parsed, now)
         return True
 
     def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
         """Take a load that other members passed on, and pass it on once."""
-        last_seq, passed_backlog = self._passed.get(node, (-1, False))
-        if last_seq >= seq or node not in self._members:
+        if self._seen.get(node, -1) >= seq or node not in self._members:
             return
-        has_backlog = bool(load.get("backlog"))
-        self._passed[node] = (seq, passed_backlog and has_backlog)
-        self.take(node, load, seq, now)
-        if not self._members[node].alive or parse_load(load, self._limits.load_bytes_max) is None:
+        self._seen[node] = seq
+        if self.take(node, load, seq, now):
+            parsed: dict[str, Any] | None = self._members[node].load
+        else:  # even if a heartbeat has overtaken the rumour, members further on still need it
+            parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
+        if parsed is None or self._pass_backlog_on(node, seq, parsed, now):
             return
-        # Even if a heartbeat has overtaken the rumour, members further on still need it.
-        if self._is_drawn(now) if has_backlog else passed_backlog:
-            self._passed[node] = (seq, has_backlog)
-            self._batch.pop(node, None)
-            self._pass_on(node, seq, load, True, now)
-        elif not (urgent or has_backlog):
+        if not (urgent or parsed.get("backlog")):
             self._batch[node] = (seq, load)
 
-    def _is_drawn(self, now: float) -> bool:
-        """Decide whether to pass on a backlog: always, unless many members have one."""
-        oldest_s = now - 3 * self._limits.backlog_repeat_s
-        for node in list(takewhile(lambda node: self._backlogs[node] < oldest_s, self._backlogs)):
-            del self._backlogs[node]
-        return self._rng.random() * len(self._backlogs) < self._limits.backlogs_passed_on
+    def catch_up(self, node: NodeID, now: float) -> None:
+        """After a heartbeat of a member: pass on the start or the end of its backlog, if that has not happened."""
+        member = self._members[node]
+        behind = bool(member.load.get("backlog")) != (node in self._backlogs)
+        if behind and self._pass_backlog_on(node, member.load_seq, member.load, now):
+            self._seen[node] = member.load_seq
+
+    def _pass_backlog_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
+        """Pass on a backlog unless enough like it were, and the end of one that was. Return whether it happened."""
+        kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
+        if self._backlogs.pop(node, None) is None and not (kinds and self._has_room(kinds, now)):
+            return False
+        if kinds:
+            self._backlogs[node] = (now, kinds)
+        self._batch.pop(node, None)
+        self._pass_on(node, seq, load, True, now)
+        return True
+
+    def _has_room(self, kinds: list[Any], now: float) -> bool:
+        oldest_s = now - 2 * self._limits.backlog_repeat_s
+        self._backlogs = {node: one for node, one in self._backlogs.items() if one[0] >= oldest_s}
+        fewest = min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
+        return fewest < self._limits.backlogs_passed_on
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""
-        self._passed.pop(node, None)
+        self._seen.pop(node, None)
         self._backlogs.pop(node, None)
         self._batch.pop(node, None)

@@ -284,7 +284,8 @@ class Membership:
             return
         if message.inc > member.row.inc:
             self._anti_entropy.ask(sender, now)
-        self.loads.take(sender, message.load, message.seq, now)
+        if self.loads.take(sender, message.load, message.seq, now) and self._has_partial_view:
+            self.loads.catch_up(sender, now)
 
     def _published(self, sender: NodeID, seq: int, now: float) -> None:
         """A publisher has sent something: it lives."""
