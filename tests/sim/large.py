@@ -89,6 +89,14 @@ class LargeMesh(Simulation):
         if self._steps % (len(self.hosts) + 1) == 0:
             process.core.check()
 
+    def _send(self, process, to, message):
+        if type(message) is not m.MembersChanged:
+            super()._send(process, to, message)
+            return
+        self.messages += 1  # it lists all members, and every worker gets one: spare the encoding
+        target = self.processes[to]
+        self._carry(process, target, lambda: target.core.receive(process.peer, message, self.now))
+
     def _note(self, line):
         pass
 

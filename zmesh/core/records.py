@@ -472,6 +472,7 @@ class TaskQueue:
     """Tasks of one shape that may start now, by priority, and the thieves attached for them."""
 
     __slots__ = (
+        "blocked",
         "count",
         "far",
         "first_s",
@@ -504,6 +505,7 @@ class TaskQueue:
         self.thieves: dict[PeerID, Thief] = {}
         self.idle: dict[PeerID, Thief] = {}  # those with nothing leased and open for more; last in is first served
         self.far: dict[PeerID, Thief] = {}  # the same on other hosts: they are served after those of this one
+        self.blocked: dict[PeerID, bool] = {}  # {thief whose task waits for others: True}; nodes do not count these
         self.most = 1 << 30  # workers of this shape the node can have at once, once it is known
         self.most_of: Any = None  # the totals of the members from which that was worked out
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back

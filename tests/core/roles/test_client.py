@@ -717,11 +717,11 @@ def test_a_blocked_task_gives_back_work_and_cpu_and_takes_up_again(worker: Worke
     worker.core.blocking.begin(worker.now)
     worker.core.blocking.begin(worker.now)
     worker.pass_time(BLOCK_AFTER_S)
-    assert worker.said() == [m.GiveBack([(2, 0)]), m.Blocked()]
+    assert worker.said() == [m.GiveBack([(2, 0)]), m.Blocked(), m.Blocked()], "to its node and to its victim"
     worker.work(1, first=5)
     assert worker.said() == [m.GiveBack([(5, 0)])]
     worker.core.blocking.end()
-    assert worker.said() == [m.Unblocked()]
+    assert worker.said() == [m.Unblocked(), m.Unblocked()]
     worker.core.blocking.begin(worker.now)
     worker.core.blocking.end()
     assert worker.core.timers.next_deadline() is None

@@ -13,7 +13,20 @@ from zmesh.core.tasks.lineage import Lineage
 from zmesh.core.tasks.victim import Victim
 from zmesh.core.timers import Timers
 from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID
-from zmesh.wire.messages import ERROR, INLINE, ITEM, LOST, Done, GiveBack, Steal, Unsteal, Unstolen, WorkerDied
+from zmesh.wire.messages import (
+    ERROR,
+    INLINE,
+    ITEM,
+    LOST,
+    Blocked,
+    Done,
+    GiveBack,
+    Steal,
+    Unblocked,
+    Unsteal,
+    Unstolen,
+    WorkerDied,
+)
 
 DRAIN_S = 0.05  # after a worker's death, what it had sent may still arrive for so long
 
@@ -202,6 +215,8 @@ class TaskLeases:
 
     handles: ClassVar[Handles] = {
         Done: done,
+        Blocked: lambda self, peer, message, now: self._victim.blocked(peer, True, now),
+        Unblocked: lambda self, peer, message, now: self._victim.blocked(peer, False, now),
         Steal: steal,
         GiveBack: give_back,
         Unsteal: unsteal,

@@ -283,13 +283,18 @@ class ThiefHalf:
         self.flush()
         self.give_back()
         self.blocked = True  # what still comes goes straight back
-        self._effects.append(Send(self._node, Blocked()))
+        self._tell_both(Blocked())
 
     def unblock(self) -> None:
         """The task goes on."""
         if self.blocked:
             self.blocked = False
-            self._effects.append(Send(self._node, Unblocked()))
+            self._tell_both(Unblocked())
+
+    def _tell_both(self, message: Blocked | Unblocked) -> None:
+        self._effects.append(Send(self._node, message))
+        if self.running is not None and "actor" not in self.running.spec.options and not self.victim_dead:
+            self._effects.append(Send(self.victim, message))
 
     def keep_less(self, lent: Shape) -> None:
         """The running task needs this no longer, and its node has it back."""

@@ -149,6 +149,7 @@ class Victim:
         """The thief runs an actor: it takes no tasks any longer."""
         queue = thief.queue
         thief.idlers.pop(thief.peer, None)
+        queue.blocked.pop(thief.peer, None)
         if queue.thieves.get(thief.peer) is thief:
             del queue.thieves[thief.peer]
         thief.queue = TaskQueue(queue.key, queue.shape)
@@ -171,6 +172,18 @@ class Victim:
             thief.load_s -= task.spec.peak_s or 0.0
         else:
             thief.load_s = 0.0
+            thief.queue.blocked.pop(thief.peer, None)
+
+    def blocked(self, peer: PeerID, waits: bool, now: float) -> None:
+        """The task of a thief waits for others, or goes on. If it counted, an idle worker would take its CPU."""
+        thief = self.thieves.get(peer)
+        if thief is None or not thief.leased or self.queues.get(thief.queue.key) is not thief.queue:
+            return
+        if waits:
+            thief.queue.blocked[peer] = True
+        else:
+            thief.queue.blocked.pop(peer, None)
+        self._renew(thief.queue, now)
 
     def timed(self, specs: Mapping[int, Spec], timings: list[Any]) -> None:
         """Take over how long functions ran: [[spec index, longest run in seconds], ...]."""
@@ -276,7 +289,7 @@ class Victim:
             if was_idle and thief.far:
                 thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
-            useful = len(queue.thieves) - len(queue.idle) - len(queue.far)
+            useful = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
             if useful > queue.peak:
                 queue.peak = useful
 
@@ -357,7 +370,7 @@ class Victim:
         return self._level(queue)[0]
 
     def _wanted(self, queue: TaskQueue) -> int:
-        busy = len(queue.thieves) - len(queue.idle) - len(queue.far)
+        busy = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
         return min(busy + queue.count, max(queue.most, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
@@ -422,6 +435,7 @@ class Victim:
                 assert not thief.leased
                 assert not thief.closing
                 assert queue.thieves[peer] is thief
+            assert all(queue.thieves[peer].leased for peer in queue.blocked)
             for thief in queue.thieves.values():
                 assert all(task.thief is thief and task.state == LEASED for task in thief.leased.values())
                 assert not thief.alone or len(thief.leased) <= 1

@@ -117,12 +117,12 @@ class WorkerFree:
 
 @message(8)
 class Blocked:
-    """Worker to node: its task has waited for others for BLOCK_AFTER_S. Its resources, except GPUs, may be lent."""
+    """Worker to node and victim: its task has waited for BLOCK_AFTER_S. Its resources, except GPUs, may be lent."""
 
 
 @message(9)
 class Unblocked:
-    """Worker to node: its task goes on, at once. What is booked may then exceed what there is."""
+    """Worker to node and victim: its task goes on, at once. What is booked may then exceed what there is."""
 
 
 @message(15)
