@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
     ("module", "private", "name"),
     [
         ("zmesh.util.joblib", "joblib._parallel_backends", "AutoBatchingMixin"),
+        ("zmesh.util.dask", "dask._task_spec", "fuse_linear_task_spec"),
     ],
 )
 def test_a_release_without_a_private_name_gets_a_clear_error(monkeypatch, module, private, name):

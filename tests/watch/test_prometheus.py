@@ -60,7 +60,7 @@ def text():
         visits = Counter("visits", tag_keys=("node", "zmesh_node"))
         visits.inc(1, {"node": "x", "zmesh_node": "z"})
         visits.inc(5, {"node": "y", "zmesh_node": "z"})
-        Gauge("depth", 'With "quotes"\nand \\.', ("__name__",)).set(float("inf"), {"__name__": 'a"\n'})
+        Gauge("depth", 'With "quotes"\nand \\.', ("__name__",)).set(float("nan"), {"__name__": 'a"\n'})
         sizes = Histogram("size_bytes", boundaries=[0.1, 1048576, 1048577, float("inf")], tag_keys=("le",))
         sizes.observe(1048577, {"le": "mine"})
         Gauge("size_bytes").set(3)

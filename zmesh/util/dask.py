@@ -8,7 +8,6 @@ from functools import lru_cache
 from typing import Any
 
 import dask
-from dask._task_spec import convert_legacy_graph, fuse_linear_task_spec
 from dask.callbacks import local_callbacks, unpack_callbacks
 from dask.core import flatten
 from dask.local import nested_get
@@ -23,6 +22,10 @@ from zmesh.cluster import nodes
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, replace_partds
+from zmesh.util._private_api import private_api
+
+with private_api("dask", "2026.11"):
+    from dask._task_spec import convert_legacy_graph, fuse_linear_task_spec
 
 __all__ = ["get", "persist"]
 

@@ -9,6 +9,7 @@ from stable_baselines3.common.monitor import Monitor
 from stable_baselines3.common.vec_env import VecEnv as Base
 
 from zmesh.rl.learners.nets import Array
+from zmesh.util._private_api import private_api
 
 
 class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and is Any
@@ -22,11 +23,12 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
 
     def reset(self) -> Any:
         """Begin an episode in each environment."""
-        seeds = None if self._seeds[0] is None else list(self._seeds)
-        observations, infos = self._envs.reset(seed=seeds, options=self._options[0] or None)
+        with private_api("stable-baselines3", "2.9"):
+            seeds, options = None if self._seeds[0] is None else list(self._seeds), self._options[0] or None
+            self._reset_seeds()
+            self._reset_options()
+        observations, infos = self._envs.reset(seed=seeds, options=options)
         self.reset_infos = [_info_of(infos, at) for at in range(self.num_envs)]
-        self._reset_seeds()
-        self._reset_options()
         self._totals[:], self._lengths[:] = 0, 0
         return observations
 

@@ -1,7 +1,6 @@
 """How busy this host was: each second of the last minutes, each minute of the last day. 34 kB, and no service."""
 
 import contextlib
-import os
 from array import array
 from collections.abc import Callable
 from time import monotonic
@@ -92,8 +91,3 @@ def _net_bytes() -> int:
                 parts = numbers.split()
                 total += int(parts[0]) + int(parts[8])
     return total
-
-
-def memory_bytes() -> int:
-    """Return the memory that this host has."""
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

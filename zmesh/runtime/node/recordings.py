@@ -15,8 +15,9 @@ from zmesh.core.output.lines import Text
 from zmesh.core.records import Executing
 from zmesh.core.scheduling.workers import SERVING, Worker
 from zmesh.core.watching.rows import Row, merge, pick
+from zmesh.runtime.host.machine import memory_bytes
 from zmesh.runtime.host.processes import command_of, started_at
-from zmesh.runtime.node.history import STEPS, History, memory_bytes
+from zmesh.runtime.node.history import STEPS, History
 from zmesh.runtime.node.job_logs import JobLogs
 from zmesh.runtime.node.memory import anonymous_bytes
 from zmesh.runtime.watching.recorder import TEXT_BYTES_MAX, Recording

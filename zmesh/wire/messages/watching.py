@@ -31,7 +31,7 @@ def _are_tags(value: Any) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    return type(value) in (float, int) and value == value  # which no NaN is
+    return type(value) in (float, int)  # NaN too: a gauge may hold a loss that has diverged
 
 
 def _are_filters(value: Any) -> bool:
