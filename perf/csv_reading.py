@@ -76,7 +76,7 @@ def work_of(engine: str, out: str) -> Work:
             "sum": lambda path: sql(f"select sum(count) from '{path}'").fetchall()[0][0],
             "load": lambda path: len(sql(f"from '{path}'").to_arrow_table()),
             "batches": lambda path: sum(map(len, sql(f"from '{path}'").to_arrow_reader())),
-            "parquet": lambda path: sql(f"copy (from '{path}') to '{out}/a.parquet'"),
+            "parquet": lambda path: sql(f"from '{path}'").write_parquet(f"{out}/a.parquet"),
         }
     import zmesh
 
