@@ -81,7 +81,8 @@ def test_a_mesh_of_forty(scenario, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts=200):
+@pytest.mark.parametrize("hosts", [200])
+def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts):
     growth = messages_per_node(scenario, 0, hosts) / messages_per_node(scenario, 0, SMALL)
     assert growth <= math.log(hosts) / math.log(SMALL)
 
