@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import pickle
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,6 +16,7 @@ dask = pytest.importorskip("dask", reason="in the extra `libraries`")
 from dask.diagnostics import ProgressBar  # noqa: E402
 from dask.utils_test import GetFunctionTestMixin  # noqa: E402
 
+from zmesh.util._dask_shuffle import StoreLease  # noqa: E402
 from zmesh.util.dask import get  # noqa: E402
 
 
@@ -190,3 +192,24 @@ def test_a_shuffle_has_each_row_once_if_a_worker_dies_while_writing(tmp_path):
     groups = dask.bag.range(20, npartitions=2).groupby(group, blocksize=2, shuffle="disk").compute()
     assert (tmp_path / "died").exists()
     assert {key: sorted(rows) for key, rows in groups} == {key: list(range(key, 20, 3)) for key in range(3)}
+
+
+def test_a_persisted_collection_can_be_pickled():
+    import dask.array as da
+
+    saved = pickle.dumps((da.arange(10, chunks=3) * 2).persist())
+    assert pickle.loads(saved).compute(scheduler="sync").tolist() == list(range(0, 20, 2))
+
+
+def test_shuffles_share_an_actor_but_no_rows_and_outlive_it():
+    import dask.bag
+
+    def groups(count):
+        found = dask.bag.range(count, npartitions=2).groupby(lambda number: number % 2, shuffle="disk").compute()
+        return sorted(number for _, numbers in found for number in numbers), StoreLease._idle[0][1]
+
+    (first, actor), (again, same), (other, _) = groups(6), groups(6), groups(4)
+    assert (first, again, other) == (list(range(6)), list(range(6)), list(range(4)))
+    assert same is actor
+    zmesh.kill(actor)
+    assert groups(6)[0] == first

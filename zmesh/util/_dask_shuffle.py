@@ -6,27 +6,57 @@ read them. On several hosts each reader would see only the rows written on its o
 is replaced with a `Shuffle`, whose rows one actor keeps.
 """
 
+import contextlib
 import os
 import tempfile
-from collections import defaultdict
-from typing import Any
+import weakref
+from collections import defaultdict, deque
+from typing import Any, ClassVar
 
 from zmesh import api
+from zmesh.exceptions import ActorError
 from zmesh.remote_function import remote
 
 
-def replace_partds(graph: dict[Any, Any]) -> None:
+class StoreLease:
+    """The store of one computation, which takes over the actor of an earlier one if that is idle."""
+
+    _idle: ClassVar[deque[tuple[Any, Any]]] = deque(maxlen=1)  # (session, actor)
+
+    def __init__(self) -> None:
+        self._store: Any = None
+
+    def get(self, directory: str | None) -> Any:
+        """Return the actor, which is found or started at the first call."""
+        if self._store is None:
+            self._store = self._reuse(directory) or remote(ShuffleStore).options(num_cpus=0).remote(directory)
+        return self._store
+
+    def _reuse(self, directory: str | None) -> Any:
+        with contextlib.suppress(IndexError, ActorError):  # there is none, or its host has died
+            session, store = self._idle.pop()
+            if session() is api.auto_init():
+                api.get(store.open.remote(directory))
+                return store
+        return None
+
+    def release(self) -> None:
+        """Free the rows and keep the actor. Call it only when all tasks of the computation have ended."""
+        if self._store is not None:
+            with contextlib.suppress(ActorError):
+                api.get(self._store.close.remote())
+                self._idle.append((weakref.ref(api.auto_init()), self._store))
+
+
+def replace_partds(graph: dict[Any, Any], lease: StoreLease) -> None:
     """Make the tasks of `graph` that open a partd return a `Shuffle` instead."""
-    import dask  # not at the top: the actor, which starts for each graph, has no use for it
+    import dask  # not at the top: the actor has no use for it
     from dask.task_spec import Task
     from dask.utils import key_split
 
-    store = None
     for key, node in graph.items():
         if type(key) is tuple and len(key) == 1 and not node.dependencies and key_split(key) in ("partd", "zpartd"):
-            if store is None:
-                store = remote(ShuffleStore).options(num_cpus=0).remote(dask.config.get("temporary_directory", None))
-            graph[key] = Task(key, _open, key, node, store)
+            graph[key] = Task(key, _open, key, node, lease.get(dask.config.get("temporary_directory", None)))
 
 
 def _open(name: Any, partd: Any, store: Any) -> Any:
@@ -37,11 +67,21 @@ class ShuffleStore:
     """An actor that keeps the shuffled rows of one graph in a temporary file."""
 
     def __init__(self, directory: str | None) -> None:
+        self.open(directory)
+
+    def open(self, directory: str | None) -> None:
+        """Start with an empty file."""
         if directory:
             os.makedirs(directory, exist_ok=True)
-        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # open for the life of the actor
+        self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # until `close`
         self._extents: dict[tuple[Any, Any], list[tuple[int, int]]] = defaultdict(list)  # {(shuffle, partition): ...}
         self._writers: set[tuple[Any, Any]] = set()  # {(shuffle, task key)}
+
+    def close(self) -> None:
+        """Free the rows."""
+        self._file.close()
+        self._extents.clear()
+        self._writers.clear()
 
     def write(self, shuffle: Any, writer: Any, blocks: list[tuple[Any, bytes]]) -> None:
         """Store all (partition, block) of one task. A task that runs again after a failure adds nothing."""

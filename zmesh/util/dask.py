@@ -5,7 +5,7 @@ import warnings
 from collections import ChainMap, Counter
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, SupportsIndex
 
 import dask
 from dask.callbacks import local_callbacks, unpack_callbacks
@@ -19,9 +19,10 @@ from dask.utils import funcname, key_split
 
 from zmesh import api
 from zmesh.cluster import nodes
+from zmesh.exceptions import LocalProtocolError
 from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import RemoteFunction, remote
-from zmesh.util._dask_shuffle import Shuffle, replace_partds
+from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
 from zmesh.util._private_api import private_api
 
 with private_api("dask", "2026.11"):
@@ -61,15 +62,18 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
         (3,)
     """
     with local_callbacks() as callbacks:
-        refs, ends = _submit(dsk, list(flatten([keys])))
+        lease = StoreLease()
+        refs, ends = _submit(dsk, list(flatten([keys])), lease)
         try:
             if callbacks:
                 _report(ends, *unpack_callbacks(callbacks))
-            return nested_get(keys, dict(zip(refs, api.get(list(refs.values())), strict=True)))
+            values = api.get(list(refs.values()))
         except BaseException:
             for ref in ends.values():
                 api.cancel(ref)
             raise
+        lease.release()
+        return nested_get(keys, dict(zip(refs, values, strict=True)))
 
 
 def persist(collections: Iterable[Any], **options: Any) -> list[Any]:
@@ -107,7 +111,7 @@ def _report(
 
 def _refer(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
     """Return tasks that fetch the results. Other schedulers can run them, and dask may make them part of others."""
-    refs, _ends = _submit(dsk, keys)
+    refs, _ends = _submit(dsk, keys, StoreLease())
     return [_Persisted(key, api.get, refs[key]) for key in keys]
 
 
@@ -120,8 +124,17 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
         """Return the value, as the futures of dask's distributed scheduler do."""
         return self({})
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        try:
+            self.args[0].__reduce__()
+        except LocalProtocolError:  # the program pickles a collection itself, and the copy must outlive the ref
+            return DataNode, (self.key, self.result())
+        return super().__reduce_ex__(protocol)
 
-def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
+
+def _submit(
+    dsk: Any, keys: list[Any], lease: StoreLease
+) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
     """Submit the tasks that these keys need, in the order that dask finds best for memory.
 
     Returns:
@@ -135,7 +148,7 @@ def _submit(dsk: Any, keys: list[Any]) -> tuple[dict[Any, ObjectRef[Any]], dict[
     if any(_stores_into_memory(node, graph) for node in graph.values()):
         warnings.warn(_STORE_WARNING, RuntimeWarning, stacklevel=2)
     hashes_keys = _hashes_keys_on_several_hosts(graph)
-    replace_partds(graph)
+    replace_partds(graph, lease)
     # A shuffle starts further workers, for its actor and for tasks that wait for it. These are forked with the imports.
     _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
     if not told:  # it would hold for other keys
