@@ -1,5 +1,6 @@
 """Handles of results: ObjectRef for one object, ObjectRefGenerator for a stream of them."""
 
+import functools
 from collections.abc import AsyncIterator, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -49,7 +50,7 @@ class ObjectRef(Generic[T]):
             return
         self._session.dropped.append(entry)
         if entry.share is not None or type(entry.value) is tuple:
-            self._session.nudge()
+            self._session.nudge_for_drop()
 
     def binary(self) -> bytes:
         """Return the object's ID, 28 bytes."""
@@ -126,10 +127,15 @@ class ObjectRef(Generic[T]):
 
 def _borrow(oid: bytes) -> "ObjectRef[Any]":
     """Make the ref for a pickled one that arrived inside a value."""
+    current = _session_module().current()
+    return ObjectRef(current.values.borrow(oid), current)
+
+
+@functools.cache  # an import statement for each of thousands of refs is slow
+def _session_module() -> Any:
     from zmesh.runtime.session import session
 
-    current = session.current()
-    return ObjectRef(current.values.borrow(oid), current)
+    return session
 
 
 class ObjectRefGenerator:

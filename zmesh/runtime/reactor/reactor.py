@@ -77,6 +77,7 @@ class Reactor:
         self.holder = 0  # ident of the thread inside the lock
         self.dropped: deque[Entry] = deque()  # entries that lost a reference, from finalizers
         self.unpinned: deque[Callable[[], None]] = deque()  # what to do for deleted views, from finalizers
+        self._nudged_for_drop = False  # the sleeping thread was woken, and no thread has polled since
         self.last_pump = 0.0
         self._watch_s = WATCH_S
         self._last_full = 0.0  # when all sockets were polled last
@@ -178,6 +179,7 @@ class Reactor:
                 until no socket is touched. Reading one socket to its end might never end if its writer is fast.
         """
         self.pumps += 1
+        self._nudged_for_drop = False
         if everything or now - self._last_full >= FULL_LOOK_S:
             everything = True
             self._last_full = now
@@ -285,6 +287,12 @@ class Reactor:
             os.eventfd_write(self._front_wake, 1)
         elif self._leader == _BACKGROUND:
             os.eventfd_write(self._back_wake, 1)
+
+    def nudge_for_drop(self) -> None:
+        """Do the same after appending to `dropped`, once for all references that are freed together."""
+        if self._leader != _NOBODY and self.dropped and not self._nudged_for_drop:
+            self._nudged_for_drop = True
+            self.nudge()
 
     def check_usable(self) -> None:
         """Check that this reactor works.

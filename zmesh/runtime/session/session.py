@@ -78,7 +78,7 @@ class Session:
         self.depth = 0  # see `enter`
         self.group: Any = None  # see `enter`
         self.dropped = reactor.dropped
-        self.nudge = reactor.nudge
+        self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
         self.closed = False  # True also in a forked child, which must connect again
         self.ending: list[Callable[[], None]] = []  # see `end_calls`
         self._task_thread = 0  # ident of a worker's main thread
