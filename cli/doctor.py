@@ -11,7 +11,7 @@ import click
 
 from zmesh import lifecycle, pools
 from zmesh._version import __version__
-from zmesh.exceptions import MeshError, NotRunningError
+from zmesh.exceptions import MeshError
 
 from .watch.options import JSON, NODE
 
@@ -67,9 +67,6 @@ def _check_mesh(node: str) -> list[Check]:
         replies = [(member, reply) for member, reply in lifecycle.ask_all(node, TIMEOUT_S) if member["state"] != "left"]
         failing = [pool for pool in pools.list_pools(node) if pool["why"]] if replies else []
     except MeshError as error:
-        source = click.get_current_context().get_parameter_source("name")
-        if isinstance(error, NotRunningError) and source is click.core.ParameterSource.DEFAULT:
-            return [_check("node", "ok", "none runs here for other hosts to join; `zmesh up` starts one")]
         click.echo(f"zmesh: {error}", err=True)  # as in other commands
         return [_check("node", "problem", str(error))]
     if not replies:

@@ -45,9 +45,13 @@ def run(*options):
     return text.exit_code, checks
 
 
-def test_a_host_without_a_node_or_key_is_healthy_unless_the_node_is_named():
+def problems(checks):
+    return [name for name, check in checks.items() if check["status"] == "problem"]
+
+
+def test_on_a_fresh_host_the_only_problem_is_that_no_node_runs():
     code, checks = run()
-    assert code == 0
+    assert (code, problems(checks)) == (1, ["node"])
     assert list(checks) == ["versions", "cpus", "memory", "open files", "gpus", "spilling", "sockets", "key", "node"]
     assert not os.path.exists(keyring_path())
     code, checks = run("--node", "absent")
@@ -68,8 +72,8 @@ def test_tight_limits_are_warnings_with_advice(monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (1024, 1024))
     monkeypatch.setattr(gpus, "installed", lambda: ["A100"])
     monkeypatch.setenv(gpus.CUDA, "-1")
-    code, checks = run()
-    assert code == 0
+    _, checks = run()
+    assert problems(checks) == ["node"]
     for name, words in {"cpus": "quota of 0.5", "memory": "0.5 GiB of", "open files": "1,024", "gpus": "=-1"}.items():
         assert (checks[name]["status"], words in checks[name]["found"]) == ("warning", True), checks[name]
         assert checks[name]["advice"]
