@@ -3,7 +3,7 @@
 import configparser
 
 # Not rl-torch: the lowest torch on PyPI is a build for CUDA of several gigabytes.
-EXTRAS = ("data", "memo", "rl", "rl-show", "serve", "tune", "watch", "test", "libraries")
+EXTRAS = ("data", "memo", "rl", "rl-show", "serve", "tune", "watch", "test", "test-s3", "libraries")
 INDIRECT = (
     "sqlalchemy==2.0.*",  # for Optuna; it reads URLs differently from 2.1
     *("aiobotocore==2.12.1", "boto3==1.34.51"),  # for s3fs and moto; pip would search for minutes for a pair that fits

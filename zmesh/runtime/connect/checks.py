@@ -17,7 +17,7 @@ from zmesh.runtime.network.keyring import Keyring, keyring_path
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 LINUX_MIN = "5.4"
 LOW_BYTES = 1 << 30  # of memory, or of disk space for spilling
-_FOR_DEVELOPERS = ("test", "libraries", "perf", "docs", "dev")  # extras
+_FOR_DEVELOPERS = ("test", "test-s3", "libraries", "perf", "docs", "dev")  # extras
 
 
 @dataclass(slots=True, frozen=True)
