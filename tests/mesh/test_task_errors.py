@@ -101,3 +101,9 @@ def test_only_the_cancellation_of_what_had_started_is_also_a_task_error(kind, tm
             zmesh.get(ref)
         assert isinstance(caught.value, TaskError) == (ref is running)
     assert isinstance(caught.value.cause, TaskCancelledError)
+
+
+def test_an_error_that_is_made_again_from_its_type_has_the_new_text():
+    with pytest.raises(ValueError, match="invalid literal") as caught:
+        zmesh.get(zmesh.remote(int).remote("x"))
+    assert str(type(caught.value)("with context")) == "with context"

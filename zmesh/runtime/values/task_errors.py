@@ -137,7 +137,8 @@ def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
             "__doc__": f"A {cls.__name__} that was raised in a task.",
             "__module__": TaskError.__module__,
             "__qualname__": name,
-            "__str__": lambda self: self.__dict__.get("_zmesh_text", ""),
+            # An instance that the program makes itself, as in `raise type(error)(text)`, has no text of a task.
+            "__str__": lambda self: vars(self)["_zmesh_text"] if "_zmesh_text" in vars(self) else cls.__str__(self),
             "__reduce_ex__": _reduce_task_error,
         }
         combined = types.new_class(name, (_Combined, cls), {}, lambda namespace: namespace.update(body))
