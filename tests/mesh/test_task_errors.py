@@ -105,5 +105,5 @@ def test_only_the_cancellation_of_what_had_started_is_also_a_task_error(kind, tm
 
 def test_an_error_that_is_made_again_from_its_type_has_the_new_text():
     with pytest.raises(ValueError, match="invalid literal") as caught:
-        zmesh.get(zmesh.remote(int).remote("x"))
+        zmesh.get(zmesh.remote(lambda: int("x")).remote())
     assert str(type(caught.value)("with context")) == "with context"
