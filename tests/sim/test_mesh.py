@@ -462,3 +462,13 @@ def test_the_gone_are_forgotten_in_time() -> None:
     mesh.run(60)
     assert len(mesh.nodes[0].core.members) == 1
     mesh.nodes[0].core.check()
+
+
+def test_nodes_that_keep_stalling_cause_few_suspicions_and_no_deaths():
+    mesh = ready(21, 40)
+    for _ in range(30):
+        for node in mesh.rng.sample([node for node in mesh.nodes if node.stopped_until < mesh.now], 2):
+            mesh.pause(node, 6.0)
+        mesh.run(1.0)
+    assert mesh.false_deaths() == []
+    assert sum(node.core.me.inc for node in mesh.nodes) < 20, "each refutation is a new incarnation"

@@ -253,13 +253,20 @@ def parse_address(raw: Any) -> tuple[str, int] | None:
     return None if host.strip(_HOST_SIGNS) or any(sign not in _HOST_SIGNS for sign in host) else (host, port)
 
 
-def parse_row(raw: Any, bytes_max: int) -> Row | None:
-    """Return the row of its form on the wire, or None if a field makes no sense."""
+def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = lambda node: None) -> Row | None:
+    """Return the row of its form on the wire, or None if a field makes no sense.
+
+    Args:
+        known: returns the last row of a member. Most rows repeat that, and need not be checked again.
+    """
     # Fields behind the known ones were added by a newer minor version.
     if not _sequence(raw) or len(raw) < 7:
         return None
     node, inc, state, name, host, port, meta = raw[:7]
     good = _id(node) and _count(inc, INC_MAX) and _count(state, LEFT) and type(name) is str and len(name) <= TEXT_MAX
+    last = known(node) if good else None
+    if last is not None and (name, host, port, meta) == (last.name, last.host, last.port, last.meta):
+        return last.at(inc, state)
     if not good or type(meta) is not dict or parse_address((host, port)) is None or not _fits(meta, _META):
         return None
     return Row(node, inc, state, name, host, port, meta) if 0 < packed_bytes(raw[:7]) <= bytes_max else None

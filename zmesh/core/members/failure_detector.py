@@ -2,7 +2,8 @@
 
 Silence alone is no accusation: a ping must go unanswered too. A suspicion ends with evidence of life, or after a time
 that is long at first and shrinks with each node that suspects the same member. A node that hears hardly any member
-doubts itself. core/members/membership.py applies the verdict to the table.
+doubts itself. Several false alarms are a sign of overload, to which further alarms would add: then all nodes wait
+longer. core/members/membership.py applies the verdict to the table.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788); memberlist's suspicion.go.
 """
@@ -49,6 +50,7 @@ class FailureDetector:
         self.pulses: dict[NodeID, Pulse] = {}
         self.suspicions: dict[NodeID, Suspicion] = {}
         self.health = 0  # 0: sound; each point makes this node more patient
+        self._false_alarms: dict[NodeID, float] = {}  # {suspect that turned out to be alive: when}
         self.hears_s = 0.0  # when this node last heard at least half of the members it should
 
     # Hearing.
@@ -110,10 +112,10 @@ class FailureDetector:
     def silent(self, now: float) -> list[NodeID]:
         """Return the members to ping: those silent for longer than usual."""
         limits = self._limits
-        found = []
+        found, factor = [], max(1 + self.health, self.patience(now))
         for node, pulse in self.pulses.items():
             patience = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
-            if not pulse.ping and now - pulse.heard_s > patience * (1 + self.health):
+            if not pulse.ping and now - pulse.heard_s > patience * factor:
                 found.append(node)
         return found
 
@@ -127,6 +129,18 @@ class FailureDetector:
     def change_health(self, change: int) -> None:
         """Change the health of this node: by 1 if a sign says that it is slow, by -1 if one says that it is not."""
         self.health = min(self._limits.health_max, max(0, self.health + change))
+
+    def false_alarm(self, node: NodeID, now: float) -> None:
+        """A suspect has turned out to be alive."""
+        self._false_alarms[node] = now
+
+    def patience(self, now: float) -> int:
+        """Return the factor by which recent false alarms lengthen silences and suspicions."""
+        limits = self._limits
+        if self._false_alarms:
+            oldest_s = now - limits.false_alarm_s
+            self._false_alarms = {node: then for node, then in self._false_alarms.items() if then > oldest_s}
+        return min(limits.patience_max, 1 + len(self._false_alarms) // limits.false_alarms_per_step)
 
     # Suspicion.
 

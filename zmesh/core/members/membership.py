@@ -303,7 +303,7 @@ class Membership:
             if not sane_rumour(rumour):
                 self._warn("rumour")
             elif rumour[0] == ROW:
-                row = parse_row(rumour[1], self._limits.row_bytes_max)
+                row = parse_row(rumour[1], self._limits.row_bytes_max, self._row_of)
                 if row is None:
                     self._warn("row")
                 else:
@@ -312,6 +312,10 @@ class Membership:
                 self._accusations.vouched_for(list(rumour[:5]), now)
             else:
                 self.loads.news(rumour[1], rumour[2], rumour[3], len(rumour) > 4 and rumour[4] is True, now)
+
+    def _row_of(self, node: NodeID) -> Row | None:
+        member = self.members.get(node)
+        return None if member is None else member.row
 
     def _rumoured(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
         """Take a rumour about a member, which may be this node."""
@@ -343,6 +347,8 @@ class Membership:
         old = known.row if known is not None else None
         self._replace_at(row, now)
         self.members.put(row, now)
+        if row.state == ALIVE and self.is_suspect(row.node):
+            self.detector.false_alarm(row.node, now)
         self._accusations.clear(row.node)
         self._sender.spread_row(_URGENCY[row.state], row, now)
         if row.alive:
@@ -402,7 +408,7 @@ class Membership:
     def _rows(self, sender: NodeID, message: Rows, now: float) -> None:
         address: Address | None = None
         for raw in message.rows:
-            row = parse_row(raw, self._limits.row_bytes_max)
+            row = parse_row(raw, self._limits.row_bytes_max, self._row_of)
             if row is None:
                 self._warn("row")
                 continue

@@ -108,12 +108,18 @@ class Suspicions:
     def _expired(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         if self._detector.suspicions.get(node) is not suspicion:
             return
-        if not suspicion.refused and not self._detector.may_accuse(now):
+        if not suspicion.refused and not (self._detector.may_accuse(now) and self._is_due(suspicion, now)):
             suspicion.timer = self._timers.set(now + 1.0, lambda then: self._expired(node, suspicion, then))
             return
         silent_s = now - suspicion.since_s
         why = "its port is closed" if suspicion.refused else f"silent, for {silent_s:.1f} s after the alarm"
         self._died(self._members[node].row, now, why)
+
+    def _is_due(self, suspicion: Suspicion, now: float) -> bool:
+        """Whether a suspicion whose time is over has also lasted long enough for an overloaded mesh."""
+        usual_s = self._detector.deadline(suspicion, self._members.living + 1) - suspicion.since_s
+        patience = self._detector.patience(now)
+        return patience == 1 or now - suspicion.since_s >= patience * usual_s
 
     # What speaks for a member.
 
@@ -126,6 +132,7 @@ class Suspicions:
     def acquit(self, node: NodeID, now: float) -> None:
         """There is evidence that a suspect lives."""
         self.clear(node)
+        self._detector.false_alarm(node, now)
         row = self._members[node].row
         if row.state == SUSPECT:
             self._members.put(row.at(row.inc, ALIVE), now)
