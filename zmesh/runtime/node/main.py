@@ -60,6 +60,7 @@ END_S = GOODBYE_S + 0.9
 WORKERS_END_S = 0.5  # when a guest's program has ended, its workers on other hosts have so long to drop their refs
 TELL_S = 0.1  # time for the last messages of a guest to arrive
 GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
+JOIN_TIMEOUT_S = 10.0
 JOIN_BUSY_S = 40.0  # a node waits so much longer to join if a member has accepted its connection
 TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_LOOK_S = 2.0
@@ -395,8 +396,11 @@ class Node:
             self._sleep()
         self._timers.cancel(wake)
 
-    def join(self, timeout_s: float) -> None:
+    def join(self, give_up_s: float | None) -> None:
         """Serve until this node is a member of the mesh.
+
+        Args:
+            give_up_s: how long to try. By default JOIN_TIMEOUT_S, and longer if a member is connected but busy.
 
         Raises:
             ConfigError: the mesh refused this node, or no member answered in time.
@@ -406,8 +410,8 @@ class Node:
         if mesh is None:
             return
         started = monotonic()
-        self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, timeout_s)
-        if mesh.joined is None and mesh.seed_is_connected:  # it is busy, as when hundreds join at once
+        self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, give_up_s or JOIN_TIMEOUT_S)
+        if mesh.joined is None and mesh.seed_is_connected and not give_up_s:
             self._serve_until(lambda: mesh.joined is not None, JOIN_BUSY_S)
         if mesh.refused or not mesh.joined:
             self._run_dir.remove()  # else it would look as if this node had been killed

@@ -208,8 +208,8 @@ class Mesh:
         overloaded = "That member may be overloaded. " if self.seed_is_connected else ""
         return (
             f"could not join the mesh at {seeds} in {timeout_s:.0f} s: {self._sockets.state_of(self._seeds)}. "
-            f"{overloaded}Members must also be able to connect to this host, at {self._host}, ports "
-            f"{self._port} to {self._port + 2}: check --host, --advertise and the firewall"
+            f"{overloaded}Members must also be able to connect to this host, at {self.address[0]}, ports "
+            f"{self.address[1]} to {self.address[1] + 2}: check --host, --advertise and the firewall"
         )
 
     # The loop.

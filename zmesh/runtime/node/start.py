@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from zmesh.runtime.node.main import Node
 
 BOX_SLOTS = 4096
-JOIN_TIMEOUT_S = 10.0
 PICKLED = ("cloudpickle", "zmesh.actor", "zmesh.runtime_context")  # what many functions and handles refer to
 # What the first job of `zmesh map` would wait for. All workers have it at no cost: they share it.
 JOBS = tuple(f"zmesh_cli.map.jobs.{name}" for name in ("lines", "shell", "worker"))
@@ -54,7 +53,7 @@ def main(ready: int) -> None:
     try:
         settings = json.load(sys.stdin)
         node = _start(settings, [ready, errors])
-        node.join(settings.get("give_up") or JOIN_TIMEOUT_S)
+        node.join(settings.get("give_up"))
     except (MeshError, OSError) as error:
         if isinstance(error, MeshError):
             answer = {"error": str(error), "kind": type(error).__name__}
