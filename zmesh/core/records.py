@@ -7,6 +7,7 @@ A million queued tasks must fit in 700 MB, so a task with one result *is* that r
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import field
+from math import inf
 from typing import Any
 from weakref import WeakValueDictionary, ref
 
@@ -125,6 +126,7 @@ class Spec:
         "host",
         "index",
         "job",
+        "least_s",
         "made_at",
         "max_retries",
         "modules",
@@ -176,6 +178,7 @@ class Spec:
         self.priority = priority
         self.alone = max_retries == 0 or timeout_s is not None
         self.peak_s: float | None = None
+        self.least_s = inf  # the decayed minimum of what workers report, which is not inflated by a busy host
         self.fallbacks = list(fallbacks)  # shapes to take, one after the other, if no node of the mesh has this one
         self.made_at = made_at  # file:line of its first call
         self.stores = False  # it gave a large result: where its calls are made is of interest

@@ -46,6 +46,7 @@ BATCH_MIN_S = 0.002  # of work: less is not worth a message of its own
 STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
 ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
 ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
+LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # of a function's shortest run, per Done
 PEAK_DECAY = 0.7  # of a function's longest run, per Done: a one-off slow call is forgotten after a dozen messages
 
 
@@ -192,6 +193,7 @@ class Victim:
             if spec is not None:  # else it will not be called again
                 peak_s = spec.peak_s
                 spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
+                spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
@@ -453,10 +455,10 @@ class Victim:
 
 def _batch_min(queue: TaskQueue, spec: Spec) -> int:
     """Return how many calls of a function should travel together."""
-    if spec.alone or spec.peak_s is None:
+    if spec.alone or spec.least_s > BATCH_MIN_S:
         return 0
     most = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
-    return most if most * spec.peak_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.peak_s)
+    return most if most * spec.least_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.least_s)
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:

@@ -205,10 +205,13 @@ class Worker:
                 idle.satisfied = False
                 reactor.wait_until(idle, take)
                 continue
+            # Not the time at which it was taken: on a busy host, sending results often gives the CPU away, and a task
+            # that seems to take milliseconds is not sent in batches.
+            running.started = monotonic()
             outcome = self._run(running)
+            now = monotonic()
             with reactor.lock:
                 reactor.holder = me
-                now = monotonic()
                 core.finished(*outcome, now)
                 running = core.next(now)
                 if core.effects:
