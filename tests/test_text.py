@@ -3,6 +3,7 @@
 import pytest
 
 from zmesh import _text
+from zmesh.options.ignore_files import Exclusions
 
 TEXT = "name;city\r\nJosé;Köln €\r\nAnn;Ulm\r\n"
 WIDE = ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be")
@@ -40,3 +41,21 @@ def test_a_stray_zero_byte_is_not_utf16():
 def test_settings_survive_lines_appended_by_powershell(tmp_path):
     (tmp_path / "ignore").write_bytes(b"*.log\rbuild\n" + "secret.txt\r\n".encode("utf-16-le"))
     assert _text.read_settings(tmp_path / "ignore") == "*.log\nbuild\nsecret.txt\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le"])
+def test_settings_keep_every_name_in_appended_utf16(encoding):
+    for first in (b"data/\n", b"\xef\xbb\xbfdata/\n"):
+        assert _text.decode_settings(first + "秘密.env\r\n".encode(encoding), "a") == "data/\n秘密.env\n"
+    assert _text.decode_settings("data/\n数据上传/\n".encode(encoding), "a") == "data/\n数据上传/\n"
+
+
+@pytest.mark.parametrize("rest", [b"secrets.env\n", b"secret.env\n", b"secrets.env\n" + "x\n".encode("utf-16-le")])
+def test_settings_with_utf8_appended_to_utf16_are_refused(rest):
+    with pytest.raises(UnicodeDecodeError, match="mixes UTF-16"):
+        _text.decode_settings("data/\r\n".encode("utf-16") + rest, "a")
+
+
+def test_an_unterminated_line_appended_to_utf16_excludes_its_file(tmp_path):
+    (tmp_path / ".gitignore").write_bytes("data/\r\n".encode("utf-16") + b"secret.env")
+    assert Exclusions(str(tmp_path)).excludes("secret.env")

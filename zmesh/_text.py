@@ -8,6 +8,7 @@ the text does not depend on how the bytes were split, and one damaged line does 
 import codecs
 import io
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 
 SAMPLE_BYTES = 4096  # examined for the zero bytes of UTF-16 and UTF-32
@@ -18,6 +19,10 @@ _BOMS = (  # UTF-32 comes first: its little-endian mark begins with that of UTF-
     (codecs.BOM_UTF16_BE, "utf-16-be"),
     (codecs.BOM_UTF8, "utf-8"),
 )
+_NARROW_LINE = {  # the end of a line of single bytes within UTF-16, which would decode to Chinese characters
+    "utf-16-le": rb"[^\0-\x1f]{3}[\r\n]*\n(\Z|[^\0]\0|\xff\xfe)",
+    "utf-16-be": rb"[^\0-\x1f]{3}[\r\n]*\n(\Z|\xfe\xff)",
+}
 # Python's codec rejects five unassigned bytes; Windows maps them to the control characters of the same number.
 _CP1252 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(256))
 
@@ -121,9 +126,34 @@ def decode_settings(data: bytes, name: str) -> str:
     r"""Return the text of a file of settings, with `\n` for every line end.
 
     Zero bytes and further byte order marks are dropped: PowerShell's `>>` appends UTF-16 to a file in any encoding.
+
+    Raises:
+        UnicodeDecodeError: It is damaged, or lines in another encoding were appended to UTF-16.
     """
-    text = decode(data, name).replace("\0", "").replace("\ufeff", "")
+    text = "\n".join(_decode_part(part, name) for part in _split_at_utf16(data))
+    text = text.replace("\0", "").replace("\ufeff", "")
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _split_at_utf16(data: bytes) -> list[bytes]:
+    """Split a file where UTF-16 was appended to another encoding, and give that part a byte order mark."""
+    if b"\0" not in data or detect_encoding(data) not in (None, "utf-8"):
+        return [data]
+    if mark := re.search(rb"\xff\xfe|\xfe\xff", data):
+        return [data[: mark.start()].removesuffix(b"\n"), data[mark.start() :]]
+    start = data.rfind(b"\n", 0, data.find(b"\0") - 1) + 1
+    rest = data[start:]
+    if rest.endswith(b"\n\0") and not len(rest) % 2 and not re.search(_NARROW_LINE["utf-16-le"], rest):
+        return [data[:start].removesuffix(b"\n"), codecs.BOM_UTF16_LE + rest]
+    return [data]
+
+
+def _decode_part(data: bytes, name: str) -> str:
+    encoding = detect_encoding(data) or ""
+    if encoding in _NARROW_LINE and (line := re.search(_NARROW_LINE[encoding], data)):
+        reason = f"{name} mixes UTF-16 with another encoding; save it as UTF-8"
+        raise UnicodeDecodeError(encoding, data, line.start(), line.end(), reason)
+    return decode(data, name)
 
 
 def read_settings(path: str | os.PathLike[str]) -> str:

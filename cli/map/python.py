@@ -99,7 +99,7 @@ def run(out: Any, function: Any, found: Inputs, *, keep_order: bool, batch: int 
         function: what `each` returned, as a remote function.
         at_once: so many tasks; as many as there are CPUs, and some ahead, by default.
     """
-    each_one: Iterator[Any] = (_value(one, found.names) for one in found.records)
+    each_one: Iterator[Any] = (_value(one, found.names) for one in _checked(found))
     inputs = iter(lambda: list(itertools.islice(each_one, batch)), []) if batch else each_one
     failed, watched = 0, os.isatty(1)
     try:
@@ -120,6 +120,22 @@ def _bytes(text: str) -> bytes:
         return text.encode(errors="surrogateescape")
     except UnicodeEncodeError:  # JSON may hold half a character
         return text.encode(errors="surrogatepass")
+
+
+def _checked(found: Inputs) -> Iterator[Record]:
+    """Yield the records, and warn of the first with values that the header has no name for."""
+    for record in found.records:
+        is_too_long = found.names and any(record[len(found.names) :])
+        if is_too_long:
+            print(
+                f"zmesh: {record!r} has more fields than the header; the surplus of such lines is dropped. --colsep "
+                "also splits inside quotes: read quoted CSV with zmesh.data.read_csv",
+                file=sys.stderr,
+            )
+        yield record
+        if is_too_long:
+            break
+    yield from found.records
 
 
 def _value(record: Record, names: list[str]) -> Any:

@@ -1,5 +1,6 @@
 """The files that commands read give the same result however they were saved."""
 
+import gzip
 import os
 import subprocess
 import sys
@@ -15,7 +16,9 @@ from zmesh_cli import keys as key_commands
 from zmesh_cli import pools as pool_commands
 from zmesh_cli import serving
 from zmesh_cli.dashboard import _token
-from zmesh_cli.map.arguments.inputs import Reading, Source, read
+from zmesh_cli.map import python
+from zmesh_cli.map.arguments.inputs import Inputs, Reading, Source, read
+from zmesh_cli.map.jobs import lines
 from zmesh_cli.map.python import _local_modules
 
 
@@ -125,3 +128,19 @@ def test_map_passes_over_the_mark_and_empty_lines_of_json_and_tables(text, flags
         command, input=WAYS["notepad"](text), capture_output=True, env=os.environ | {"ZMESH_NODE": "local"}
     )
     assert (done.returncode, done.stdout) == (0, b"1\n2\n")
+
+
+def test_python_refuses_compressed_input(saved):
+    with pytest.raises(ConfigError, match="is compressed"):
+        arguments(saved(gzip.compress(b"a\n")), decoded=True)
+
+
+def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
+    same = lines.each(lambda value: value, as_json=True, many=False)
+    assert same('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
+
+
+def test_fields_beyond_the_header_warn_once(capsys):
+    records = [["a", "1", ""], ['"b', 'c"', "2"], ["d", "3", "4"]]
+    assert list(python._checked(Inputs(iter(records), ["name", "n"]))) == records
+    assert capsys.readouterr().err.count("more fields than the header") == 1

@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from zmesh.data.datatype import DataType
 from zmesh.data.engine import arithmetic, blocks, kernels
+from zmesh.data.engine.chain import note_division
 from zmesh.data.engine.imports import without_pandas
 from zmesh.data.engine.imports.later import pc
 
@@ -33,22 +34,28 @@ class Expr:
     def __init__(self, function: Callable[..., Any], parts: Sequence[Any], text: str, name: str | None = None) -> None:
         self._function, self._parts, self._text, self.name = function, parts, text, name
 
-    def compute(self, column: Callable[[str], Any]) -> Any:
+    def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
         """Return the result: an array or a scalar.
 
         Args:
             column: returns the column of a name.
+            step: identifies the step for `note_division`; None: nothing is noted.
         """
         if self._function is _column:
             return column(self._parts[0])
-        values = [part.compute(column) if isinstance(part, Expr) else part for part in self._parts]
+        values = [part.compute(column, step) if isinstance(part, Expr) else part for part in self._parts]
         is_comparison = self._function in (*_in_bounds(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
         for one in values:
             if isinstance(one, pa.Array | pa.ChunkedArray) and pa.types.is_null(one.type):
                 return _without_type(self._function, values, one)
-        return _compare(self._function, *values) if is_comparison else self._function(*values)
+        result = _compare(self._function, *values) if is_comparison else self._function(*values)
+        if self._function is _divide and step is not None and not isinstance(result, pa.Scalar):
+            is_integer = pa.types.is_integer(result.type)
+            if not is_integer or arithmetic.has_remainder(values[0], values[1], result):
+                note_division(step, self._text, is_integer)
+        return result
 
     def may_hold(self, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
         """Return whether it may be true for a row, as far as that can be seen.
@@ -131,10 +138,10 @@ class Expr:
     __rmul__ = __mul__
 
     def __truediv__(self, other: Any) -> "Expr":
-        return self._calculate(other, "/")
+        return self._with(other, _divide, "/")
 
     def __rtruediv__(self, other: Any) -> "Expr":
-        return self._calculate(other, "/", is_swapped=True)
+        return self._with(other, _divide, "/", is_swapped=True)
 
     def __floordiv__(self, other: Any) -> "Expr":
         return self._calculate(other, "//")
@@ -353,6 +360,10 @@ def _add(one: Any, two: Any) -> Any:
     return arithmetic.calculate("+", one, two)
 
 
+def _divide(one: Any, two: Any) -> Any:
+    return arithmetic.calculate("/", one, two)
+
+
 def _type_of(value: Any) -> Any:
     return getattr(value, "type", pa.null())
 
@@ -480,23 +491,32 @@ def needed_by(*parts: Any) -> list[str]:
     return names
 
 
-def where(expression: Expr, table: Any, task: Any) -> Any:
+def divided_by(*parts: Any) -> list[str]:
+    """Return the names of the columns that expressions need for a division."""
+    names: list[str] = []
+    for one in parts:
+        if isinstance(one, Expr):
+            names += needed_by(one) if one._function is _divide else divided_by(*one._parts)
+    return names
+
+
+def where(expression: Expr, table: Any, task: Any, step: int | None = None) -> Any:
     """Return the rows for which the expression is true."""
-    wanted = _for(table, expression)
+    wanted = _for(table, expression, step)
     return kernels.keep(table, wanted.cast(pa.bool_()) if pa.types.is_null(wanted.type) else wanted)
 
 
-def with_columns(expressions: Mapping[str, Expr], table: Any, task: Any) -> Any:
+def with_columns(expressions: Mapping[str, Expr], table: Any, task: Any, step: int | None = None) -> Any:
     """Return the table with other columns, or other values of some."""
-    made = {name: _for(table, one) for name, one in expressions.items()}
+    made = {name: _for(table, one, step) for name, one in expressions.items()}
     columns = dict(zip(table.column_names, table.columns, strict=True)) | made
     return pa.table(columns)
 
 
-def _for(table: Any, expression: Expr) -> Any:
+def _for(table: Any, expression: Expr, step: int | None) -> Any:
     """Return an array with the value for each row."""
     try:
-        value = expression.compute(partial(kernels.column, table))
+        value = expression.compute(partial(kernels.column, table), step)
     except (pa.ArrowException, OverflowError, TypeError) as error:
         error.add_note(f"zmesh.data: while computing {expression!r}")
         raise

@@ -13,7 +13,7 @@ from zmesh.data.engine.chain import Call, Step, is_class, skips
 from zmesh.data.engine.formats.survey import Survey
 from zmesh.data.engine.pieces import Block, Piece, Sizes
 from zmesh.data.engine.report import Warnings
-from zmesh.data.expressions import Expr, needed_by, where, with_columns
+from zmesh.data.expressions import Expr, divided_by, needed_by, where, with_columns
 from zmesh.options import actors, tasks
 
 OPTIONS = (  # of methods that take a function, beside those of tasks and actors
@@ -339,7 +339,9 @@ def filtered(node: Node, condition: Expr) -> Apply:
     reads = needed_by(condition)
     there = checked(node, reads)
     source = node.prune(condition) if isinstance(node, Read) and node.prune is not None else node
-    step = Step(f"filter({condition})", partial(where, condition), takes_frames=True)
+    divides = tuple(divided_by(condition))
+    function = partial(where, condition, step=_depth(node) if divides else None)
+    step = Step(f"filter({condition})", function, takes_frames=True, divides=divides)
     return Apply(source, step, names=there, reads=reads)
 
 
@@ -347,9 +349,19 @@ def computed(node: Node, expressions: Mapping[str, Expr]) -> Apply:
     """Return the operator that adds or replaces columns: {name: expression}."""
     reads = needed_by(*expressions.values())
     there = checked(node, reads)
-    step = Step(f"with_column({', '.join(expressions)})", partial(with_columns, expressions), keeps_rows=True)
+    divides = tuple(divided_by(*expressions.values()))
+    function = partial(with_columns, expressions, step=_depth(node) if divides else None)
+    step = Step(f"with_column({', '.join(expressions)})", function, keeps_rows=True, divides=divides)
     after = there and list(dict.fromkeys([*there, *expressions]))
     return Apply(node, step, names=after, reads=reads, sets=tuple(expressions))
+
+
+def _depth(node: Node) -> int:
+    """Return the number of steps since the source."""
+    depth = 0
+    while isinstance(node, Apply):
+        node, depth = node.input, depth + 1
+    return depth
 
 
 def united(*nodes: Node) -> Union:

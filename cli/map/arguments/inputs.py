@@ -16,6 +16,7 @@ from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
 READ_BYTES = 1 << 16
+COMPRESSED = rb"\x1f\x8b\x08|BZh[1-9]1AY&SY|\xfd7zXZ\0|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04"  # first bytes
 BLANKS = " \t\n\v\f\r"
 TRIMMED: dict[str, Callable[[str], str]] = {  # {value of --trim: what it does to an argument}
     "l": lambda text: text.lstrip(BLANKS),
@@ -177,6 +178,10 @@ def _texts(file: Any, name: str, how: Reading) -> Iterator[str]:
     if not how.decoded or b"\0" in how.delimiter:
         yield from _split(chunks, how.delimiter)
         return
+    head = next(chunks, b"")
+    if re.match(COMPRESSED, head):
+        raise ConfigError(f"{name} is compressed: decompress it first, as in `zcat FILE | zmesh map ...`")
+    chunks = itertools.chain([head] if head else [], chunks)
     try:
         if how.delimiter == b"\n":
             yield from map(_as_file_name, iter_lines(chunks, name))

@@ -5,6 +5,7 @@ import importlib
 import io
 import json
 import os
+import re
 import reprlib
 import sys
 import types
@@ -46,13 +47,13 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
     """
 
     printed = io.StringIO()
-    show = functools.partial(json.dumps, default=_plain, ensure_ascii=False) if as_json else _text
+    show = _to_json if as_json else _text
     kinds = (types.GeneratorType, list, tuple) if many else types.GeneratorType  # of results that are several lines
 
     def one(given: Any) -> tuple[str, str]:
         before, sys.stdout = sys.stdout, printed
         try:
-            value = given if not as_json else [json.loads(text) for text in given] if many else json.loads(given)
+            value = given if not as_json else [_from_json(text) for text in given] if many else _from_json(given)
             result = function(value)
             if isinstance(result, types.CoroutineType):
                 import asyncio
@@ -71,6 +72,17 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
             sys.stdout = before
 
     return one
+
+
+def _from_json(text: Any) -> Any:
+    """Parse a line. Concatenated files have a byte order mark where each begins."""
+    return json.loads(text.removeprefix("\ufeff") if isinstance(text, str) else text)
+
+
+def _to_json(value: Any) -> str:
+    """Return JSON in which only lone surrogates are escaped, as UTF-8 cannot hold them."""
+    text = json.dumps(value, default=_plain, ensure_ascii=False)
+    return text if text.isascii() else re.sub("[\ud800-\udfff]", lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _text(value: Any) -> str:

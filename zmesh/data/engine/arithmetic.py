@@ -54,6 +54,11 @@ def calculate(sign: str, one: Any, two: Any) -> Any:
         return _of_integers(sign, one, two)
 
 
+def has_remainder(dividend: Any, divisor: Any, quotient: Any) -> bool:
+    """Return whether a division of integers has dropped a remainder in any row."""
+    return bool(pc.any(compare(pc.not_equal, calculate("*", quotient, divisor), dividend)).as_py())
+
+
 def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
     """Apply a comparison of `pyarrow.compute`. Integers are compared exactly; a decimal and a float, as floats."""
     one, two = operand(one), operand(two)
@@ -154,6 +159,9 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
     value = operand(value)
     kind = value.type
     wanted = [one.item() if isinstance(one, np.number) else one for one in values]
+    for one in wanted if is_number(kind) else ():
+        if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
+            raise TypeError(f"is_in cannot compare {kind} with the string {one!r}: pass numbers, or cast the column")
     if not is_number(kind) or not all(one is None or type(one) in (int, float, Decimal) for one in wanted):
         return pc.is_in(value, without_pandas.array(list(values)))
     numbers = [one for one in wanted if one is not None]

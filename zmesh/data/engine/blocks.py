@@ -16,6 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data.engine.imports import memory, without_pandas
+from zmesh.data.engine.imports.later import pc
 from zmesh.exceptions import SchemaError
 
 FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
@@ -161,7 +162,7 @@ def column(values: Any, name: str, giver: str) -> Any:
             return _of_numbers(np.array(values, dtype=first.dtype))
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
             return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
-        return without_pandas.array(values)
+        array = without_pandas.array(values)
     except (pa.ArrowException, OverflowError, TypeError, ValueError) as error:
         kinds = {type(value) for value in values if value is not None}
         if kinds == {int} and all(0 <= value < 2**64 for value in values if value is not None):
@@ -172,6 +173,26 @@ def column(values: Any, name: str, giver: str) -> Any:
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{giver}: the column {name!r} cannot hold {names}: {error}") from None
         return objects(values)
+    mixture = _coerced(values, array.type)
+    if mixture and _has_nan(values):
+        return column([None if isinstance(one, float) and one != one else one for one in values], name, giver)
+    if mixture:
+        raise SchemaError(f"{giver}: the column {name!r} cannot hold {mixture}: convert the values to one type")
+    return array
+
+
+def _coerced(values: list[Any], kind: Any) -> str | None:
+    """Return the kinds of values that Arrow has silently converted to one type, if there are such."""
+    if pa.types.is_floating(kind):
+        return "bool and float" if {bool, np.bool_} & set(map(type, values)) else None
+    if pa.types.is_binary(kind):
+        return "bytes and str" if {str, np.str_} & set(map(type, values)) else None
+    if pa.types.is_temporal(kind) and {int, float} & set(map(type, values)):
+        return "times and numbers"
+    if pa.types.is_timestamp(kind):
+        is_naive = {one.tzinfo is None for one in values if isinstance(one, datetime.datetime) and one == one}
+        return "datetimes with and without a time zone" if len(is_naive) > 1 else None
+    return None
 
 
 def objects(values: Iterable[Any]) -> Any:
@@ -393,7 +414,7 @@ def to_rows(table: Any) -> Iterator[dict[str, Any]]:
     """Yield the rows: dicts of Python values. Cells of tensor columns are arrays."""
     names = table.column_names
     columns = [to_numpy(one) if is_ours(one.type) else one.to_pylist() for one in table.columns]
-    for values in zip(*columns, strict=True):
+    for values in zip(*columns, strict=True) if columns else [()] * len(table):
         yield dict(zip(names, values, strict=True))
 
 
@@ -417,7 +438,37 @@ def unite(tables: Sequence[Any], places: Sequence[str] | None = None) -> Any:
         known = [table for table in known if len(table)] or known[:1]
         named = places and [place for place, table in zip(places, tables, strict=True) if len(table)]
         schema = union([table.schema for table in known], named)
-    return pa.concat_tables([conform(table, schema) for table in known])
+    try:
+        return pa.concat_tables([conform(table, schema) for table in known])
+    except SchemaError:  # integers that no float holds; the floats may be integers too, with NaN for null
+        for name in widened([table.schema for table in known]):
+            known = _as_integers(known, name)
+        schema = union([table.schema for table in known])
+        return pa.concat_tables([conform(table, schema) for table in known])
+
+
+def _as_integers(tables: list[Any], name: str) -> list[Any]:
+    """Return tables with integers in place of the floats of a column, if all of these are whole or NaN."""
+    converted = []
+    for table in tables:
+        if name in table.column_names and pa.types.is_floating(table[name].type):
+            try:
+                values = pc.if_else(pc.is_nan(table[name]), None, table[name]).cast(pa.int64())
+            except pa.ArrowInvalid:
+                return tables
+            converted.append(table.set_column(table.column_names.index(name), name, values))
+        else:
+            converted.append(table)
+    return converted
+
+
+def as_floats(table: Any, names: Sequence[str]) -> Any:
+    """Return a table in which those of the named columns that hold integers hold floats."""
+    fields = [
+        field.with_type(pa.float64()) if field.name in names and pa.types.is_integer(field.type) else field
+        for field in table.schema
+    ]
+    return conform(table, pa.schema(fields))
 
 
 def union(schemas: Sequence[Any], places: Sequence[str] | None = None) -> Any:

@@ -77,7 +77,7 @@ class Made:
         blocks: in their order. The one without a ref is the first result.
         rest: the row of the piece from which another task must go on; None if it is done.
         seconds: that the task took.
-        left_out, warnings: see `Notes`.
+        left_out, warnings, divisions: see `Notes`.
     """
 
     blocks: Sequence[Block]
@@ -85,6 +85,7 @@ class Made:
     seconds: float
     left_out: Sequence[tuple[int | None, dict[str, Any]]] = ()
     warnings: Sequence[tuple[str, str]] = ()
+    divisions: Sequence[tuple[int, str, bool]] = ()
 
 
 @dataclass(frozen=True)
@@ -98,6 +99,7 @@ class Step:
         keeps_rows: it gives as many rows as it gets.
         takes_frames: it takes what `kernels` return, too.
         reduces: it gives a few numbers for each table.
+        divides: columns in its divisions, whose results depend on whether these hold integers.
     """
 
     name: str
@@ -106,6 +108,7 @@ class Step:
     keeps_rows: bool = False
     takes_frames: bool = False
     reduces: bool = False
+    divides: tuple[str, ...] = ()
 
     def apply(self, tables: Iterable[Any], task: Task) -> Iterator[Any]:
         """Yield what the step makes of the tables."""
@@ -443,7 +446,8 @@ def work(steps: Sequence[Step], tables: Iterable[Any], task: Task, rows_max: int
             last = blocks.compact(table)
     assert last is not None
     made.append(_kept(last) if keeps else Block(None, len(last), memory.size_of(last), last.schema))
-    return None if keeps else last, Made(made, source.rest, time.perf_counter() - began, notes.left_out, notes.warnings)
+    seconds = time.perf_counter() - began
+    return None if keeps else last, Made(made, source.rest, seconds, notes.left_out, notes.warnings, [*notes.divisions])
 
 
 def _blocks(source: _Source, steps: Sequence[Step], task: Task, rows_max: int | None) -> Iterator[Any]:
@@ -495,12 +499,14 @@ class Notes:
     Attributes:
         left_out: (row of the piece, its error) each; see `noting`.
         warnings: (topic, message) each.
+        divisions: see `note_division`.
         files: (row of the piece with which it begins, path, number of that row in the file) each.
         rows: that were read.
     """
 
     left_out: list[tuple[int | None, dict[str, Any]]] = field(default_factory=list)
     warnings: list[tuple[str, str]] = field(default_factory=list)
+    divisions: set[tuple[int, str, bool]] = field(default_factory=set)
     files: list[tuple[int, str, int | None]] = field(default_factory=list)
     rows: int = 0
 
@@ -535,6 +541,11 @@ def warn(topic: str, message: str) -> None:
     found = _here.notes.warnings
     if (topic, message) not in found and sum(one == topic for one, _ in found) <= WARNINGS_MAX:
         found.append((topic, message))
+
+
+def note_division(step: int, expression: str, is_truncated: bool) -> None:
+    """Note that a division in a step has dropped a remainder, or else that its operands were not integers."""
+    _here.notes.divisions.add((step, expression, is_truncated))
 
 
 def of_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[Any]:

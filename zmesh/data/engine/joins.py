@@ -13,6 +13,7 @@ from zmesh.data.engine import blocks
 from zmesh.data.engine.imports.later import pl
 from zmesh.data.engine.kernels import as_frame, as_table, columns_with_nan, foreign_types
 from zmesh.data.engine.pieces import SLACK, Later
+from zmesh.exceptions import SchemaError
 
 HOW = {
     "inner": "inner",
@@ -36,7 +37,13 @@ def _plain_type(kind: Any) -> Any:
 def _cast(table: Any, name: str, kind: Any) -> Any:
     if table[name].type == kind:
         return table
-    return table.set_column(table.column_names.index(name), name, table[name].cast(kind))
+    try:
+        return table.set_column(table.column_names.index(name), name, table[name].cast(kind))
+    except pa.ArrowInvalid as error:
+        raise SchemaError(
+            f"the join key {name!r} is {table[name].type} on one side, and does not fit the common type {kind}: "
+            f"{error}; cast both keys to one type, such as pyarrow.decimal128(38, 0)"
+        ) from None
 
 
 def _without_nan(frame: Any, names: Sequence[str]) -> Any:

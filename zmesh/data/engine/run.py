@@ -26,7 +26,15 @@ from zmesh.data.engine.imports import memory
 from zmesh.data.engine.pieces import SLACK, Block, Piece, Sizes, as_they_are, needs_of, parts_of, tables_of
 from zmesh.data.engine.report import LIVE_S, Report, Warnings
 from zmesh.data.plan import Chain, Exchange, Held, Limit, Node, Read, Resources, Union, fuse, task_cpus
-from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, StoreFullError, TaskError, WorkerDiedError
+from zmesh.exceptions import (
+    ActorError,
+    MeshError,
+    RemoteTraceback,
+    SchemaError,
+    StoreFullError,
+    TaskError,
+    WorkerDiedError,
+)
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 
@@ -162,6 +170,7 @@ def blocks_of(
                 while guessed:
                     yield guessed.popleft()
                 return
+        line = _with_common_types(source, line, settings, sizes)
         pieces = pieces_of(source, settings, sizes)
         if not any(one.steps for one in line):
             for piece in pieces:  # what is a block already needs no task
@@ -195,6 +204,36 @@ def _guessed(source: Read, line: list[Chain], settings: Settings, sizes: Sizes, 
     except (TaskError, ValueError, TypeError, KeyError):  # if the error is a real one, the next run has it too
         report.counts, report.left_out = before
         return None
+
+
+def _with_common_types(source: Node, line: list[Chain], settings: Settings, sizes: Sizes) -> list[Chain]:
+    """Return a line that first makes floats of the integers that it divides, if other blocks are known to have floats.
+
+    What is not known in advance is left to `_Run._check_divisions`.
+    """
+    first = line[0]
+    divided = {name for step in first.steps for name in step.divides}
+    if not divided or first.steps[0].is_users or isinstance(source, Read):
+        return line
+    names = [name for name in blocks.widened(_known_schemas(source, settings, sizes)) if name in divided]
+    step = chains.Step("common types", functools.partial(_as_floats, names), keeps_rows=True)
+    return [replace(first, steps=(step, *first.steps)), *line[1:]] if names else line
+
+
+def _as_floats(names: list[str], table: Any, task: chains.Task) -> Any:
+    return blocks.as_floats(table, names)
+
+
+def _known_schemas(node: Node, settings: Settings, sizes: Sizes) -> list[Any]:
+    """Return those schemas of the blocks of a plan that can be found without running a step."""
+    if isinstance(node, Held):
+        return [block.schema for block in node.blocks if block.rows]
+    if isinstance(node, Union):
+        return [schema for one in node.inputs for schema in _known_schemas(one, settings, sizes)]
+    if isinstance(node, Read) and node.survey is not None:
+        _survey(node, node.survey, settings, sizes)
+        return [node.survey.schema()]
+    return [node.schema()] if isinstance(node, Read) and node.schema is not None else []
 
 
 def _needed(source: Node, line: list[Chain]) -> tuple[str, ...]:
@@ -435,6 +474,7 @@ class _Run:
         )
         self._is_short = rows_max is not None  # what is there may be all that is wanted
         self._calls: dict[Any, tuple[Any, Start]] = {}  # {ref of a Made: (ref of its block, what was started)}
+        self._divisions: dict[tuple[int, str], bool] = {}  # see chain.note_division
         self._counts = settings.report.add([chain.name for chain in line])
 
     def blocks(self) -> Iterator[Block]:
@@ -525,6 +565,7 @@ class _Run:
             del self._calls[ref]
             self._workers[start.stage].done(ref)
             self._counts[start.stage].add(made)
+            self._check_divisions(made)
             for topic, message in made.warnings:
                 self._warnings.log(topic, message)
             for row, one in made.left_out:
@@ -534,6 +575,15 @@ class _Run:
             needs, where = needs_of(used), places.pop() if len(places) == 1 else ""
             found = [replace(one, ref=one.ref or block, needs=needs, where=where) for one in made.blocks]
             self._flow.done(start, found, made.rest)
+
+    def _check_divisions(self, made: chains.Made) -> None:
+        """Raise a SchemaError if a division has dropped remainders in one block and kept them in another."""
+        for step, expression, is_truncated in made.divisions:
+            if self._divisions.setdefault((step, expression), is_truncated) != is_truncated:
+                raise SchemaError(
+                    f"{expression} divides integers in some blocks, which drops the remainder, and fractions in "
+                    'others: write cast("float64") on the column before dividing, or // to round down everywhere'
+                )
 
     def _file_of(self, start: Start) -> str:
         """Return the file or whatever else a task worked on; "" if no more is known than the name of the source."""

@@ -131,8 +131,7 @@ def detect(file: File, options: Options) -> Dialect:
         ValueError: It is not a text file, or exceeds a limit.
     """
     storage = streams.probe(file, options.encoding)
-    chunks = streams.chunks(file, storage, storage.start, size=streams.HEAD_BYTES)
-    source = (line for _, data in chunks for line in data.splitlines(keepends=True))
+    source = _lines(file, storage)
     skipped = options.skip_rows or 0
     offset = storage.start + sum(map(len, itertools.islice(source, skipped)))
     raw = _sample(source)
@@ -173,6 +172,18 @@ def detect(file: File, options: Options) -> Dialect:
         has_trailing_delimiter=bool(body) and all(_ends_in_delimiter(row, len(names)) for row in body),
         is_multiline=any(row.end - row.start > 1 for row in body),
     )
+
+
+def _lines(file: File, storage: Storage) -> Iterator[bytes]:
+    """Yield the lines. If there are rows before a truncation that is skipped, it is reported when they are read."""
+    count = 0
+    try:
+        for _, data in streams.chunks(file, storage, storage.start, size=streams.HEAD_BYTES):
+            count += len(data.strip())
+            yield from data.splitlines(keepends=True)
+    except streams.TruncatedError:
+        if not (file.skips and count):
+            raise
 
 
 def _sample(source: Iterator[bytes]) -> list[bytes]:
@@ -246,6 +257,9 @@ def _find_table(
         width = len(options.reading.column_names)
         fitting = (one for one, rows in tables.items() if len(rows[0].fields) == width or (not width and _fit(rows)))
         found = next(fitting, default)
+        for other in fitting:
+            if _fit(tables[other]) >= REGULAR:
+                warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
         return found, tables[found]
 
     titles = {one: _title_rows(rows) if options.skip_rows is None else 0 for one, rows in tables.items()}
@@ -259,13 +273,14 @@ def _find_table(
     else:
         found = max(bodies, key=lambda one: (_fit(bodies[one]), len(bodies[one][0].fields)))
         if not _fit(bodies[found]) and len(delimiters) > 1:
+            _check_other_delimiters(lines, delimiters, options, file)
             return _one_column(tables, default, file)
     if titles[found]:
         count = bodies[found][0].start
         warn("title", f"{file.path}: skipped a title or comment above the header in line {count + 1}; "
              f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it")  # fmt: skip
     elif options.skip_rows is None and len(bodies[found]) > 1:
-        _check_header(bodies[found][0], file)
+        _check_header(bodies[found], file)
     return found, bodies[found]
 
 
@@ -281,6 +296,16 @@ def _fit(rows: Sequence[Record]) -> float:
     return fitting / len(rows) if width > 1 else 0
 
 
+def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options: Options, file: File) -> None:
+    """Warn if a file of one column fits a delimiter that `parse_options` has ruled out."""
+    for other in DELIMITERS:
+        if other not in tried:
+            rows = [row for row in records(lines, other, options.parsing.quote_char) if _has_content(row, options)]
+            if rows and _fit(rows) >= REGULAR:
+                warn("delimiter", f"{file.path} seems to be separated by {other!r}, but parse_options has a comma; "
+                     f"pass delimiter={other!r}")  # fmt: skip
+
+
 def _one_column(tables: Mapping[str, list[Record]], default: str, file: File) -> tuple[str, list[Record]]:
     """Return `_find_table` for a file whose first line has no delimiter."""
     rows = tables[default]
@@ -294,7 +319,8 @@ def _one_column(tables: Mapping[str, list[Record]], default: str, file: File) ->
                  f"pass skip_rows={split[1].start} and delimiter={other!r}")  # fmt: skip
     if " " in rows[0].fields[0].strip() and len(rows) > 1:
         widths = {len(row.fields[0].split()) for row in rows}
-        if len(widths) == 1 and any(map(_VALUE.fullmatch, rows[1].fields[0].split())):
+        has_quoted_names = re.fullmatch(r'"[^"]*"( +"[^"]*")+', rows[0].fields[0].strip())
+        if has_quoted_names or (len(widths) == 1 and any(map(_VALUE.fullmatch, rows[1].fields[0].split()))):
             warn("delimiter", f"{file.path} was read as one column; pass delimiter=' ' if spaces separate its values")
     return default, rows
 
@@ -303,6 +329,9 @@ def _title_rows(rows: Sequence[Record]) -> int:
     """Return how many rows stand above the header. Without evidence for a later header, it is the first row."""
     widths = Counter(len(row.fields) for row in rows)
     width = max(widths, key=lambda one: (one > 1, one * widths[one]))
+
+    if len(rows[0].fields) == width and _is_written_header(rows[0]):
+        return 0
 
     def is_title(row: Record) -> bool:
         cells = row.cells
@@ -322,6 +351,11 @@ def _title_rows(rows: Sequence[Record]) -> int:
     return index if _heads_values(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
 
 
+def _is_written_header(row: Record) -> bool:
+    """Return whether a row is like a header of `write_csv`: distinct names, all in quotes."""
+    return len({*row.fields}) == len(row.fields) and all(one.startswith('"') for one in row.fields)
+
+
 def _heads_values(header: Record, rows: Sequence[Record]) -> bool:
     """Return whether a row has only words, and one of them stands above a column of numbers or dates."""
     names = header.cells
@@ -335,13 +369,31 @@ def _heads_values(header: Record, rows: Sequence[Record]) -> bool:
     return False
 
 
-def _check_header(header: Record, file: File) -> None:
-    names = header.cells
+def _check_header(rows: Sequence[Record], file: File) -> None:
+    """Warn if the first of at least two rows may not be the header."""
+    names = rows[0].cells
+    later = None if _is_written_header(rows[0]) else _later_header(rows)
     if len(names) > 2 and names[0] and not any(names[1:]):
         warn("title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows=")
     elif any(re.fullmatch(r"-?\d+\.\d+", name) for name in names) and all(map(_VALUE.fullmatch, names)):
         warn("header", f"{file.path}: the header has only numbers; if the file has no header, pass "
              "read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)")  # fmt: skip
+    elif later is not None:
+        warn("title", f"{file.path}: line {rows[0].start + 1} was read as the header; if that is line "
+             f"{later.start + 1}, pass skip_rows={later.start}, or else skip_rows=0")  # fmt: skip
+
+
+def _later_header(rows: Sequence[Record]) -> Record | None:
+    """Return a row of names that follows a comment, or an empty line after a preamble."""
+    after_gaps = [index for index in range(1, len(rows)) if rows[index - 1].end < rows[index].start]
+    candidates = [index for index in after_gaps if index > 1] if len(after_gaps) <= 3 else []
+    if re.match(r"(#|//).", rows[0].cells[0]):
+        candidates[:0] = [index for index, row in enumerate(rows) if not row.cells[0].startswith(("#", "//"))][:1]
+    for index in candidates:
+        cells = rows[index].cells
+        if index + 1 < len(rows) and all(cells) and not any(map(_VALUE.fullmatch, cells)):
+            return rows[index]
+    return None
 
 
 def _decimal(rows: Sequence[Record], file: File) -> str:
@@ -350,7 +402,13 @@ def _decimal(rows: Sequence[Record], file: File) -> str:
     clear = [cell for cell in numbers if not re.fullmatch(AMBIGUOUS_NUMBER, cell)]
     mark = "," if any("," in cell for cell in clear or numbers) else "."
     if numbers and not clear:
-        example = next(cell for cell in numbers if mark in cell)
-        warn("decimal", f"{file.path}: {mark!r} in {example} was read as a decimal mark, not as a thousands "
-             "separator; pass decimal= to confirm or change that")  # fmt: skip
+        warn("decimal", decimal_warning(file.path, next(cell for cell in numbers if mark in cell)))
     return mark
+
+
+def decimal_warning(path: str, number: str) -> str:
+    """Return the warning for an `AMBIGUOUS_NUMBER` that was read as a fraction."""
+    return (
+        f"{path}: {number[-4]!r} in {number} was read as a decimal mark, not as a thousands separator; "
+        "pass decimal= to confirm or change that"
+    )

@@ -57,11 +57,10 @@ class _Rows:
         """Warn of a row of totals, which would be counted twice."""
         delimiter = self._dialect.delimiter
         lines = self._text[-4096:].decode(errors="replace").splitlines()
-        last = next((line for line in reversed(lines) if line.strip(BLANKS + delimiter)), "")
-        cells = [cell.strip(' "') for cell in last.split(delimiter)]
-        if "" in cells and _TOTAL.fullmatch(next(filter(None, cells), "")):
+        lines = [line for line in lines[len(self._text) > 4096 :] if line.strip(BLANKS + delimiter)]
+        if lines and _ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
             warn("totals", f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
-                 f"use filter to drop it: {blocks.shown(last)}")  # fmt: skip
+                 f"use filter to drop it: {blocks.shown(lines[-1])}")  # fmt: skip
 
     def _checked(self, size: int | None) -> Iterator[csv_quotes.Checked]:
         dialect, parsing = self._dialect, self._options.parsing
@@ -197,7 +196,28 @@ class _Rows:
                 f"it was read with delimiter={self._dialect.delimiter!r} and skip_rows={self._dialect.skip_rows}: "
                 "change these if the header is elsewhere, and quote values that contain the delimiter"
             )
+            if row.actual_columns == row.expected_columns + 1 and not self._options.reading.column_names:
+                advice += (
+                    "; if each row begins with a name that the header lacks, as R writes it, pass "
+                    f"skip_rows={self._dialect.data_line - 1} and "
+                    "read_options=pyarrow.csv.ReadOptions(column_names=['row', ...])"
+                )
             self.reject(line, problem, advice)
+
+
+def _ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether the last row is labeled as totals, or alone lacks a label and has at least the sums of these."""
+    *above, last = rows
+    if _TOTAL.fullmatch(next(filter(None, last), "")):
+        return "" in last or any(re.search(r"\d", cell) for cell in last)
+    if last[0] or len(above) < 2 or not all(row[0] and len(row) == len(last) for row in above):
+        return False
+    filled = [column for column in zip(*rows, strict=True) if column[-1]]
+    try:
+        columns = [[float(cell.replace(",", ".") or 0) for cell in column] for column in filled]
+    except ValueError:
+        return False
+    return bool(columns) and all(abs(total) >= 0.999 * abs(sum(parts)) > 0 for *parts, total in columns)
 
 
 def _cells(column: Any) -> Any:

@@ -202,9 +202,18 @@ class CsvSurvey(Survey):
 
     def _advise(self, scans: Mapping[str, Sequence[Scan]], plan: Plan) -> None:
         source, wanted = files.named(self.found) if self.found else "", {*plan.wanted}
+        has_parsers = bool(self._options.converting.timestamp_parsers)
         for name, profile in self._profiles(scans, plan.spellings).items():
-            if name in wanted and (advice := profile.advice()):
+            if name in wanted and (advice := profile.advice(has_timestamp_parsers=has_parsers)):
                 self.warnings.log("text column", f"{source}: column {name!r} is read as text: {advice}")
+            if name in wanted and profile.doubt and profile.type != pa.string():
+                advice = f"{profile.doubt}; pass column_types= to choose a type"
+                self.warnings.log("number column", f"{source}: column {name!r} is read as numbers: {advice}")
+        for path, ranges in scans.items():
+            profiles = [(plan.spellings.get(name, name), one) for part in ranges for name, one in part.profiles.items()]
+            numbers = [one.ambiguous for name, one in profiles if one.ambiguous and plan.types[name] == pa.float64()]
+            if numbers and not any(one.has_decimal_point for _, one in profiles):
+                self.warnings.log("decimal", csv_dialect.decimal_warning(path, numbers[0]))
         for written, name in plan.spellings.items():
             self.warnings.log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
         first = next((found[0].dialect.names for found in scans.values() if found[0].dialect.names), ())
@@ -250,6 +259,11 @@ class CsvSurvey(Survey):
             texts = [name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None]
             types |= dict.fromkeys(texts, pa.dictionary(pa.int32(), pa.string()))
         return self.reads(partial(read, self._options, plan), types, sizes, self._cut, self._with_dialect)
+
+    def schema(self) -> Any:
+        """See `Survey`."""
+        assert self._plan is not None
+        return pa.schema(self._plan.types)
 
     def describe(self) -> list[str]:
         """See `Survey`."""

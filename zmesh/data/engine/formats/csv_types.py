@@ -7,7 +7,7 @@ result does not depend on where files are split, or on the order of the chunks.
 import copy
 import decimal
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -24,6 +24,9 @@ ORDER = [pa.null(), pa.int64(), pa.uint64(), pa.bool_(), *_TEMPORAL, pa.float64(
 _VERBATIM = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 FLOAT_DIGITS = 17  # significant digits that a program prints of a float
 PROBE_ROWS = 32  # converted first, as Arrow is slow to reject a whole column
+CENTS_MAX = 1e13  # from here on, a float may not hold the two decimals of an amount
+CODE_ROWS = 256  # of each chunk, examined for codes that look like numbers
+_OCTET = r"(25[0-5]|2[0-4]\d|1?\d?\d)"
 _NUMBER = r"-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?"
 _ADVICE = {  # {pattern of a value: why it stays text, and what to do}
     r"\d{1,2}([./-])\d{1,2}\1(\d\d|\d{4})([ T].*)?|\d{4}([./])\d\d?\4\d\d?( .*)?|\d\d?[- ][A-Za-z]{3}[- ]\d{2,4}"
@@ -48,21 +51,34 @@ class Profile:
         fits: Bit `n` is set if all values convert to `ORDER[n]`.
         example: A value that keeps a column of text from being converted.
         has_values: Some of the values are numbers, dates or the like, so the user may not expect text.
+        ambiguous: A number whose point may be a thousands separator.
+        has_decimal_point: Another number has a point that cannot be one.
+        doubt: Why the numbers may be codes.
     """
 
     fits: int = (1 << len(ORDER)) - 1
     example: str | None = None
     has_values: bool = False
+    ambiguous: str | None = None
+    has_decimal_point: bool = False
+    doubt: str | None = None
 
     def __and__(self, other: "Profile") -> "Profile":
-        return Profile(self.fits & other.fits, self.example or other.example, self.has_values or other.has_values)
+        return Profile(
+            self.fits & other.fits,
+            self.example or other.example,
+            self.has_values or other.has_values,
+            self.ambiguous or other.ambiguous,
+            self.has_decimal_point or other.has_decimal_point,
+            self.doubt or other.doubt,
+        )
 
     @property
     def type(self) -> Any:
         """The narrowest type that fits."""
         return ORDER[(self.fits & -self.fits).bit_length() - 1]
 
-    def advice(self) -> str | None:
+    def advice(self, *, has_timestamp_parsers: bool) -> str | None:
         """Return why the column is text, if that may surprise."""
         if self.type != pa.string() or re.fullmatch(r"0\d+", self.example or ""):
             return None
@@ -70,6 +86,8 @@ class Profile:
             return "its values are of different types; pass column_types= to choose one" if self.has_values else None
         for pattern, advice in _ADVICE.items():
             if re.fullmatch(pattern, self.example) and not re.fullmatch(r"\d+(\.\d+){3}", self.example):
+                if has_timestamp_parsers and "timestamp_parsers" in advice:
+                    return f"{self.example!r} is not a valid date in any format of timestamp_parsers"
                 return advice.format(self.example)
         if self.has_values or re.fullmatch(rf"\+?{_NUMBER}", self.example):
             return f"{self.example!r} cannot be converted without loss; pass column_types= to choose a type"
@@ -93,6 +111,7 @@ class Converter:
         self._converting = given = options.converting
         self._decimal, self._is_decimal_given = dialect.decimal, options.decimal is not None
         self._accepts_both_marks = dialect.delimiter == ";" and options.decimal is None
+        self._may_group_by_points = dialect.delimiter != "," and dialect.decimal == "." and options.decimal is None
         self._has_default_nulls = given.null_values == ConvertOptions().null_values
         extra = ["\\N"] if self._has_default_nulls else []  # as MySQL and PostgreSQL write null
         self._nulls = without_pandas.array([*given.null_values, *extra]).cast(pa.string())
@@ -101,7 +120,21 @@ class Converter:
         self._booleans = without_pandas.array(self._boolean_words).cast(pa.string())
 
     def profile(self, cells: Any) -> Profile:
-        """Return the types to which the cells convert without loss."""
+        """Return the types to which the cells convert without loss, and what is doubtful about them as numbers."""
+        found = self._fitting(cells)
+        is_float = found.type == pa.float64()
+        if is_float or (found.type == pa.int64() and self._is_decimal_given):
+            found = replace(found, doubt=_doubt(self._values(cells[:CODE_ROWS]).drop_null().to_pylist()))
+        if is_float and self._may_group_by_points:
+            for some in (cells[:PROBE_ROWS], cells):
+                values = self._values(some)
+                values = values.filter(pc.match_substring(values, "."))
+                if pc.match_substring_regex(values, f"^{AMBIGUOUS_NUMBER}$").false_count:
+                    return replace(found, has_decimal_point=True)
+            return replace(found, ambiguous=values[0].as_py() if len(values) else None)
+        return found
+
+    def _fitting(self, cells: Any) -> Profile:
         values = self._values(cells[:PROBE_ROWS])
         candidates = self._candidates(values)
         if len(cells) > PROBE_ROWS and candidates != []:  # most columns of text are recognized by their first value
@@ -174,7 +207,12 @@ class Converter:
             values = self._with_decimal_point(values)
             if pa.types.is_integer(kind) and _contains(values, b"+"):
                 values = pc.replace_substring_regex(values, r"^\+(\d)", r"\1")
-            return values.cast(kind)
+            numbers = values.cast(kind)
+            if pa.types.is_signed_integer(kind) and (_contains(values, b"x") or _contains(values, b"X")):
+                hexadecimal = numbers.filter(pc.starts_with(values, "0x", ignore_case=True))
+                if (pc.min(hexadecimal).as_py() or 0) < 0:  # Arrow takes the digits for the bits
+                    raise pa.ArrowInvalid(f"a hexadecimal number is out of the range of {kind}")
+            return numbers
         return self._parsed_by_arrow(values, kind)
 
     def _values(self, cells: Any) -> Any:
@@ -248,6 +286,19 @@ class Converter:
         return csv.read_csv(pa.BufferReader(text), reading, parsing, converting)[0].combine_chunks()
 
 
+def _doubt(numbers: list[str]) -> str | None:
+    """Return why some numbers, as they are written, may be codes."""
+    if numbers and all(re.fullmatch(rf"{_OCTET}(\.{_OCTET}){{3}}", one) for one in numbers):
+        return f"{numbers[0]!r} may be an IP address"
+    if numbers and all(re.fullmatch(r"\+\d{1,3}\.\d{6,}", one) for one in numbers):
+        return f"{numbers[0]!r} may be a phone number"
+    written = {*numbers}
+    for one in numbers:
+        if one.endswith("0") and one[:-1] in written and re.fullmatch(r"\d+\.[1-9]0", one):
+            return f"{one!r} and {one[:-1]!r} become equal, but may be versions"
+    return None
+
+
 def _spans(cells: Any) -> tuple[Any, Any, Any]:
     """Return the bytes of an array of strings, and the offsets at which each begins and ends, without copying."""
     _, offsets, data = cells.buffers()
@@ -295,7 +346,7 @@ def _has_significant_prefix(values: Any) -> bool:
 def _floats_are_exact(values: Any, numbers: Any) -> bool:
     """Return whether floats keep all that was written. Scientific notation is approximate, so only its range counts."""
     size, length = np.abs(without_pandas.to_numpy(numbers)), lengths(values)
-    is_suspect = (size >= EXACT_MAX) | ((size == 0) & (length > 5))
+    is_suspect = (size >= EXACT_MAX) | ((size == 0) & (length > 5)) | ((size >= CENTS_MAX) & (length > 16))
     long = np.flatnonzero(length > FLOAT_DIGITS + 1)
     if len(long):
         data, starts, _ = _spans(values)
@@ -315,5 +366,5 @@ def _is_exact(text: str) -> bool:
         return 0 < abs(number) < float("inf") or not re.search(r"[1-9].*[eE]", text)
     written, places = decimal.Decimal(text), len(text.partition(".")[2])
     digits = len(text.lstrip("+-0.").rstrip("0").replace(".", ""))
-    is_short = abs(number) < EXACT_MAX and digits <= FLOAT_DIGITS
+    is_short = abs(number) < CENTS_MAX and digits <= FLOAT_DIGITS
     return is_short or written in (decimal.Decimal(repr(number)), decimal.Decimal(f"{number:.{places}f}"))

@@ -27,6 +27,9 @@ def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | 
     with opened:
         opened.load()
         picture: Any = opened
+        if getattr(opened, "is_animated", False) and opened.format != "MPO":  # a camera's JPEG with a preview
+            warn("frames", f"{file.path} has several pages or frames, and only the first was read; for all of them, "
+                 "use read_binary_files and PIL.ImageSequence in a flat_map")  # fmt: skip
         if exif_transpose:
             picture = ImageOps.exif_transpose(opened)
         elif exif_transpose is None and opened.getexif().get(ORIENTATION, 1) in range(2, 9):

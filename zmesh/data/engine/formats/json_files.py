@@ -6,6 +6,7 @@ Python's parser defines the result. Arrow's is faster, and gets lines only with 
 import copy
 import itertools
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,6 +32,7 @@ SPARSE_COLUMNS_MAX = 2000  # if each row has few of them
 EXPLAINED_FILES = 5
 _KINDS = {int: "a number", float: "a number", str: "a string", bool: "a boolean", list: "an array", dict: "an object"}
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+_LARGE_EXPONENT = re.compile(r"[eE]\+?\d{3,}\s*[,}\]]")
 _SPACE = re.compile(r"[\s\ufeff\x1a\x1e]*")
 _DECODER = json.JSONDecoder(strict=False)
 
@@ -165,6 +167,11 @@ def _as_row(value: Any, text: str, start: int, end: int, file: File) -> dict[str
     """Return a parsed value as a row whose strings are valid Unicode."""
     if type(value) is not dict:
         raise ValueError(f"a row must be an object; got {blocks.shown(value)}")
+    if _LARGE_EXPONENT.search(text, start, end):
+        numbers: list[str] = []
+        json.loads(text[start:end], strict=False, parse_float=numbers.append)
+        if any(math.isinf(float(number)) for number in numbers):
+            warn("range", f"{file.path}: a number beyond the range of float64 was read as infinity")
     if _SURROGATE.search(text, start, end):
         repaired, count = re.subn("[\ud800-\udfff]", "\ufffd", json.dumps(value, ensure_ascii=False))
         if count:
@@ -186,12 +193,17 @@ class _Document:
         """Yield the rows, about `size` bytes of them at a time."""
         rows: list[dict[str, Any]] = []
         size = 0
-        for row, length in self._rows():
-            rows.append(row)
-            size += length
-            if size >= self._size:
+        try:
+            for row, length in self._rows():
+                rows.append(row)
+                size += length
+                if size >= self._size:
+                    yield rows
+                    rows, size = [], 0
+        except files.READ_ERRORS:
+            if rows and self._file.skips:
                 yield rows
-                rows, size = [], 0
+            raise
         if rows:
             yield rows
 
@@ -507,6 +519,10 @@ class JsonSurvey(Survey):
             partial(cut, self._options),
             lambda file: replace(file, layout=self._layouts.get(file.path)),
         )
+
+    def schema(self) -> Any:
+        """See `Survey`."""
+        return pa.schema(self._types)
 
     def describe(self) -> list[str]:
         """See `Survey`."""

@@ -9,8 +9,8 @@ import lzma
 import re
 import zipfile
 import zlib
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +35,10 @@ _MAGIC = {
 _NOT_TEXT = {b"PAR1\x15": "a Parquet file: use read_parquet", b"\xd0\xcf\x11\xe0": "an Excel workbook: save it as CSV"}
 _NON_ASCII = bytes(range(128, 256))
 _ASCII_COMPATIBLE = ("utf-8", "ascii", "iso8859-", "cp125", "cp437", "cp850", "mac-roman", "koi8-")
+
+
+class TruncatedError(OSError):
+    """A compressed file ends too early. What was read before is intact."""
 
 
 @dataclass(frozen=True)
@@ -68,8 +72,36 @@ class Storage:
 
 def first_bytes(file: File, compression: str | None = None) -> bytes:
     """Return the first `HEAD_BYTES` of a file."""
-    with decompressed(file, compression) as stream:
-        return bytes(stream.read(HEAD_BYTES))
+    with closing(_reads(file, compression, HEAD_BYTES)) as parts:
+        return bytes(next(parts))
+
+
+def _reads(file: File, compression: str | None, size: int) -> Generator[bytes, None, None]:
+    """Yield the decompressed bytes, `size` at a time, and then b"". With `skips`, all that precede a truncation."""
+    offset = 0
+    try:
+        with decompressed(file, compression) as stream:
+            while data := stream.read(size):
+                yield data
+                offset += len(data)
+    except TruncatedError:
+        rest = b""
+        for step in (4096, 1) if file.skips else ():  # a read that fails returns none of its bytes
+            rest += _until_truncated(file, compression, offset + len(rest), step)
+        if rest:
+            yield rest
+        raise
+    yield b""
+
+
+def _until_truncated(file: File, compression: str | None, offset: int, step: int) -> bytes:
+    parts = []
+    with suppress(TruncatedError), decompressed(file, compression) as stream:
+        while offset and (skipped := stream.read(min(offset, CHUNK_BYTES))):
+            offset -= len(skipped)
+        while data := stream.read(step):
+            parts.append(data)
+    return b"".join(parts)
 
 
 def compression_of(file: File, head: bytes) -> str | None:
@@ -91,8 +123,12 @@ def decompressed(file: File, compression: str | None) -> Iterator[Any]:
                 yield stack.enter_context(lzma.open(stream))
             else:
                 yield stack.enter_context(pa.CompressedInputStream(stream, compression)) if compression else stream
-        except (EOFError, lzma.LZMAError, zipfile.BadZipFile, zlib.error) as error:
+        except (lzma.LZMAError, zipfile.BadZipFile, zlib.error) as error:
             raise OSError(f"{file.path} is a damaged {compression} file: {error}") from None
+        except (EOFError, OSError) as error:
+            if isinstance(error, EOFError) or "Truncated compressed stream" in str(error):
+                raise TruncatedError(f"{file.path} is a damaged {compression} file: {error}") from None
+            raise
 
 
 def _only_member(archive: zipfile.ZipFile, file: File) -> str:
@@ -116,6 +152,8 @@ def probe(file: File, encoding: str | None) -> Storage:
     for magic, what in _NOT_TEXT.items():
         if head.startswith(magic):
             raise ValueError(f"{file.path} is {what}")
+    if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
+        raise ValueError(f"{file.path} is a tar archive: extract its files first")
     detected = _text.detect_encoding(head)
     if encoding is None and detected is None and b"\0" in head[:1024] and not _is_utf8(head[:1024].rstrip(_NON_ASCII)):
         raise ValueError(f"{file.path} is not a text file, or needs encoding=")
@@ -132,15 +170,12 @@ def working_bytes(file: File, storage: Storage, start: int, size: int) -> Iterat
     """Yield the working bytes from `start` on, about `size` at a time, without regard to lines."""
     decoder = _text.Decoder(file.path, storage.encoding) if storage.is_transcoded else None
     step = min(size, max(HEAD_BYTES, file.size)) if storage.compression is None else size
-    with decompressed(file, storage.compression) as stream:
-        while True:
-            raw = stream.read(step)
+    with closing(_reads(file, storage.compression, step)) as parts:
+        for raw in parts:
             data = decoder.decode(raw, final=not raw).encode() if decoder else raw
             if len(data) > start:
                 yield data[start:]
             start = max(0, start - len(data))
-            if not raw:
-                return
 
 
 def chunks(

@@ -48,6 +48,10 @@ class Survey:
         """Return the pieces that read the files, with at least these columns; by default all."""
         raise NotImplementedError
 
+    def schema(self) -> Any:
+        """Return the columns of the files, once `looks` has no more pieces."""
+        raise NotImplementedError
+
     def guess(self, sizes: Sizes, columns: Sequence[str] = ()) -> list[Piece] | None:
         """Return pieces that need no survey, or None. Unless one fails, they give exactly what `pieces` would."""
         return None
