@@ -34,6 +34,11 @@ ARITHMETIC = {operator.add: "a + b", operator.sub: "a - b", operator.mul: "a * b
 DIVISIONS = (operator.truediv, operator.floordiv, operator.mod)
 
 
+def without_address(value):
+    """Return a test id that is the same in all processes."""
+    return str(value.type) if isinstance(value, pa.Array | pa.ChunkedArray) else repr(value)
+
+
 @pytest.fixture(scope="module")
 def database():
     with duckdb.connect(config={"threads": 1, "autoinstall_known_extensions": False}) as connection:
@@ -260,7 +265,7 @@ WIDE = pa.decimal128(38, 2)
         (col("a").is_in([0]), [-0.0], [True], "bool"),
         (expressions.of_text("-a // 2"), [3], [-2], "int64"),
     ],
-    ids=repr,
+    ids=without_address,
 )
 def test_an_expression_has_the_right_value_and_type(expression, a, wanted, kind):
     got = computed(expression, a=a)
@@ -278,7 +283,7 @@ def test_an_expression_has_the_right_value_and_type(expression, a, wanted, kind)
         (col("a") * 10**6, pa.array([10**13], "duration[ns]")),
         (col("a") + datetime.timedelta(days=100_000), pa.array([2**62], "timestamp[ns]")),
     ],
-    ids=repr,
+    ids=without_address,
 )
 def test_an_overflow_names_the_expression(expression, a):
     with pytest.raises(OverflowError, match="overflow") as caught:

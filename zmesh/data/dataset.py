@@ -126,7 +126,7 @@ class Dataset:
         """Add a step that calls a function of the user. `facts` are attributes of the step."""
         return self._with(plan.calls(self._node, step, name, fn, options, **facts))
 
-    def _step(self, name: str, function: Any, options: Any = None, names: Names = None, **facts: bool) -> "Dataset":
+    def _step(self, name: str, function: Any, options: Any = None, names: Names = None, **facts: Any) -> "Dataset":
         """Add a step of ours. `options` are those of its tasks; for `names` see Apply, for `facts` chain.Step."""
         step = chain.Step(name, function, **facts)
         return self._with(Apply(self._node, step, resources_for(len, dict(options or {})), names))

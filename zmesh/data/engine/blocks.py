@@ -187,7 +187,7 @@ def _coerced(values: list[Any], kind: Any) -> str | None:
         return "bool and float" if {bool, np.bool_} & set(map(type, values)) else None
     if pa.types.is_binary(kind):
         return "bytes and str" if {str, np.str_} & set(map(type, values)) else None
-    if pa.types.is_temporal(kind) and {int, float} & set(map(type, values)):
+    if (pa.types.is_timestamp(kind) or pa.types.is_date(kind)) and {int, float} & set(map(type, values)):
         return "times and numbers"
     if pa.types.is_timestamp(kind):
         is_naive = {one.tzinfo is None for one in values if isinstance(one, datetime.datetime) and one == one}
