@@ -197,6 +197,15 @@ def test_short_tasks_travel_in_batches_and_long_ones_after_them_do_not():
     assert sim.finish(stream(sim, driver, spec, 32, 1.0), 40.0) < 1.1
 
 
+def test_short_calls_one_by_one_are_not_held_back_beside_a_long_task():
+    sim = LargeMesh(0, 1, cpus=4, loss=0.0)
+    driver, _ = sim.start(0, 1, 100.0)
+    spec = sim.spec(driver)
+    sim.finish(stream(sim, driver, spec, 320, 0.00001), 1.0)
+    for _ in range(20):
+        assert sim.finish(stream(sim, driver, spec, 1, 0.00001), 1.0) < 0.001
+
+
 if __name__ == "__main__":
     size = int(sys.argv[1])
     for one in SCENARIOS:

@@ -482,6 +482,7 @@ class TaskQueue:
         "gathering",
         "idle",
         "key",
+        "last_batch",
         "levels",
         "most",
         "most_of",
@@ -513,6 +514,7 @@ class TaskQueue:
         self.most_of: Any = None  # the totals of the members from which that was worked out
         self.streak = 0  # results since it was last empty with all thieves idle, or since tasks were given back
         self.gathering = False  # a timer is about to send what is queued
+        self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
         self.told = 0  # workers of the last Demand
         self.told_depth = 0
         self.told_priority = 0

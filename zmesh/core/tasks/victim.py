@@ -42,7 +42,8 @@ LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never r
 LOOK_AHEAD_MAX = 16  # tasks looked at for one with its arguments on the thief's host
 DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
 WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
-BATCH_MIN_S = 0.002  # of work: less is not worth a message of its own
+BATCH_MIN_S = 0.005  # of work: less is not worth a message of its own
+HOLD_S = 0.005  # the longest that a smaller batch waits while a worker is idle
 STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
 ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
 ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
@@ -116,8 +117,16 @@ class Victim:
             return False
         if not queue.gathering:
             queue.gathering = True
-            self._timers.set(now, lambda then: self._send_gathered(queue, then))
+            self._timers.set(now, lambda then: self._hold(queue, then))
         return True
+
+    def _hold(self, queue: TaskQueue, now: float) -> None:
+        """Keep gathered tasks while the last batch runs, as in Nagle's algorithm: its worker will take them."""
+        thief = queue.thieves.get(queue.last_batch)
+        if thief is not None and len(thief.leased) > 1:
+            self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
+        else:
+            self._send_gathered(queue, now)
 
     def _send_gathered(self, queue: TaskQueue, now: float) -> None:
         queue.gathering = False
@@ -288,6 +297,8 @@ class Victim:
         thief.load_s = load_s
         if tasks:
             thief.idlers.pop(thief.peer, None)
+            if len(tasks) > 1:
+                queue.last_batch = thief.peer
             if was_idle and thief.far:
                 thief.sent_s = now
             self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
