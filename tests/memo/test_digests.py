@@ -10,6 +10,7 @@ import pytest
 pytest.importorskip("joblib")
 
 from zmesh.memo.digests import digest
+from zmesh.memo.keys import keys_of
 
 pytestmark = pytest.mark.slow  # CI installs the extras for slow tests
 
@@ -67,3 +68,15 @@ def test_values_that_differ_have_other_digests() -> None:
     )
     for one, other in pairs:
         assert digest(one, str) != digest(other, str)
+
+
+@pytest.mark.parametrize("source", ["random import random", "random import gauss", "numpy.random import rand"])
+def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: str) -> None:
+    space: dict[str, Any] = {"__name__": "__main__"}
+    exec(f"from {source} as draw\ndef f(): return draw()", space)
+    for value in (space["f"], [space["draw"]]):
+        current, former = keys_of({"function": digest(value, str)})
+        space["draw"].__self__.seed()
+        later = keys_of({"function": digest(value, str)})
+        assert later[0] == current
+        assert later[1] != former

@@ -13,10 +13,10 @@ import uuid
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from zmesh._digest import blake2b
 from zmesh.core.records import Task
 from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
 from zmesh.memo.folder import Folder
+from zmesh.memo.keys import keys_of
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime.values import serialization
 from zmesh.runtime.values.edits import Excerpt
@@ -182,9 +182,8 @@ class Memo:
         return {f"={name}": value for name, value in bound.arguments.items()}
 
     def _file(self, digests: dict[str, str]) -> str:
-        text = "\n".join(sorted(f"{name} {digest}" for name, digest in digests.items()))
-        name = blake2b(text.encode(), digest_size=16).hexdigest()
-        return f"{self._place}/{name[:2]}/{name[2:]}"
+        current, former = (f"{self._place}/{key}" for key in keys_of(digests))
+        return former if former != current and self._folder.has(former) else current
 
     def _read(self, file: str) -> tuple[Any] | None:
         try:

@@ -14,14 +14,17 @@ import sysconfig
 import types
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from joblib.hashing import NumpyHasher
 
 from zmesh.exceptions import LocalProtocolError, MeshError
+from zmesh.memo.keys import join_digests, split_digests
 from zmesh.object_ref import ObjectRef
 from zmesh.runtime.values import serialization
 from zmesh.runtime.values.edits import Excerpt
+from zmesh.runtime.values.reducers import is_global_generator
 
 _PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))
 _PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
@@ -29,11 +32,23 @@ _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
-_roots: dict[int, tuple[Any, Excerpt, str]] = {}  # {id(): (function or class, what notices its changes, digest)}
+# {(id(), by_state): (function or class, what notices its changes, digest, whether it uses a global generator)}
+_roots: dict[tuple[int, bool], tuple[Any, Excerpt, str, bool]] = {}
+
+
+@dataclass(slots=True)
+class _Pass:
+    """One pass over a value. With `by_state`, global random generators count by their state, else by their class."""
+
+    of_ref: Callable[[ObjectRef[Any]], str]
+    by_state: bool
+    has_generator: bool = False
 
 
 def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     """Return 32 hexadecimal digits for a value. Any thread; runs user code.
+
+    A value that uses a global random generator has two digests: see keys.py.
 
     Args:
         of_ref: returns a text for a ref inside the value.
@@ -41,18 +56,25 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     Raises:
         Exception: the value cannot be pickled; or what `of_ref` raises.
     """
-    return _digest(value, of_ref, [])
+    first = _Pass(of_ref, by_state=False)
+    found = _digest(value, first, [])
+    if not first.has_generator:
+        return found
+    try:
+        return join_digests(found, _digest(value, _Pass(of_ref, by_state=True), []))
+    except TypeError:  # its state cannot be pickled, so no result was ever kept under it
+        return found
 
 
-def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str], met: list[Any]) -> str:
-    found: str = _Hasher(of_ref, met).hash(value)
+def _digest(value: Any, this_pass: _Pass, met: list[Any]) -> str:
+    found: str = _Hasher(this_pass, met).hash(value)
     return found
 
 
 class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
-    def __init__(self, of_ref: Callable[[ObjectRef[Any]], str], met: list[Any]) -> None:
+    def __init__(self, this_pass: _Pass, met: list[Any]) -> None:
         super().__init__()
-        self._of_ref = of_ref
+        self._pass = this_pass
         self._met = met  # functions and classes met so far: they may refer to themselves
 
     def save(self, value: Any) -> None:
@@ -62,7 +84,12 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _stand_in(self, value: Any) -> Any:
         """Return what stands for a value: the value itself for most."""
         if isinstance(value, ObjectRef):
-            return "ref", self._of_ref(value)
+            current, former = split_digests(self._pass.of_ref(value))
+            self._pass.has_generator |= current != former
+            return "ref", former if self._pass.by_state else current
+        if not self._pass.by_state and is_global_generator(value):
+            self._pass.has_generator = True
+            return "global generator", type(value).__module__
         if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
             return "module", value.__name__
         if isinstance(value, functools._lru_cache_wrapper) or type(value).__module__ in _WRAPPERS:
@@ -91,17 +118,21 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_root(self, thing: Any) -> str:
         """Return the digest of a function or class. If a module holds it, that is made again only after a change."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
-        known = _roots.get(id(thing))
+        key = id(thing), self._pass.by_state
+        known = _roots.get(key)
         if held and known is not None and not known[1].outdated():
+            self._pass.has_generator |= known[3]
             return known[2]
-        excerpt, inner = Excerpt(), _Hasher(self._of_ref, [thing])
+        own = _Pass(self._pass.of_ref, self._pass.by_state)
+        excerpt, inner = Excerpt(), _Hasher(own, [thing])
         if held:
             serialization.dumps_function(thing, excerpt=excerpt)
         found: str = inner.hash(inner._code_of(thing))
+        self._pass.has_generator |= own.has_generator
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[id(thing)] = thing, excerpt, found
+            _roots[key] = thing, excerpt, found, own.has_generator
         return found
 
     def _code_of(self, thing: Any) -> Any:
@@ -133,7 +164,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             elif isinstance(value, functools.cached_property):
                 value = value.func
             try:
-                found.append((name, _digest(value, self._of_ref, self._met)))
+                found.append((name, _digest(value, self._pass, self._met)))
             except Exception as error:
                 if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
                     raise  # of a ref whose value is needed
@@ -142,7 +173,7 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def _part(self, value: Any) -> str:
         """Return the digest of a part that has no place among the others, so it must not depend on these."""
-        return _digest(value, self._of_ref, list(self._met))
+        return _digest(value, self._pass, list(self._met))
 
 
 def _is_own(module: str) -> bool:
