@@ -305,7 +305,7 @@ def down(name: str, hosts: str | None, everything: bool, now: bool, within: floa
         return
 
     def tell(text: str) -> None:
-        click.echo(f"zmesh: {text}. Ctrl-C and `zmesh down --now` end it at once", err=True)
+        click.echo(f"zmesh: {text}", err=True)
 
     how: dict[str, Any] = {"now": now, "within_s": within, "tell": tell}
     stopped = lifecycle.stop_all(**how) if everything else [lifecycle.stop(name, **how)]

@@ -616,6 +616,17 @@ def test_whoever_stops_a_node_hears_what_it_waits_for(home: pathlib.Path, monkey
     processes.reap(node.pid)
 
 
+def test_a_node_that_gives_no_reason_is_reported_only_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[str] = []
+    monkeypatch.setattr(processes, "monotonic", lambda: 0.0)
+    look = processes._teller(None, told.append)
+    look()
+    assert told == []
+    monkeypatch.setattr(processes, "monotonic", lambda: processes.SILENT_S)
+    look()
+    assert told == ["it has not said why"]
+
+
 def test_stop_does_not_touch_a_process_that_is_no_node(home: pathlib.Path) -> None:
     """The node of the record died long ago, and its pid was given to somebody else."""
     stranger = subprocess.Popen(["sleep", "60"])

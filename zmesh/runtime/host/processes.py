@@ -22,6 +22,7 @@ COMMAND_BYTES_MAX = 1024
 CLOCK_SET_S = 0.01
 NOW_TIMEOUT_S = 5.0
 ASK_AGAIN_S = 0.2
+SILENT_S = 10.0  # a node that gives no reason is just saying goodbye, unless it takes longer than this
 LOOK_AGAIN_S = 1.5  # a node that other hosts do not need has ended within this time
 # Settings and variables with paths. They are made absolute, as the node runs in another directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
@@ -359,7 +360,7 @@ def stop_node(
         if found is None or (found["pid"], found["node"]) != (record["pid"], record["node"]):
             return {}
         timeout_s = min(timeout_s, NOW_TIMEOUT_S) if now else timeout_s
-        obeyed = _ask_to_end(pidfd, timeout_s, now, lambda: tell(rundir.still_does(leave_report)))
+        obeyed = _ask_to_end(pidfd, timeout_s, now, _teller(leave_report, tell))
         if not obeyed:
             kill(pidfd)
             wait_exit(pidfd, timeout_s)
@@ -370,6 +371,21 @@ def stop_node(
         os.close(pidfd)
         if leave_report is not None:
             os.close(leave_report)
+
+
+def _teller(leave_report: int | None, tell: Callable[[str], None]) -> Callable[[], None]:
+    """Return a function that tells what a node waits for. That it gives no reason is told only after SILENT_S."""
+    no_reason, explained_s = rundir.still_does(None), monotonic()
+
+    def look() -> None:
+        nonlocal explained_s
+        doing = rundir.still_does(leave_report)
+        if doing != no_reason:
+            explained_s = monotonic()
+        if doing != no_reason or monotonic() - explained_s >= SILENT_S:
+            tell(doing)
+
+    return look
 
 
 def _ask_to_end(pidfd: int, timeout_s: float, now: bool, look: Callable[[], None]) -> bool:
