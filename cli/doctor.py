@@ -13,6 +13,7 @@ from zmesh import lifecycle, pools
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 
+from .report import describe_pythons
 from .watch.options import JSON, NODE
 
 TIMEOUT_S = 3.0  # for the reply of each member
@@ -77,6 +78,9 @@ def _check_mesh(node: str) -> list[Check]:
     if len(versions) > 1:
         found = f"this command and the members have zmesh {', '.join(versions)}"
         checks.append(_check("versions", "warning", found, "install one version everywhere, and restart the nodes"))
+    if pythons := describe_pythons(members):
+        found = f"members with different minor versions share no tasks, actors or jobs: {pythons}"
+        checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
     advice = "`zmesh pool list` shows its hosts and the output of failed commands"
     return checks + [_check("pool", "warning", f"{pool['name']}: {pool['why']}", advice) for pool in failing]
 

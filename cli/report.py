@@ -16,6 +16,8 @@ def describe(name: str, told: dict[str, Any]) -> str:
     versions = sorted({one["version"] for one in members if one["state"] != "dead"})
     if set(versions) - {__version__}:
         lines.append(f"  {'zmesh':10} {', '.join(versions)} (this command: {__version__})")
+    if pythons := describe_pythons(members):
+        lines.append(f"  {'Python':10} {pythons}: different minor versions share no work")
     for resource, amount in sorted(total.items()):
         used = amount - available.get(resource, 0)
         if resource == "memory":
@@ -56,6 +58,19 @@ def describe(name: str, told: dict[str, Any]) -> str:
         lines.append(f"  {'members':10} {len(members) - dead}{f', and {dead} dead' if dead else ''}")
         lines += _table([_member(member) for member in members])
     return "\n".join(lines)
+
+
+def describe_pythons(members: list[dict[str, Any]]) -> str:
+    """Return which living members have which minor version of Python; "" if all have the same."""
+    addresses: dict[str, list[str]] = {}
+    for member in members:
+        if member["state"] not in ("dead", "left") and member.get("python"):
+            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(member["address"])
+    told = [
+        f"{minor} at {', '.join(some[:3])}{f' and {len(some) - 3} more' if some[3:] else ''}"
+        for minor, some in sorted(addresses.items())
+    ]
+    return "; ".join(told) if told[1:] else ""
 
 
 def _that_matter(members: list[dict[str, Any]]) -> list[dict[str, Any]]:

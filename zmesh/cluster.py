@@ -4,6 +4,7 @@ from typing import Any
 
 from zmesh import api
 from zmesh._tracebacks import shortened
+from zmesh.runtime.host.machine import python_minor
 
 
 @shortened
@@ -52,6 +53,17 @@ def nodes() -> list[dict[str, Any]]:
         }
         for member in _members()
     ]
+
+
+def compatible_node_ids() -> list[str]:
+    """Return the IDs of the living nodes that can run tasks and actors of this process, its own node first."""
+    return [member["node"] for member in _members() if _lives(member) and not other_python(member)]
+
+
+def other_python(member: dict[str, Any]) -> str:
+    """Return the minor Python version of a member, e.g. "3.12", if it is not that of this process; else ""."""
+    minor = ".".join(member.get("python", "").split(".")[:2])
+    return "" if minor == python_minor() else minor
 
 
 def host_of(address: str) -> str:

@@ -14,6 +14,8 @@ from zmesh.exceptions import AlreadyRunningError, ConfigError, GetTimeoutError, 
 from zmesh.options import init as init_settings
 
 STOP_TIMEOUT_S = 65.0  # 30 s for tasks of other hosts, 30 s to copy objects to other hosts, and some time to end
+JOBS_FOLDER = ".jobs"  # beside the directories of the nodes, with a folder for each; no node can have this name
+STOPPED_FILE = "stopped"  # in such a folder: the IDs of the nodes that `stop` has ended
 
 
 @dataclass(slots=True, frozen=True)
@@ -145,6 +147,7 @@ def stop(
         raise NotRunningError(rundir.absence(name))
     if within_s is not None:
         rundir.limit_leaving(record["path"], within_s)
+    _note_stop(record)
     last = ""
 
     def pass_on(doing: str) -> None:
@@ -155,6 +158,14 @@ def stop(
 
     timeout_s = within_s or record.get("settings", {}).get("leave_within") or STOP_TIMEOUT_S
     return StoppedNode(name, **processes.stop_node(record, timeout_s, now=now, tell=pass_on))
+
+
+def _note_stop(record: dict[str, Any]) -> None:
+    """Note that a node is stopped on purpose, so that its jobs use up no restart when the next node finds them."""
+    top, name = os.path.split(record["path"])
+    path = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
+    with contextlib.suppress(OSError), open(path, "ab") as file:  # without jobs there is no folder
+        file.write(f"{record['node']}\n".encode())
 
 
 def stop_all(**how: Any) -> list[StoppedNode]:

@@ -123,3 +123,16 @@ def test_a_user_without_a_home_directory_is_told_what_to_set(tmp_path, monkeypat
     for home, refused in (("/", "/.config"), ("/nonexistent", "/nonexistent")):
         monkeypatch.setenv("HOME", home)
         assert "set HOME or XDG_CONFIG_HOME" in start._trouble(OSError(errno.EACCES, "Permission denied", refused))
+
+
+def test_members_with_another_minor_version_of_python_are_a_warning(monkeypatch):
+    common = {"name": "", "state": "alive", "link": "connected", "version": doctor.__version__}
+    members = [common | {"node": node, "address": f"{node}:1", "python": "3.11.2"} for node in "ab"]
+    monkeypatch.setattr(lifecycle, "ask_all", lambda *_: [(one, {"members": members}) for one in members])
+    monkeypatch.setattr(doctor.pools, "list_pools", lambda node: [])
+    members[1]["python"] = "3.11.9"
+    assert {check["status"] for check in doctor._check_mesh("default")} == {"ok"}
+    members[1]["python"] = "3.13.0"
+    warning = doctor._check_mesh("default")[-1]
+    assert warning["status"] == "warning"
+    assert warning["found"].endswith("3.11 at a:1; 3.13 at b:1")

@@ -57,7 +57,8 @@ def test_a_job_outlives_its_submitter_and_the_hosts_that_ran_and_led_it(nodes: N
     assert until(lambda: [row_of(job, asked).get(key) for key in ("state", "attempt")] == ["RUNNING", 2])
     (tmp_path / "end").touch()
     assert told("job", "wait", job, "--node", asked, code=7) == ""
-    assert told("job", "logs", job, "--node", started[1].name) == "begun\n"
+    logs = told("job", "logs", job, "--node", started[1].name)
+    assert logs.endswith("[zmesh: its host died, so the job is started again]\nbegun\n")
     assert until(lambda: [one["busy"] for one in members(asked) if one["state"] == "alive"] == [0, 0]), "they may go"
     told("job", "delete", job, "--node", asked)
     assert json.loads(told("job", "list", "--json", "--node", asked)) == []
@@ -67,7 +68,7 @@ def test_a_job_is_told_that_its_host_leaves_and_goes_on_elsewhere(nodes: Nodes, 
     started = {node.name: node for node in (nodes.start(), nodes.start())}
     nodes.await_members(started["n0"], 2)
     log = tmp_path / "log"
-    command = f"trap 'sleep 0.5; echo saved >> {log}; exit 1' TERM; echo $ZMESH_NODE >> {log}; sleep 600 & wait"
+    command = f"trap 'sleep 0.5; echo saved | tee -a {log}; exit 1' TERM; echo $ZMESH_NODE >> {log}; sleep 600 & wait"
     job = told("job", "submit", "--node", "n0", "--restarts", "1", "--", command).split()[-1]
     assert until(lambda: log.exists() and row_of(job, "n0").get("state") == "RUNNING")
     first = log.read_text().split()[0]
@@ -76,6 +77,13 @@ def test_a_job_is_told_that_its_host_leaves_and_goes_on_elsewhere(nodes: Nodes, 
     assert until(lambda: log.read_text().split() == [first, "saved", second])
     assert until(lambda: row_of(job, second).get("state") == "RUNNING")
     assert "started again 1 time(s)" in told("job", "list", "--node", second)
+    moved = "[zmesh: its host left, so the job is started again]\n"
+    assert told("job", "logs", job, "--node", second) == f"saved\n{moved}"
+    for stops in (1, 2):  # now it is the only host
+        lifecycle.stop(second)
+        lifecycle.start(second, {"num_cpus": 1, "store_bytes": 1 << 28})
+        assert until(lambda: [row_of(job, second).get(key) for key in ("state", "attempt")] == ["RUNNING", stops + 1])  # noqa: B023  # called at once
+    assert told("job", "logs", job, "--node", second).count(moved) == 3
 
 
 def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_path: pathlib.Path) -> None:  # noqa: F811

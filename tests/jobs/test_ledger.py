@@ -213,3 +213,58 @@ def test_records_merge_to_the_same_in_any_order(seed: int) -> None:
             result = merged(result, record)
         results.append(result)
     assert all(result == results[0] for result in results)
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("hands_over", [True, False])
+def test_a_rolling_upgrade_uses_up_no_restart(seed: int, hands_over: bool) -> None:
+    mesh = Mesh(seed)
+    mesh.seconds = 1e6
+    mesh.submit("job", restarts=1)
+    for number in range(4):
+        mesh.run_until("job", RUNNING)
+        (runner,) = [host for host, runs in mesh.runs.items() if runs]
+        if hands_over:  # it still looks alive and idle to the others
+            mesh.ledgers[runner].leaves([runner])
+            mesh.runs[runner].clear()
+            for _ in range(mesh.rng.randrange(10)):
+                mesh.step()
+        mesh.kill(runner)
+        mesh.forget(f"new{number}")
+        for ledger in mesh.ledgers.values():
+            ledger.leaves([runner])
+        for _ in range(40):
+            mesh.step()
+    mesh.run_until("job", RUNNING)
+    record = mesh.ledgers[ranked("job", mesh.ledgers)[0]].records["job"]
+    assert (record.attempt, record.moved) == (4, 4)
+
+
+def alone(record: Record, *other_pythons: str) -> Record:
+    """Return what host b makes of a record, after host a has left."""
+    ledger = Ledger("b")
+    ledger.take([record])
+    ledger.leaves(["a"])
+    ledger.look({"b": Member({"CPU": 1.0}, {"CPU": 1.0})}, [], 9.0, other_pythons)
+    return ledger.records["job"]
+
+
+def test_without_restarts_only_a_job_that_has_not_begun_moves() -> None:
+    chosen = Record(Order("job", "", "true"), node="a")
+    assert alone(chosen).state == PENDING
+    failed = alone(chosen.changed(started_s=1.0))
+    assert (failed.state, failed.why) == (FAILED, "its host left")
+
+
+def test_a_job_is_left_to_the_hosts_with_its_python_while_there_are_any() -> None:
+    record = Record(Order("job", "", "true", restarts=1, python="3.11"), node="a", started_s=1.0)
+    assert alone(record, "3.11") == record
+    assert alone(record, "3.12").attempt == 1
+
+
+def test_the_end_of_the_output_of_earlier_attempts_is_kept() -> None:
+    record = Record(Order("job", "", "true", restarts=1))
+    for letter in (b"x", b"y", b"z"):
+        record = alone(record.changed(node="a", started_s=1.0, output=letter * 40_000, written=40_000))
+    assert (record.output, record.written) == (b"", 0)
+    assert [one.output for one in record.earlier] == [b"", b"y" * 25_536, b"z" * 40_000]

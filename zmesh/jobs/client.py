@@ -3,6 +3,7 @@
 import logging
 import os
 import secrets
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -12,7 +13,7 @@ from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 from zmesh.jobs.keeper import find_keeper, keeper_on
 from zmesh.jobs.record import COPIES, PENDING, Order, Record, merged, ranked
 from zmesh.jobs.shelf import Shelf
-from zmesh.jobs.streams import STDOUT
+from zmesh.jobs.streams import STDERR, STDOUT
 from zmesh.options import environments as envs
 from zmesh.options.limits import check_whole, is_amount, is_text
 
@@ -82,6 +83,7 @@ class Jobs:
         order = Order(
             job_id, name, command, restarts, num_cpus, os.getcwd(), package, dict(os.environ) | dict(environment), own,
             dict(metadata), time.time(), {key: amount for key, amount in resources.items() if amount},
+            f"{sys.version_info.major}.{sys.version_info.minor}",
         )  # fmt: skip
         living = self._living()
         error: MeshError | None = None
@@ -129,7 +131,10 @@ class Jobs:
     def output(
         self, job_id: str, *, follow: bool = False, tell: Callable[[str], None] = lambda why: None
     ) -> Iterator[bytes]:
-        """Yield what a job has written; with `follow` until its end. Of a dead host the last 64 KiB are left.
+        """Yield what a job has written; with `follow` until its end.
+
+        Of a host that is gone, and of earlier attempts, the last 64 KiB are left. A line in brackets marks each gap and
+        each new attempt.
 
         Args:
             tell: called with the reason if the job waits for long, and with each other one.
@@ -145,7 +150,7 @@ class Jobs:
         return self._parts(job_id, self._read_streams, True, tell)
 
     def _parts(
-        self, job_id: str, read: Callable[[Record, int], list[tuple[int, bytes]]], follow: bool,
+        self, job_id: str, read: Callable[[Record, int], list[tuple[int, bytes]] | None], follow: bool,
         tell: Callable[[str], None],
     ) -> Iterator[tuple[int, bytes]]:  # fmt: skip
         attempt, place, told = -1, 0, ""
@@ -155,8 +160,19 @@ class Jobs:
                 told = record.why
                 tell(told)
             if record.attempt != attempt:
+                for one in record.earlier:
+                    if one.number >= attempt:
+                        yield STDERR, _rest(one.output, one.written, place if one.number == attempt else 0)
+                        line_end = "\n" if one.output[-1:] not in (b"", b"\n") else ""
+                        yield STDERR, f"{line_end}[zmesh: {one.why}, so the job is started again]\n".encode()
                 attempt, place = record.attempt, 0
-            while record.state != PENDING and (parts := read(record, place)):
+            while record.state != PENDING:
+                parts = read(record, place)
+                if parts is None and record.written > place:
+                    yield STDOUT, _rest(record.output, record.written, place)
+                    place = record.written
+                if not parts:
+                    break
                 place += sum(len(data) for _, data in parts)
                 yield from parts
             if record.over or not follow:
@@ -172,12 +188,11 @@ class Jobs:
                 return record
             time.sleep(LOOK_S)
 
-    def _read(self, record: Record, place: int) -> list[tuple[int, bytes]]:
-        """Return some of the output from a byte on, all as stdout."""
+    def _read(self, record: Record, place: int) -> list[tuple[int, bytes]] | None:
+        """Return some of the output from a byte on, all as stdout; None if its host does not have it any more."""
         found = self._ask_for_log(record, "read", place)
         if not isinstance(found, bytes):
-            first = record.written - len(record.output)
-            found = record.output[max(0, place - first) :]
+            return None
         return [(STDOUT, found)] if found else []
 
     def _read_streams(self, record: Record, place: int) -> list[tuple[int, bytes]]:
@@ -212,7 +227,13 @@ class Jobs:
 
     @staticmethod
     def _living() -> list[str]:
-        return [node["NodeID"] for node in cluster.nodes() if node["Alive"]]
+        return cluster.compatible_node_ids()
+
+
+def _rest(tail: bytes, written: int, place: int) -> bytes:
+    """Return what follows `place` in an output of `written` bytes, of which only the tail is left."""
+    lost = written - len(tail) - place
+    return f"[zmesh: {lost:,} bytes of output are lost]\n".encode() + tail if lost > 0 else tail[-lost:]
 
 
 def new_id() -> str:

@@ -22,7 +22,7 @@ from zmesh.exceptions import ActorNotFoundError, MeshError
 from zmesh.jobs import streams
 from zmesh.jobs.ledger import Answer, Ledger, Member, Run
 from zmesh.jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, told
-from zmesh.jobs.runner import NoStore, Runner
+from zmesh.jobs.runner import TERM_S, NoStore, Runner
 from zmesh.jobs.shelf import Shelf
 from zmesh.observer import Observer, tell
 from zmesh.remote_function import remote
@@ -35,6 +35,7 @@ BUSY_S = 0.1  # the same while an answer is awaited
 SOON_S = 0.005  # the same at first, after news
 ASK_S = 5.0  # so often a keeper asks those that it knows whether they live: one that was killed leaves a job unfinished
 WAITS_S = 5.0  # a start that takes longer waits for CPUs
+HAND_OVER_S = 2.0  # a host that leaves waits so long for the others to confirm its last records
 READ_BYTES_MAX = 1 << 20
 
 NEW_S = 60.0  # a folder for logs that is younger may not be locked yet
@@ -67,6 +68,10 @@ class Keeper:
         self._ledger = Ledger(self._me)
         self._shelf = Shelf(api.auto_init().information["run_dir"])
         self._ledger.take(self._shelf.load())
+        self._ledger.leaves(self._shelf.stopped() - {self._me})
+        self._other_pythons: set[str] = set()  # minor versions of the members that cannot run a keeper of this one
+        self._has_news_for_others = False
+        self._has_handed_over = False
         self._changed = threading.Condition()
         self._news = False
         self._here: dict[Run, _Here] = {}
@@ -122,6 +127,19 @@ class Keeper:
         data = self.read(run, start)
         return None if data is None else streams.split(self._log(run), start, data)
 
+    def __zmesh_save__(self) -> None:
+        """If this host leaves, wait until its runs have ended and the others know. The node waits for that."""
+        if self._has_handed_over or get_runtime_context().leaving_in() is None:
+            return
+        self._has_handed_over = True
+        with self._changed:
+            self._wake()
+            self._changed.wait_for(lambda: not self._here, timeout=TERM_S + HAND_OVER_S)
+            self._changed.wait_for(lambda: not self._has_news_for_others, timeout=HAND_OVER_S)
+
+    def __zmesh_restore__(self, state: None) -> None:
+        """Do nothing: the records are on the shelf."""
+
     def _log(self, run: Run) -> str:
         return os.path.join(self._logs, f"{run[0]}.{run[1]}")
 
@@ -142,7 +160,9 @@ class Keeper:
                 _log.exception("the jobs of this host are looked at again in a moment")
             with self._changed:
                 awaited = (
-                    self._making or self._telling or any(one.ended is None or one.asked for one in self._here.values())
+                    self._making
+                    or self._telling
+                    or any(one.ended is None or one.asked or self._has_handed_over for one in self._here.values())
                 )
                 pause_s = min(2 * pause_s, BUSY_S if awaited else LOOK_S)
                 if self._changed.wait_for(lambda: self._news, timeout=pause_s):
@@ -150,15 +170,22 @@ class Keeper:
                 self._news = False
 
     def _members(self) -> dict[str, Member]:
-        """Return the living hosts on which jobs may run."""
+        """Return the living hosts on which jobs may run. Note those that leave, and those with another Python."""
         told = api.auto_init().status()
         alone = {"node": told["node"], "state": "alive", "name": "", **told["resources"]}
+        known = [one for one in told.get("members") or [alone] if one["total"]]
+        living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
+        with self._changed:
+            self._ledger.leaves(one["node"] for one in known if one["state"] in ("leaving", "left"))
+            if get_runtime_context().leaving_in() is not None:
+                self._ledger.leaves([self._me])
+            self._other_pythons = {cluster.other_python(one) for one in living} - {""}
         members = {
             one["node"]: Member(
                 {"CPU": 0.0, **one["available"]} if one["state"] != "leaving" else {"CPU": -1.0}, one["total"]
             )
-            for one in told.get("members") or [alone]
-            if one["total"] and one["state"] in ("alive", "suspect", "leaving")
+            for one in living
+            if not cluster.other_python(one)
         }
         return {self._me: Member({"CPU": -1.0}, {})} | members
 
@@ -168,7 +195,8 @@ class Keeper:
         with self._changed:
             now = time.time()
             self._hear(now)
-            todo = self._ledger.look(members, self._here, now)
+            todo = self._ledger.look(members, self._here, now, self._other_pythons)
+            self._has_news_for_others = bool(todo.tell)
             self._shelf.save(self._ledger.records)  # before anything starts
             for record in todo.start:
                 self._start(record)
@@ -235,6 +263,9 @@ class Keeper:
     def _follow(self, run: Run, one: _Here, now: float) -> None:
         if one.ended is None:
             begun = _value(one.begun, lambda error: error)
+            if not isinstance(begun, int) and get_runtime_context().leaving_in() is not None:
+                actor.kill(self._here.pop(run).runner)  # the ledger gives the job to another host
+                return
             if begun is _NOTHING:
                 if now > one.since_s + WAITS_S:
                     self._ledger.waits(run, "it was given to a host whose CPUs are in use, and waits there")
@@ -254,7 +285,7 @@ class Keeper:
                 file.seek(max(0, size - OUTPUT_BYTES_MAX))
                 self._ledger.wrote(run, file.read(OUTPUT_BYTES_MAX), size)
         if code is not _NOTHING:
-            if code and get_runtime_context().leaving_in() is not None:
+            if code != 0 and get_runtime_context().leaving_in() is not None:
                 self._ledger.left(run, code, now)
             elif code is not None:  # else its process was killed, as the ledger sees
                 self._ledger.ended(run, code, now)
@@ -361,6 +392,7 @@ def _make(node: str) -> Any:
         "get_if_exists": True,
         "num_cpus": 0,
         "max_concurrency": 16,
+        "checkpoint": NoStore(),
         "max_restarts": -1,
         "max_task_retries": -1,  # what is told or asked twice makes no difference
     }

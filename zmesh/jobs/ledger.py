@@ -6,7 +6,7 @@ host that was chosen runs it once all holders agree, so no two run the same atte
 tells others its records, and `merged` makes the same of them everywhere: messages may be lost, late or doubled.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from zmesh.jobs.record import (
@@ -77,6 +77,7 @@ class Ledger:
         self.records: dict[str, Record] = {}  # {job: record}
         self._seen: dict[str, dict[str, tuple[object, ...]]] = {}  # {job: {other node: what it is known to have}}
         self._begins: dict[Run, bool] = {}  # {run that this process starts once all holders know that it does: True}
+        self._leavers: set[str] = set()  # nodes that leave or have left in good order
 
     # What others say.
 
@@ -102,6 +103,10 @@ class Ledger:
         if answer.unknown:  # another process has taken the place of the one that knew them
             self.unreachable(node)
         self.take(answer.newer, node)
+
+    def leaves(self, nodes: Iterable[str]) -> None:
+        """These hosts leave or have left in good order: they start nothing, and their end costs a job no restart."""
+        self._leavers.update(nodes)
 
     def copies(self, job_id: str) -> int:
         """Return how many hosts are known to have the record of a job."""
@@ -155,7 +160,7 @@ class Ledger:
             state = FAILED if exit_code else SUCCEEDED
             self._note(run, state=state, over="ended", exit_code=exit_code, ended_s=now, why=why)
 
-    def left(self, run: Run, exit_code: int, now: float) -> None:
+    def left(self, run: Run, exit_code: int | None, now: float) -> None:
         """It was ended, as this host leaves."""
         record = self.records.get(run[0])
         if record is not None and record.stop:
@@ -174,24 +179,31 @@ class Ledger:
 
     # What follows.
 
-    def look(self, members: Mapping[str, Member], runs: Iterable[Run], now: float) -> Todo:
+    def look(
+        self, members: Mapping[str, Member], runs: Iterable[Run], now: float, other_pythons: Collection[str] = ()
+    ) -> Todo:
         """Decide what is to be done now.
 
         Args:
-            members: the living hosts, this one among them.
+            members: the living hosts with the Python of this one, which is among them.
             runs: what runs here, or is being started.
+            other_pythons: the minor versions of the other living hosts. The jobs that were submitted there are left to
+                them: this host has such a record from before its Python was upgraded, and hears no news of it.
         """
         todo = Todo()
         here = list(runs)
         free = {node: dict(member.free) for node, member in members.items()}
         self._forget(now)
         for job_id in sorted(self.records, key=lambda one: self.records[one].order.submitted_s):
-            self._lead(job_id, members, free, now)
+            if self.records[job_id].order.python not in other_pythons:
+                self._lead(job_id, members, free, now)
             record = self.records[job_id]
             run = job_id, record.attempt
             if record.node == self._me and not record.over:
                 if run in here:
                     todo.stop += [run] if record.stop else []
+                elif self._me in self._leavers:
+                    self.left(run, None, now)
                 elif record.started_s and run not in self._begins:
                     self._lost(record, "the process that ran it was killed", now)
                 elif record.stop:
@@ -214,13 +226,16 @@ class Ledger:
         record = self.records[job_id]
         if record.over or _holders(job_id, members)[0] != self._me:
             return
-        if record.node and record.node not in members:
+        if record.node in self._leavers and record.node not in members:
+            self._lost(record, "its host left", now, moved=1)
+        elif record.node and record.node not in members:
             self._lost(record, "its host died", now)
         elif not record.node and record.stop:
             self.records[job_id] = record.changed(state=STOPPED, over="stopped", ended_s=now, why="it was stopped")
         elif not record.node:
             wanted = {"CPU": record.order.num_cpus, **record.order.resources}
-            fits = [node for node in ranked(job_id, members) if _fits(wanted, free[node])]
+            staying = [node for node in members if node not in self._leavers and node != record.leaver]
+            fits = [node for node in ranked(job_id, staying) if _fits(wanted, free[node])]
             if fits:
                 for name, amount in wanted.items():
                     free[fits[0]][name] -= amount
@@ -239,10 +254,11 @@ class Ledger:
         """What ran a job is gone: it runs again, if it may."""
         if record.stop:
             new = record.changed(state=STOPPED, over="stopped", ended_s=now, why="it was stopped")
-        elif record.order.restarts and record.attempt - record.moved < record.order.restarts + moved:
+        elif _may_run_again(record, moved):
             new = record.changed(
                 state=PENDING, attempt=record.attempt + 1, moved=record.moved + moved, node="", started_s=0.0,
-                why=f"{why}, so it is started again",
+                why=f"{why}, so it is started again", output=b"", written=0, earlier=record.attempts(why),
+                leaver=record.node if moved else record.leaver,
             )  # fmt: skip
         else:
             new = record.changed(state=FAILED, over="lost", ended_s=now, why=why)
@@ -267,6 +283,13 @@ class Ledger:
         for record in over[: max(late, min(len(over), len(self.records) - KEPT_MAX))]:
             del self.records[record.job_id]
             self._seen.pop(record.job_id, None)
+
+
+def _may_run_again(record: Record, moved: int) -> bool:
+    """Return whether a job gets another attempt. One that has not begun may move even without restarts."""
+    if moved:
+        return bool(record.order.restarts) or not record.started_s
+    return record.attempt - record.moved < record.order.restarts
 
 
 def _fits(wanted: Mapping[str, float], there: Mapping[str, float]) -> bool:

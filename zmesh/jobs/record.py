@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"
 COPIES = 3  # hosts that have the record of a job
@@ -28,6 +28,7 @@ class Order:
         package: the zip of a directory that travels along; None: the receiver has it.
         environment: its variables.
         home: NodeID of the host on which it was submitted, whose paths `environment` has.
+        python: the minor Python version of that host; "" if an earlier release submitted it.
     """
 
     job_id: str
@@ -42,6 +43,16 @@ class Order:
     metadata: dict[str, str] = field(default_factory=dict)
     submitted_s: float = 0.0
     resources: dict[str, float] = field(default_factory=dict)
+    python: str = ""
+
+
+class Attempt(NamedTuple):
+    """An attempt that was cut short: it wrote `written` bytes, of which `output` is the end."""
+
+    number: int
+    written: int
+    output: bytes
+    why: str
 
 
 @dataclass(slots=True, frozen=True)
@@ -56,6 +67,8 @@ class Record:
         why: one sentence on why it waits or has failed, or "".
         stop, deleted: a user wants it to end, or to be forgotten; once true, they stay true.
         output: the last of it, OUTPUT_BYTES_MAX at most; `written` bytes were written in all.
+        earlier: the attempts that ran before this one, with OUTPUT_BYTES_MAX of their output in all.
+        leaver: NodeID of the last host that gave the job up in order to leave. It must not be chosen again.
     """
 
     order: Order
@@ -73,6 +86,8 @@ class Record:
     deleted: bool = False
     output: bytes = b""
     written: int = 0
+    earlier: tuple[Attempt, ...] = ()
+    leaver: str = ""
 
     @property
     def job_id(self) -> str:
@@ -82,6 +97,17 @@ class Record:
     def changed(self, **facts: Any) -> "Record":
         """Return the next version, with these facts."""
         return replace(self, version=self.version + 1, **facts)
+
+    def attempts(self, why: str) -> tuple[Attempt, ...]:
+        """Return `earlier` for the next attempt, as this one was cut short for that reason."""
+        if not self.started_s:
+            return self.earlier
+        kept: list[Attempt] = []
+        room = OUTPUT_BYTES_MAX
+        for one in reversed((*self.earlier, Attempt(self.attempt, self.written, self.output, why))):
+            kept.append(one._replace(output=one.output[-room:] if room else b""))
+            room -= len(kept[-1].output)
+        return tuple(reversed(kept))
 
     @property
     def rank(self) -> tuple[Any, ...]:
@@ -98,6 +124,7 @@ class Record:
             self.written,
             self.ended_s,
             self.moved,
+            sum(one.written for one in self.earlier),
         )
 
 

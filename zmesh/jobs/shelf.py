@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from typing import Any
 
-from zmesh.jobs.record import Order, Record
+from zmesh.jobs.record import Attempt, Order, Record
+from zmesh.lifecycle import JOBS_FOLDER, STOPPED_FILE
 from zmesh.util.checkpoint import Store
 
-_FOLDER = ".jobs"  # no node can have this name
 _FORMAT_1 = "0.1.0.dev0"  # the folder of that format, whose files hold the objects themselves rather than dicts
 
 _log = logging.getLogger("zmesh.jobs")
@@ -28,8 +28,9 @@ class Shelf:
 
     def __init__(self, run_dir: str) -> None:
         top, name = os.path.split(run_dir)
-        self._folder = os.path.join(top, _FOLDER, name, "records")
-        self._former = os.path.join(top, _FOLDER, name, _FORMAT_1)
+        self._folder = os.path.join(top, JOBS_FOLDER, name, "records")
+        self._former = os.path.join(top, JOBS_FOLDER, name, _FORMAT_1)
+        self._stopped = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
         self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
         self._states = Store(os.path.join(self._folder, "states"), keep=1)
         self._saved: dict[str, Record] = {}
@@ -38,6 +39,14 @@ class Shelf:
     def names(self) -> list[str]:
         """Return the jobs that are there."""
         return sorted({*_listed(self._folder, "states"), *_listed(self._former, "states")})
+
+    def stopped(self) -> set[str]:
+        """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
+        try:
+            with open(self._stopped, "rb") as file:
+                return set(file.read().decode().split())
+        except OSError:
+            return set()
 
     def load(self) -> Iterable[Record]:
         """Yield the records that were saved last.
@@ -49,7 +58,9 @@ class Shelf:
         for name in self.names():
             order, record = self._orders.load(name), self._states.load(name)
             if order is not None and record is not None:
-                self._saved[name] = replace(Record(**_fields(record)), order=Order(**_fields(order)))
+                found = Record(**_fields(record))
+                earlier = tuple(Attempt(*one) for one in found.earlier)
+                self._saved[name] = replace(found, order=Order(**_fields(order)), earlier=earlier)
                 yield self._saved[name]
 
     def _move_former(self) -> None:
@@ -71,7 +82,8 @@ class Shelf:
                 if known is None or known.order != record.order:  # large, and seldom another
                     self._orders.save(name, _fields(record.order))
                 if known != record:
-                    self._states.save(name, _fields(record) | {"order": None})
+                    earlier = [tuple(one) for one in record.earlier]
+                    self._states.save(name, _fields(record) | {"order": None, "earlier": earlier})
                     self._saved[name] = record
         except OSError as error:
             if self._works:
@@ -87,4 +99,7 @@ def _listed(folder: str, kind: str) -> list[str]:
 
 
 def _fields(saved: Order | Record | dict[str, Any]) -> dict[str, Any]:
-    return saved if isinstance(saved, dict) else {field.name: getattr(saved, field.name) for field in fields(saved)}
+    """Return {field: value}. An object of format 1 lacks the fields that were added since."""
+    if isinstance(saved, dict):
+        return saved
+    return {field.name: getattr(saved, field.name) for field in fields(saved) if hasattr(saved, field.name)}

@@ -295,9 +295,8 @@ def is_draining() -> bool:
 
 
 def _members() -> tuple[list[str], bool]:
-    """Return (IDs of the living nodes, whether there can be others: a private node remains alone)."""
-    nodes = cluster.nodes()
-    return [node["NodeID"] for node in nodes if node["Alive"]], nodes[0]["NodeManagerPort"] != 0
+    """Return (IDs of the nodes that can serve, whether there can be others: a private node remains alone)."""
+    return cluster.compatible_node_ids(), cluster.nodes()[0]["NodeManagerPort"] != 0
 
 
 async def _answer(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:

@@ -158,7 +158,7 @@ class Keepers:
             return
         self._looked_at = now
         here = get_runtime_context().get_node_id()
-        others = [one["NodeID"] for one in cluster.nodes() if one["Alive"] and one["NodeID"] != here]
+        others = [node for node in cluster.compatible_node_ids() if node != here]
         self.hosts = len(others) + 1
         for name in [name for name in self._living if self._nodes[name] not in others or self._has_failed(name)]:
             del self._living[name], self._nodes[name]

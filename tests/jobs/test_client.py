@@ -1,0 +1,28 @@
+"""What the client makes of records and members, without a mesh."""
+
+import platform
+
+from zmesh import cluster
+from zmesh.jobs.client import Jobs
+from zmesh.jobs.record import FAILED, Attempt, Order, Record
+
+
+def test_logs_of_hosts_that_are_gone_mark_each_gap_and_attempt(monkeypatch):
+    earlier = (Attempt(0, 3, b"one", "its host left"),)
+    record = Record(Order("job", "", "true"), 1, state=FAILED, over="lost", output=b"end\n", written=6, earlier=earlier)
+    monkeypatch.setattr(Jobs, "find", lambda self, job_id: record)
+    monkeypatch.setattr(cluster, "compatible_node_ids", list)
+    assert b"".join(Jobs().output("job")).decode().splitlines() == [
+        "one",
+        "[zmesh: its host left, so the job is started again]",
+        "[zmesh: 2 bytes of output are lost]",
+        "end",
+    ]
+
+
+def test_members_with_another_minor_version_of_python_are_not_used(monkeypatch):
+    own = platform.python_version()
+    pythons = {"same": own, "patch": f"{own.rpartition('.')[0]}.99", "other": "3.99.0"}
+    members = [{"node": node, "state": "alive", "python": python} for node, python in pythons.items()]
+    monkeypatch.setattr(cluster, "_members", lambda: members)
+    assert cluster.compatible_node_ids() == ["same", "patch"]
