@@ -5,6 +5,7 @@ import os
 import pytest
 
 from zmesh import get_gpu_ids
+from zmesh.exceptions import ConfigError
 from zmesh.runtime.host import gpus, machine
 from zmesh.runtime.host.gpus import CUDA, HIP, ROCR
 from zmesh.wire.constraints import UNIT
@@ -94,3 +95,12 @@ def test_amd_gpus_count_if_their_device_is_there(tmp_path):
     assert found() == (0, [])
     (tmp_path / "AMD_DEVICE").touch()
     assert found() == (2, ["AMD-Instinct-MI210"])
+
+
+@pytest.mark.parametrize("variable", [CUDA, HIP, ROCR])
+def test_a_node_cannot_have_more_gpus_than_a_variable_names(variable):
+    assert machine.total_resources({"num_gpus": 8})["GPU"] == 8 * UNIT
+    os.environ[variable] = "2,5"
+    assert machine.total_resources({"num_gpus": 2})["GPU"] == 2 * UNIT
+    with pytest.raises(ConfigError, match=f"num_gpus is 3, but {variable}=2,5 names only 2"):
+        machine.total_resources({"num_gpus": 3})

@@ -109,6 +109,12 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     for name, amount in given.items():
         if not is_amount(amount):
             raise ConfigError(f"{name} must be a number from 0 to {AMOUNT_MAX:.0e}, not {amount!r}")
+    variable = gpus.variable()
+    if variable and 0 < len(gpus.visible()) < given["GPU"]:
+        raise ConfigError(
+            f"num_gpus is {given['GPU']:g}, but {variable}={os.environ[variable]} names only {len(gpus.visible())}: "
+            f"lower num_gpus, or name more GPUs in {variable}"
+        )
     return {name: round(amount * UNIT) for name, amount in given.items() if amount} | _marks(settings)
 
 
