@@ -4,6 +4,7 @@ import pytest
 
 from zmesh.core.groups import bin_packing as packing
 from zmesh.core.groups.bin_packing import plan, why_not
+from zmesh.core.scheduling.resources import Resources
 from zmesh.wire.messages import UNIT
 
 A, B, C = b"a" * 8, b"b" * 8, b"c" * 8
@@ -90,3 +91,31 @@ def test_a_thousand_bundles_are_placed_in_one_go() -> None:
 )
 def test_what_is_missing_is_named(strategy: str, bundles: list[dict[str, int]], totals: dict, text: str) -> None:
     assert text in why_not(strategy, bundles, totals)
+
+
+def tenths(*amounts):
+    return {index: {"GPU": amount * UNIT // 10} for index, amount in enumerate(amounts)}
+
+
+@pytest.mark.parametrize(
+    ("amounts", "gpus", "fits"),
+    [
+        ((6, 6, 6), 2, False),
+        ((6, 6, 10), 2, False),
+        ((7, 7, 4), 2, False),
+        ((3,) * 13, 4, False),
+        ((4, 4, 6, 6), 2, True),
+        ((4, 4, 3, 3, 3, 3, 10), 3, True),
+    ],
+)
+def test_a_fraction_must_fit_on_one_gpu_and_the_node_agrees_with_the_plan(amounts, gpus, fits):
+    total = {"GPU": gpus * UNIT}
+    found, certain = plan("PACK", tenths(*amounts), {A: total}, [])
+    assert (found is not None, certain) == (fits, True)
+    assert Resources(total).hold(b"group", tenths(*amounts)) == fits
+
+
+def test_fractions_go_to_another_node_or_to_what_is_left_of_several_gpus():
+    two = {"GPU": 2 * UNIT}
+    assert plan("PACK", tenths(6, 6, 6), {A: two, B: two}, [])[0] == {0: A, 1: A, 2: B}
+    assert plan("PACK", tenths(4, 4, 4, 4), {A: {"GPU": 16 * UNIT // 10}}, [], {A: {"GPU": 4 * UNIT}})[0]

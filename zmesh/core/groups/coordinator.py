@@ -306,11 +306,11 @@ class GroupCoordinator:
         if not lost or group.asked or group.state == REMOVED:
             return
         placed = [node for node in group.nodes if node]
-        views = self._views()
+        views, totals = self._views(), self._totals()
         found = None
         # A node that refused just now is asked again only if there is no way without it.
         for view in [{n: free for n, free in one.items() if n not in group.refused} for one in views] + views:
-            found = found or packing.plan(group.strategy, lost, view, placed)[0]
+            found = found or packing.plan(group.strategy, lost, view, placed, totals)[0]
         if found is None:
             self._judge(group, lost, placed, now)
             self._again(group, RETRY_MAX_S / 2, now)

@@ -176,7 +176,8 @@ def hosts_for(group: Group, pool: Pool, members: Sequence[Member], coming: int, 
 
     def is_enough(count: int) -> bool:
         room = there | {b"%d" % index: pool.resources for index in range(count)}
-        return plan(group.strategy, group.bundles, room, [])[0] is not None
+        totals = room | {member.node: member.total for member in members}
+        return plan(group.strategy, group.bundles, room, [], totals)[0] is not None
 
     most = min(pool.most, coming + len(group.bundles))
     least = max(coming, _hosts_at_least(group, pool, there))

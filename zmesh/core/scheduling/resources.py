@@ -16,6 +16,8 @@ from zmesh.core.scheduling.labels import amount_of, is_label_selector, label_tex
 from zmesh.wire.constraints import is_constraint
 from zmesh.wire.messages import UNIT, Shape
 
+SHARES_MAX = 12  # fractions of GPUs for which every assignment is tried
+
 
 class Gpus:
     """How much of each GPU is free, by index."""
@@ -38,6 +40,25 @@ class Gpus:
         """Give back `amount` over these GPUs, or take it if it is negative."""
         for index in gpus:
             self.free[index] += max(-UNIT, min(UNIT, amount))
+
+
+def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | None:
+    """Return a GPU for each fraction, of `count` unused GPUs; None if they do not fit. Takes exponential time."""
+    free = [UNIT] * min(count, len(fractions))
+
+    def assign(at: int) -> tuple[int, ...] | None:
+        if at == len(fractions):
+            return ()
+        for gpu, room in enumerate(free):
+            if room >= fractions[at] and free.index(room) == gpu:  # of equally full GPUs only the first
+                free[gpu] -= fractions[at]
+                rest = assign(at + 1)
+                free[gpu] = room
+                if rest is not None:
+                    return (gpu, *rest)
+        return None
+
+    return assign(0)
 
 
 @dataclass(slots=True)
@@ -231,6 +252,22 @@ class Resources:
 
     def hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
         """Set aside what these bundles need, {index: shape}: all of them, or, if one does not fit, none."""
+        if self._hold(group, shapes):
+            return True
+        shared = any(0 < shape.get("GPU", 0) < UNIT for shape in shapes.values())
+        return shared and self._hold(group, {index: shapes[index] for index in self._by_gpu(shapes)})
+
+    def _by_gpu(self, shapes: dict[int, Shape]) -> list[int]:
+        """Return the bundles in an order that leaves no GPU too fragmented: those that can share one are adjacent."""
+        amounts = {index: shape.get("GPU", 0) for index, shape in shapes.items()}
+        order = sorted(amounts, key=lambda index: -amounts[index])
+        shared = [index for index in order if 0 < amounts[index] < UNIT]
+        count = len(self._gpus.free) - sum(amount // UNIT for amount in amounts.values())
+        found = assign_gpus(tuple(amounts[index] for index in shared), count) if len(shared) <= SHARES_MAX else None
+        gpus = dict(zip(shared, found or (), strict=False))
+        return sorted(order, key=lambda index: gpus.get(index, -1))
+
+    def _hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
         made: list[Bundle] = []
         for index, shape in shapes.items():
             if (group, index) in self.bundles or not self.fits(shape):
@@ -311,9 +348,13 @@ def _more(name: str, amount: int) -> str:
     number = -(-amount // UNIT)
     if name == "memory":
         return f"ask for less, or say that it has more: zmesh.init(memory={number})"
-    option = {"CPU": "num_cpus", "GPU": "num_gpus"}.get(name)
-    if option is not None:
-        return f"start it with more: zmesh.init({option}={number}), or zmesh up --{option.replace('_', '-')} {number}"
+    if name == "CPU":
+        return f"start it with more: zmesh.init(num_cpus={number}), or zmesh up --num-cpus {number}"
+    if name == "GPU":
+        return (
+            "ask for fewer, or use a host with more. If this host has more, check CUDA_VISIBLE_DEVICES, and start the "
+            f"node with zmesh.init(num_gpus={number}), or zmesh up --num-gpus {number}"
+        )
     wanted = f'{{"{name}": {number}}}'
     return f"start it with more: zmesh.init(resources={wanted}), or zmesh up --resources '{wanted}'"
 
