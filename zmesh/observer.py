@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from zmesh.wire.messages.pools import Pool
     from zmesh.wire.series import SeriesTable
 
+BOUNDS_TAG = "__zmesh_bounds"  # a checksum that keeps histograms of one name with different boundaries apart
+
 
 def series() -> "SeriesTable":
     """Return the table in which this process counts what its user wants; see zmesh/util/metrics/."""

@@ -64,6 +64,8 @@ def text():
         sizes = Histogram("size_bytes", boundaries=[0.1, 1048576, 1048577, float("inf")], tag_keys=("le",))
         sizes.observe(1048577, {"le": "mine"})
         Gauge("size_bytes").set(3)
+        Histogram("wait_seconds", boundaries=[1, 2]).observe(3)
+        Histogram("wait_seconds", boundaries=[5, 10]).observe(0.5)
         return exposition(Watch().metrics())
 
 
@@ -73,6 +75,27 @@ def test_tags_and_bounds_of_users_are_kept(text):
     assert visits == {'visits_total{node="x",zmesh_node="z"': 1, 'visits_total{node="y",zmesh_node="z"': 5}
     buckets = {key.split('"')[-2]: value for key, value in found.items() if 'bucket{exported_le="mine"' in key}
     assert buckets == {"0.1": 0, "1048576": 0, "1048577": 1, "+Inf": 1}
+
+
+def test_histograms_of_one_name_with_different_boundaries_stay_apart(text):
+    found = {key: value for key, value in samples(text).items() if key.startswith("wait_seconds_bucket{zmesh_bound")}
+    assert {(key.split('"')[1], key.split('"')[-2]): value for key, value in found.items()} == {
+        ("1,2", "1"): 0,
+        ("1,2", "2"): 0,
+        ("1,2", "+Inf"): 1,
+        ("5,10", "5"): 1,
+        ("5,10", "10"): 1,
+        ("5,10", "+Inf"): 1,
+    }
+    assert "zmesh_bounds" not in text
+
+
+def test_a_gauge_with_the_name_of_a_histograms_series_is_renamed(caplog):
+    rows = [["metric", "gauge", "lat_count", "", "", {}, 99.0, 0.0]]
+    rows += [["metric", "histogram", "lat", "", part, {}, 1.0, 0.0] for part in ("+Inf", "sum")]
+    found = scrape(rows, Counters())
+    assert (found['lat_count{node="a"}'], found['gauge_lat_count{node="a"}']) == (1, 99)
+    assert "exported as gauge_lat_count" in caplog.text
 
 
 @pytest.mark.slow

@@ -1,9 +1,11 @@
 """All metrics of a mesh, in the names and the text that Prometheus reads. Each has the name of its node."""
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any
+from functools import cache, partial
+from typing import Any, NamedTuple
 
+from zmesh.observer import BOUNDS_TAG
 from zmesh.watch.answers import Family
 from zmesh.watch.counters import Counters
 from zmesh.watch.first_screen import function_rows
@@ -45,11 +47,12 @@ def families(
     names = {one["node"]: one["name"] or one["node"] for one in members}
     counters = counters or Counters()
     counters.label(_by_seconds(seen))
+    own: list[_Series] = []
     for node, rows in seen.items():
         _task_counters(found, names[node], rows, partial(counters.of_functions, node))
         _tasks(found, names[node], rows)
         _processes(found, names[node], rows)
-        _own(found, names[node], rows, partial(counters.of_series, node, is_complete=node not in incomplete))
+        own += _own(names[node], rows, partial(counters.of_series, node, is_complete=node not in incomplete))
     for member in members:
         found.add(
             "zmesh_nodes",
@@ -61,6 +64,7 @@ def families(
         )
         _resources(found, names[member["node"]], member)
     found.add("zmesh_build_info", "gauge", "The version that answers.", 1, version=version, python=python)
+    _add_own(found, own)
     return list(found.all.values())
 
 
@@ -161,8 +165,19 @@ def _resources(found: _Families, node: str, member: dict[str, Any]) -> None:
         found.add("zmesh_store_used_bytes", "gauge", "Shared memory that is used.", used, node=node)
 
 
-def _own(found: _Families, node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> None:
-    """Add what users count. A histogram has a number for each part."""
+class _Series(NamedTuple):
+    """One series of a user on one node. A histogram has a number for each part."""
+
+    kind: str
+    name: str
+    text: str
+    tags: dict[str, str]
+    node: str
+    parts: dict[str, float]
+
+
+def _own(node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> list[_Series]:
+    """Return what users count on a node."""
     series: dict[Any, dict[str, float]] = {}
     texts: dict[str, str] = {}
     for row in rows:
@@ -173,19 +188,65 @@ def _own(found: _Families, node: str, rows: Sequence[Any], steady: Callable[...,
             parts = series.setdefault((kind, full, tuple(sorted(tags.items()))), {})
             parts[part] = parts.get(part, 0.0) + value
     series |= steady({key: parts for key, parts in series.items() if key[0] != "gauge"})
-    for (kind, name, tags), parts in series.items():
-        labels, text = _labels(kind, name, dict(tags), node), texts.get(name) or f"The {kind} {name} of a program."
-        if name in found.all and found.all[name]["kind"] != kind:  # a family has one type
-            name = f"{kind}_{name}"
-        if kind != "histogram":
-            found.add(name, kind, text, parts[""], **labels)
+    return [
+        _Series(kind, name, texts.get(name) or f"The {kind} {name} of a program.", dict(tags), node, parts)
+        for (kind, name, tags), parts in series.items()
+    ]
+
+
+def _add_own(found: _Families, own: Sequence[_Series]) -> None:
+    """Add what users count. If names collide, histograms keep theirs before counters, and counters before gauges."""
+    grouped: dict[tuple[str, str], list[_Series]] = {}
+    for one in sorted(own, key=lambda one: (one.kind != "histogram", one.kind, one.name)):
+        grouped.setdefault((one.kind, one.name), []).append(one)
+    taken = {used for name, family in found.all.items() for used in _names_used(family["kind"], name)}
+    for (kind, given), series in grouped.items():
+        name = given
+        if name not in found.all or found.all[name]["kind"] != kind or not name.startswith("zmesh_"):
+            while taken & _names_used(kind, name):
+                name = f"{kind}_{name}"
+        if name != given:
+            _warn_once(f"the {kind} {given} is exported as {name}, because another metric uses its name")
+        taken |= _names_used(kind, name)
+        if kind == "histogram":
+            _add_histogram(found, name, series)
             continue
-        total = 0.0
-        for bound in sorted((part for part in parts if part != "sum"), key=float):
+        for one in series:
+            found.add(name, kind, one.text, one.parts[""], **_labels(kind, given, one.tags, one.node))
+
+
+def _names_used(kind: str, name: str) -> set[str]:
+    return {name, f"{name}_bucket", f"{name}_sum", f"{name}_count"} if kind == "histogram" else {name}
+
+
+def _add_histogram(found: _Families, name: str, series: Sequence[_Series]) -> None:
+    """Add the series of a histogram. If their boundaries differ, a label names them: such buckets cannot be added."""
+    bounds: dict[str | None, set[str]] = {}
+    for one in series:
+        bounds.setdefault(one.tags.get(BOUNDS_TAG), set()).update(one.parts.keys() - {"sum", "+Inf"})
+    listed = {checksum: ",".join(sorted(some, key=float)) for checksum, some in bounds.items()}
+    differ = len(set(listed.values())) > 1
+    if differ:
+        _warn_once(f"histograms named {name} have different boundaries; the label zmesh_boundaries tells them apart")
+    merged: dict[tuple[tuple[str, str], ...], dict[str, float]] = {}
+    for one in series:
+        tags = dict(one.tags)
+        checksum = tags.pop(BOUNDS_TAG, None)
+        tags |= {"zmesh_boundaries": listed[checksum]} if differ else {}
+        parts = merged.setdefault(tuple(_labels(one.kind, one.name, tags, one.node).items()), {})
+        parts |= {part: parts.get(part, 0.0) + value for part, value in one.parts.items()}
+    for pairs, parts in merged.items():
+        labels, text, total = dict(pairs), series[0].text, 0.0
+        for bound in sorted(parts.keys() - {"sum"}, key=float):
             total += parts[bound]
-            found.add(name, kind, text, total, "_bucket", **labels, le=bound)
-        found.add(name, kind, text, parts.get("sum", 0.0), "_sum", **labels)
-        found.add(name, kind, text, total, "_count", **labels)
+            found.add(name, "histogram", text, total, "_bucket", **labels, le=bound)
+        found.add(name, "histogram", text, parts.get("sum", 0.0), "_sum", **labels)
+        found.add(name, "histogram", text, total, "_count", **labels)
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logging.getLogger("zmesh").warning(text)
 
 
 def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, str]:

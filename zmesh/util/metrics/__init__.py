@@ -8,6 +8,7 @@ when it ends; a program's own numbers end with it. Any thread.
 import math
 import threading
 import warnings
+import zlib
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from time import monotonic
@@ -167,6 +168,8 @@ class Histogram(Metric):
         if not self._boundaries or sorted(set(self._boundaries)) != self._boundaries:
             raise ConfigError(f"boundaries must be numbers that rise, not {boundaries!r}")
         self._labels = [*map(_label, self._boundaries), "+Inf"]
+        checksum = zlib.crc32(",".join(dict.fromkeys(self._labels)).encode())
+        self._bounds_tag = {} if name.startswith("zmesh_") else {observer.BOUNDS_TAG: f"{checksum:x}"}
 
     @property
     def info(self) -> dict[str, Any]:
@@ -175,7 +178,7 @@ class Histogram(Metric):
 
     def observe(self, value: float, tags: Mapping[str, str] | None = None, *, times: int = 1) -> None:
         """Count a value, or as many equal ones."""
-        amount, given = _number(value), self._all_tags(tags)
+        amount, given = _number(value), self._all_tags(tags) | self._bounds_tag
         at = bisect_left(self._boundaries, amount)
         for number, bound in enumerate(self._labels):  # so that all bounds are there from the first value on
             if number == at or (id(observer.series()), bound, tuple(given.values())) not in self._entries:
