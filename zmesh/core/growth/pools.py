@@ -85,6 +85,7 @@ class Pools:
         self._seen_s: dict[NodeID, float] = {}  # {member that died: when it was last seen alive}
         self._waits_s: dict[str, float] = {}  # {placement group: since when it lacks bundles}
         self._leaves = False
+        self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed since this node began to leave
         self._timer = 0
         self._stoppable_s = 0.0  # when there was last a node that could stop this host, if a pool has started it
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
@@ -315,11 +316,13 @@ class Pools:
             return
         for host in (Host(*row) for row in pool.hosts):
             key, waited_s = (pool.name, host.number), now + self._clock() - host.since_s
+            untried = self._leaves and f"{pool.name}-{host.number}" not in self._unstopped
+            last_chance = untried and self._only_here(pool, self._members())
             if host.state == LEAVING:
                 self._effects.append(Send(node_peer(host.node), LeaveMesh()))
             elif host.state == UP or self._begun.get(key) == host.state:
                 continue
-            elif not host.failures or waited_s > STOP_AGAIN_S * host.failures:
+            elif not host.failures or waited_s > STOP_AGAIN_S * host.failures or last_chance:
                 self._begun[key] = host.state
                 text = self._filled_in(pool.start if host.state == ORDERED else pool.stop, pool, host)
                 self._effects.append(RunCommand(pool.name, host.number, host.state, text))
@@ -347,6 +350,8 @@ class Pools:
                 hosts.append(host._replace(said=said))
             elif code:
                 self._begun.pop((name, number), None)
+                if self._leaves:
+                    self._unstopped[f"{name}-{number}"] = True
                 failures = min(host.failures + 1, STOP_FAILURES_MAX)
                 hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), said=said))
             else:
@@ -359,6 +364,10 @@ class Pools:
         rows = self._members()
         mine = [pool for pool in self.known.values() if self._decides(pool) and self._only_here(pool, rows)]
         return [f"{pool.name}-{row[0]}" for pool in mine for row in pool.hosts]
+
+    def stopping(self) -> bool:
+        """Return whether a leaving node should wait for abandoned hosts. It does not after their stop has failed."""
+        return any(host not in self._unstopped for host in self.abandoned())
 
     def leave(self) -> None:
         """This node is about to leave: have the hosts leave that no other node can stop."""

@@ -352,15 +352,18 @@ class Node:
             return
         self._running = True
         part_s = max(0.0, (self._run_dir.leave_within() or self._leave_s) - END_S) / 2
-        doing = "the hosts of its pools leave" if pools.abandoned() else "it finishes tasks of other hosts"
-        self._run_dir.write_leave_report({"doing": f"{doing}, for {part_s:g} s at most"})
-        self.core.leave(part_s, monotonic())
-        self._serve_until(lambda: self.core.foreign_work.drained and not pools.abandoned(), part_s)
-        pools.hurry(monotonic())
-        doing = f"other hosts copy what lies only there, for {part_s:g} s at most"
+        doing = f"it finishes tasks of other hosts, for {part_s:g} s at most"
+        if pools.abandoned():
+            doing = f"it stops the hosts of its pools, for {2 * part_s:g} s at most"
         self._run_dir.write_leave_report({"doing": doing})
+        self.core.leave(part_s, monotonic())
+        self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), part_s)
+        pools.hurry(monotonic())
+        if self.core.remote_nodes.totals:
+            doing = f"other hosts copy what lies only there, for {part_s:g} s at most"
+            self._run_dir.write_leave_report({"doing": doing})
         self.core.evacuation.leave()
-        self._serve_until(lambda: self.core.evacuation.done and not pools.abandoned(), part_s)
+        self._serve_until(lambda: self.core.evacuation.done and not pools.stopping(), part_s)
         held, actors = self.core.directory.held_elsewhere(), self.core.actors.directory
         leave_report = self.core.evacuation.report(sum(actors.describe(one)[0] == "dead" for one in held))
         if hosts := pools.abandoned():

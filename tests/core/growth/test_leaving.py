@@ -1,0 +1,22 @@
+"""The last node that can stop the hosts of a pool leaves while the stop command fails."""
+
+import pytest
+
+from tests.sim.cloud import Cloud
+from tests.sim.test_pools import POOL
+
+
+@pytest.mark.parametrize("still_fails", [False, True])
+def test_a_failed_stop_command_is_tried_once_more_and_then_not_waited_for(still_fails):
+    cloud = Cloud(1, 1)
+    cloud.ask("seed0", **POOL, least=1)
+    cloud.run(100.0)
+    cloud._failing = 1.0
+    cloud.ask("seed0", **POOL)
+    assert cloud.until(lambda: "still cost money" in cloud.ask("seed0")[0].why, 300.0)
+    cloud._failing = float(still_fails)
+    pools = next(iter(cloud.nodes.values())).core
+    pools.leave()
+    assert pools.stopping()
+    assert cloud.until(lambda: not pools.stopping(), 20.0)
+    assert len(pools.abandoned()) == len(cloud.running) == still_fails
