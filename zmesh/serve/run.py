@@ -11,6 +11,7 @@ import signal
 import sys
 import sysconfig
 import threading
+import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
@@ -44,10 +45,15 @@ from zmesh.serve.schema import (
 _log = logging.getLogger("zmesh.serve")
 _SHUT_DOWN = "first close it by serve.shutdown(), or `zmesh serve shutdown`"
 _HOLD_S = 5.0  # a keeper that does not answer by then has not begun
+_FILES_S = 5.0  # how long a start is watched for a lack of open files, and how long that may last
 _NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
     *("ray_actor_options", "max_ongoing_requests", "max_queued_requests", "backpressure_config", "idempotent"),
     *("logging_config", "is_scaled", "placement_group_bundles", "placement_group_strategy"),
 )
+
+
+class _NoFilesError(ConfigError):
+    """The node's limit of open files is too low for the processes of serve."""
 
 
 def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others: Any) -> None:
@@ -272,7 +278,7 @@ def _run_in_replicas(
         if overtaken is not None:  # it may wait for room for ever, and hold what this one needs
             _give_up(overtaken)
         _warn_if_too_large(plans)
-        api.get(keeper.start.remote())
+        _get_started(keeper.start.remote())
     except ActorDiedError as error:
         text = f"application {name!r} was deleted while it started, or replaced: {error}"
         raise _also_runtime_error(RayServeException(text)) from None
@@ -287,6 +293,29 @@ def _run_in_replicas(
         door.expect_no_longer.remote(name, keeper, failed)
     if short:
         api.get(keeper.filled_everywhere.remote())
+
+
+def _get_started(ref: Any) -> None:
+    """Wait for a call that needs new processes.
+
+    Raises:
+        ConfigError: the node has too few open files left to start them, and no other work will free any.
+    """
+    before, deadline = "", time.monotonic() + _FILES_S
+    while not api.wait([ref], timeout=1.0)[0]:
+        demands = cluster.status()["demands"]
+        why = next((one["waits_for"] for one in demands if "open files" in one["waits_for"]), "")
+        if why and not before:
+            deadline = time.monotonic() + _FILES_S
+        before = why
+        if time.monotonic() < deadline:
+            continue
+        if why and not any(one["attached"] for one in demands):  # no task runs that could end
+            raise _NoFilesError(f"serve needs a process for the port, each application and each replica, but {why}")
+        if why:
+            _log.warning("replicas may have to wait until other work ends: %s", why)
+        break
+    api.get(ref)
 
 
 def _also_runtime_error(error: Exception) -> Exception:
@@ -367,7 +396,11 @@ def _door(http: HTTPOptions | None) -> Any:
     found = _found()
     if found is None:
         found = planting.door(http or _of_others(), router.this_host())
-        api.get(found.settings.remote())
+        try:
+            _get_started(found.settings.remote())
+        except _NoFilesError:
+            actor.kill(found)  # else `status` and `shutdown` would wait for it
+            raise
     return found
 
 

@@ -19,6 +19,7 @@ LAST = 32  # not for objects; a program that connects takes three
 ENOUGH = 16_384
 
 LEAST = 64  # a node uses 46 when it starts
+AT_REST, PER_WORKER = 52, 4  # what a node uses with one program, and for each worker
 
 
 def limit() -> int:
@@ -51,10 +52,16 @@ def free() -> int:
     return limit() - (os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd")))
 
 
-def reserve() -> int:
-    """Return the number of descriptors that a node reserves for programs and workers that connect."""
-    most = limit()
+def reserve(most: int = 0) -> int:
+    """Return how many descriptors a node reserves for processes that connect, at this limit or that of this process."""
+    most = most or limit()
     return min(max(most // RESERVE_SHARE, min(RESERVE_MIN, most // 2)), RESERVE_MAX)
+
+
+def capacity(most: int) -> str:
+    """Return how many workers a node can run at a limit of open files, as text. It always starts the first."""
+    count = (most - reserve(most) - AT_REST) // PER_WORKER
+    return f"about {count:,} workers" if count > 1 else "only one worker"
 
 
 def warning() -> str:
@@ -63,7 +70,7 @@ def warning() -> str:
     if most == resource.RLIM_INFINITY or most >= ENOUGH:
         return ""
     return (
-        f"the node may open {most:,} files, which is enough for some {most // 5:,} workers. For more, raise the limit "
+        f"the node may open {most:,} files, which is enough for {capacity(most)}. For more, raise the limit "
         f"that `ulimit -Hn` shows to {ENOUGH:,}"
     )
 
