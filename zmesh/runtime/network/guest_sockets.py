@@ -24,6 +24,7 @@ from zmesh.runtime.network.mesh_sockets import (
     DIAL_BYTES,
     GUEST_ID,
     HANDSHAKE_MS,
+    OTHER_KEY,
     SHUT_OUT,
     Dialled,
     endpoint,
@@ -37,7 +38,6 @@ TRY_S = 3.0  # time for a member to answer before the next one is tried
 PAUSE_S = 0.5  # pause after all members were tried
 GOODBYE_MS = 200  # time for the last message to be sent
 NOBODY = bytes(NODE_ID_BYTES)
-OTHER_KEY = "it has another key: copy it with `zmesh key export` and `zmesh key import`"
 
 _DONTWAIT = int(zmq.DONTWAIT)
 _IN = int(zmq.POLLIN)

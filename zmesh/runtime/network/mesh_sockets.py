@@ -43,6 +43,10 @@ KEEPALIVE_S = 10  # ... and is dead if the probe is not answered within this tim
 RECONNECT_MS = 100  # a random time of up to the same length is added, as libzmq adds none if a maximum is set
 RECONNECT_MAX_MS = 2000
 DRAIN_FRAMES_MAX = 1024  # frames read from one socket before the others have their turn
+OTHER_KEY = (
+    "it has another key, or the port is wrong: use the address that `zmesh status` shows on that host, and copy the "
+    "key with `zmesh key export` and `zmesh key import`"
+)
 # Connections that wait to be accepted: fewer if they could take the last descriptors.
 BACKLOG, BACKLOG_MIN = 1024, 16
 SHUT_OUT = 3  # after this number of failed handshakes in a row, the key is wrong
@@ -598,7 +602,7 @@ class MeshSockets:
             elif dialled.connected:
                 found.append("connected, but no answer came back")
             elif dialled.failures:
-                found.append("it has another key: copy it with `zmesh key export` and `zmesh key import`")
+                found.append(OTHER_KEY)
             else:
                 found.append(why_unreachable(*seed) or "no connection")
         return "; ".join(dict.fromkeys(found))
