@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from tests.until import until
 from zmesh import lifecycle
-from zmesh.runtime.host import cgroups, gpus, machine
+from zmesh.runtime.host import cgroups, gpus, machine, rundir
 from zmesh.runtime.network.keyring import Keyring, keyring_path
 from zmesh.runtime.node import start
 from zmesh_cli import doctor
@@ -136,3 +136,24 @@ def test_members_with_another_minor_version_of_python_are_a_warning(monkeypatch)
     warning = doctor._check_mesh("default")[-1]
     assert warning["status"] == "warning"
     assert warning["found"].endswith("3.11 at a:1; 3.13 at b:1")
+
+
+def test_directories_that_a_node_cannot_use_are_reported(tmp_path, monkeypatch):
+    long = tmp_path / ("x" * 100)
+    long.mkdir(0o700)
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(long))
+    monkeypatch.setenv("XDG_CONFIG_HOME", "/proc/none")
+    checks = {check["name"]: check for check in lifecycle.check_host()}
+    assert (checks["sockets"]["status"], checks["key"]["status"]) == ("problem", "warning")
+    assert "shorter path" in checks["sockets"]["advice"]
+
+
+@pytest.mark.slow
+def test_a_named_node_is_mentioned_and_its_own_limit_is_checked():
+    lifecycle.start("other", {"num_cpus": 1, "store_bytes": 1 << 26})
+    try:
+        resource.prlimit(rundir.find("other")["pid"], resource.RLIMIT_NOFILE, (1024, 1024))
+        assert "one that runs: other" in run()[1]["node"]["found"]
+        assert "1,024 for the running node" in run("--node", "other")[1]["open files"]["found"]
+    finally:
+        lifecycle.stop("other")

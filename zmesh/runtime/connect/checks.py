@@ -1,11 +1,13 @@
 """The checks of `zmesh doctor` on this host: what a node that was started from this process would find."""
 
+import contextlib
 import importlib.metadata
 import os
 import platform
 import re
 import resource
 import shutil
+from typing import Any
 
 from zmesh._dataclass import dataclass
 from zmesh._version import __version__
@@ -32,14 +34,11 @@ class Check:
 
 def check_host(node: str, key_file: str | None) -> list[Check]:
     """Check this host, and the log of its node with this name if that runs."""
-    found = [_versions(), *_packages(), _cpus(), _memory(), _open_files(), _gpus(), _spilling()]
-    try:
-        found.append(Check("sockets", OK, f"in {rundir.base()}"))
-        record = None if rundir.is_address(node) else rundir.find(node)
-    except ConfigError as error:
-        return [*found, _key(key_file), Check("sockets", PROBLEM, *_split(error))]
+    record = None if rundir.is_address(node) else rundir.find(node)
+    found = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), _gpus(), _spilling()]
     if record is None:
-        return [*found, _key(key_file)]
+        return [*found, _sockets(node), _key(key_file)]
+    found.append(Check("sockets", OK, f"in {rundir.base()}"))
     key_file = key_file or record.get("settings", {}).get("key_file")
     return [*found, _key(key_file), *_notice(rundir.RunDir(record["path"]).log_path())]
 
@@ -114,19 +113,23 @@ def _memory() -> Check:
     return Check("memory", OK, found)
 
 
-def _open_files() -> Check:
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+def _open_files(record: dict[str, Any] | None) -> Check:
+    """Check the limit of the node that runs, or else the limit that a new one would get."""
+    hard, whose = resource.getrlimit(resource.RLIMIT_NOFILE)[1], ""
+    if record is not None:
+        with contextlib.suppress(OSError):  # it has just ended
+            hard, whose = resource.prlimit(record["pid"], resource.RLIMIT_NOFILE)[0], " for the running node"
     if hard == resource.RLIM_INFINITY:
         return Check("open files", OK, "no limit")
     if hard >= descriptors.ENOUGH:
-        return Check("open files", OK, f"up to {hard:,}")
+        return Check("open files", OK, f"up to {hard:,}{whose}")
     advice = (
         f"raise the hard limit (`ulimit -Hn`) to {descriptors.ENOUGH}: in /etc/security/limits.conf, with "
-        "LimitNOFILE= in systemd, or with --ulimit nofile= in Docker"
+        "LimitNOFILE= in systemd, or with --ulimit nofile= in Docker; then restart the node"
     )
     if hard < descriptors.LEAST:
         return Check("open files", PROBLEM, f"up to {hard}, and a node needs {descriptors.LEAST}", advice)
-    return Check("open files", WARNING, f"up to {hard:,}, enough for about {hard // 5:,} workers", advice)
+    return Check("open files", WARNING, f"up to {hard:,}{whose}, enough for {descriptors.capacity(hard)}", advice)
 
 
 def _gpus() -> Check:
@@ -153,6 +156,26 @@ def _spilling() -> Check:
     return Check("spilling", WARNING, found, advice) if free < LOW_BYTES else Check("spilling", OK, found)
 
 
+def _sockets(node: str) -> Check:
+    try:
+        base = rundir.base()
+        rundir.RunDir(os.path.join(base, "default" if rundir.is_address(node) else node))  # checks the path's length
+    except ConfigError as error:
+        return Check("sockets", PROBLEM, *_split(error))
+    if not _is_writable(base):
+        return Check("sockets", WARNING, f"`zmesh up` cannot create files in {base}", rundir.remedy())
+    return Check("sockets", OK, f"in {base}")
+
+
+def _is_writable(directory: str) -> bool:
+    """Return whether a file can be created in a directory. Permissions do not tell, above all for root."""
+    try:
+        os.close(machine.open_unnamed(directory))
+    except OSError:
+        return False
+    return True
+
+
 def _key(key_file: str | None) -> Check:
     try:
         path = keyring_path("default", key_file)
@@ -164,7 +187,7 @@ def _key(key_file: str | None) -> Check:
     parent = path
     while not os.path.exists(parent):
         parent = os.path.dirname(parent)
-    if not os.access(parent, os.W_OK):
+    if not _is_writable(parent):
         advice = "set HOME or XDG_CONFIG_HOME to a writable directory, or pass --key-file"
         return Check("key", WARNING, f"none, and `zmesh up` cannot create one in {parent}", advice)
     return Check("key", OK, "none yet; `zmesh up` creates one, `zmesh key import` takes that of a mesh")
