@@ -66,7 +66,7 @@ def _check(name: str, status: str, found: str, advice: str = "") -> Check:
 def _check_mesh(node: str) -> list[Check]:
     try:
         replies = [(member, reply) for member, reply in lifecycle.ask_all(node, TIMEOUT_S) if member["state"] != "left"]
-        failing = [pool for pool in pools.list_pools(node) if pool["why"]] if replies else []
+        listed = pools.list_pools(node) if replies else []
     except MeshError as error:
         click.echo(f"zmesh: {error}", err=True)  # as in other commands
         return [_check("node", "problem", str(error))]
@@ -81,8 +81,16 @@ def _check_mesh(node: str) -> list[Check]:
     if pythons := describe_pythons(members):
         found = f"members with different minor versions share no tasks, actors or jobs: {pythons}"
         checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
+    return checks + [check for pool in listed for check in _check_pool(pool)]
+
+
+def _check_pool(pool: dict[str, Any]) -> list[Check]:
+    """Return a warning if a pool waits, or if a command has failed for one of its hosts."""
+    faults = [f"{pool['name']}: {pool['why']}"] if pool["why"] else []
+    failed = {" ".join(host["said"].split()): host for host in pool["members"] if host["said"]}  # one for each cause
+    faults += [f"{host['id']} ({host['state']}): {said}" for said, host in failed.items()]
     advice = "`zmesh pool list` shows its hosts and the output of failed commands"
-    return checks + [_check("pool", "warning", f"{pool['name']}: {pool['why']}", advice) for pool in failing]
+    return [_check("pool", "warning", "\n".join(faults), advice)] if faults else []
 
 
 def _check_member(member: dict[str, Any], reply: dict[str, Any] | None, members: list[dict[str, Any]]) -> Check:

@@ -157,3 +157,10 @@ def test_a_named_node_is_mentioned_and_its_own_limit_is_checked():
         assert "1,024 for the running node" in run("--node", "other")[1]["open files"]["found"]
     finally:
         lifecycle.stop("other")
+
+
+def test_a_failed_start_command_of_a_pool_is_a_warning():
+    host = {"id": "spot-1", "state": "ordered", "said": ""}
+    assert not doctor._check_pool({"name": "spot", "why": "", "members": [host]})
+    (check,) = doctor._check_pool({"name": "spot", "why": "", "members": [host | {"said": "quota exceeded\n"}]})
+    assert (check["status"], check["found"]) == ("warning", "spot-1 (ordered): quota exceeded")
