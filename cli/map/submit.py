@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import zmesh
+from zmesh import cluster
 from zmesh.exceptions import ConfigError
 from zmesh.runtime.host.processes import program_pid
 
@@ -112,7 +113,8 @@ class Place:
 
 def choose(on: Sequence[str]) -> list[dict[str, Any]]:
     """Return the members that jobs may run on."""
-    nodes = [node for node in zmesh.nodes() if node["Alive"]]
+    usable = cluster.compatible_node_ids()
+    nodes = [node for node in zmesh.nodes() if node["NodeID"] in usable]
     names = [name for names in on for name in names.split(",") if name]
     if not on:
         return nodes
@@ -123,7 +125,7 @@ def choose(on: Sequence[str]) -> list[dict[str, Any]]:
         fitting = [node for node in nodes if name in (*_names(node), node["NodeID"])]
         if not fitting:
             there = ", ".join(names_of(nodes))
-            raise ConfigError(f"no living member has the name, address or ID {name}; there are {there}")
+            raise ConfigError(f"no usable member has the name, address or ID {name}; there are {there}")
         found += fitting
     return found
 
