@@ -232,4 +232,4 @@ def test_a_host_whose_stop_command_fails_stays_listed_until_it_is_stopped(remove
     assert cloud.until(lambda: not cloud.running, 700.0)
     cloud.run(10.0)
     for number in range(5):
-        assert [(pool.why, pool.hosts) for pool in cloud.ask(f"seed{number}")] == ([] if removed else [("", ())])
+        assert [(pool.why, len(pool.hosts)) for pool in cloud.ask(f"seed{number}")] == ([] if removed else [("", 0)])
