@@ -125,7 +125,7 @@ def choose(on: Sequence[str]) -> list[dict[str, Any]]:
         fitting = [node for node in nodes if name in (*_names(node), node["NodeID"])]
         if not fitting:
             there = ", ".join(names_of(nodes))
-            raise ConfigError(f"no usable member has the name, address or ID {name}; there are {there}")
+            raise ConfigError(f"no living member that can run this has the name or address {name}; there are {there}")
         found += fitting
     return found
 

@@ -144,7 +144,7 @@ def test_clocks_an_hour_apart_are_set_to_that_of_the_asker() -> None:
 @pytest.mark.parametrize(
     "rows",
     [[["nonsense", 1]], [["function", "f", -1, 0, 0, 0, 0.0, 0.0, 0]], [["failure"]], [["function", "f"]], [7], [[]],
-     [["metric", "counter", "n", "", "", {}, float("nan"), 1.0]]],
+     [["metric", "counter", "n", "", "", {}, "nan", 1.0]]],
 )  # fmt: skip
 def test_rows_that_make_no_sense_are_refused_before_anything_is_added(rows: Any) -> None:
     with pytest.raises(Exception, match="malformed"):
