@@ -390,7 +390,7 @@ def test_objects_are_listed_as_a_table_and_as_json(tmp_path: pathlib.Path) -> No
     assert lines[1].split()[-4:] == [str(driver.pid), "put", "at", "<string>:1"]
     assert lines[-1].startswith("1 object(s), 977 KiB")
     assert "0 object(s), 0 B" in later
-    assert "980 KiB of 64 MiB used by objects, or kept for the next" in later, "pages of objects that are gone"
+    assert "1 MiB of 64 MiB used by objects, or kept for the next" in later, "pages of objects that are gone"
 
 
 def test_a_spill_directory_that_cannot_be_used_is_refused(tmp_path: pathlib.Path) -> None:

@@ -133,6 +133,10 @@ class Store:
         Raises:
             StoreFullError: there is no room; nothing was allocated.
         """
+        if not self._channel.capacity_bytes:  # the size depends on it
+            with self._lock:
+                self._check()
+            self._channel.open()
         size = segment_size(nbytes, self._channel.capacity_bytes)
         with self._lock:
             self._check()
