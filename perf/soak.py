@@ -39,11 +39,12 @@ ROOMS = ("zmesh.core.", "zmesh.runtime.")
 NAMESPACE = "soak"
 # Tables that may be larger at the end, and why; those that begin with one of these names.
 MAY_GROW = {
-    "core.foreign_work._told_shapes": "what was last told to other nodes",
+    "core.foreign_work._announced": "what was last told to other nodes",
     "core.job_workers._ended": "workers whose program lives, as long as what they made does",
     "core.clients.here": "idle workers stay for a while",
     "core.matchmaking.workers": "the same",
     "core.matchmaking._takers": "the same",
+    "core.matchmaking._idle.": "the same",
     "core.matchmaking._slots": "places that are free: a node that replaced another may have begun with workers",
     "_segments.": "what idle workers keep to write it again",
     "_workers._slots": "the same",

@@ -232,7 +232,7 @@ def _await_health(node: lifecycle.RunningNode, members: int) -> None:
     deadline = time.monotonic() + 60
     while True:
         told = subprocess.run([*ZMESH, "doctor", "--node", node.name], capture_output=True, text=True, check=False)
-        if told.returncode == 0 and told.stdout.count("reaches all others") == members:
+        if told.returncode == 0 and told.stdout.count("ok       member") == members:
             return
         assert time.monotonic() < deadline, told.stdout + told.stderr
 

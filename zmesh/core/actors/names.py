@@ -67,7 +67,7 @@ class Names:
         self._left: dict[NodeID, int] = {}  # {member that went a moment ago: timer}: homes that this node may follow
         self._new = 0  # a timer, while this node may be the home of any name that it has not heard of
         self._requests = 0
-        self._known_homes: dict[NodeID, None] = {}  # as of the last change of members
+        self._known_homes: dict[NodeID, None] = {node: None}  # as of the last change of members
         self._takers: dict[int, Callable[[Entry], None]] = {}  # {request of this node's own: what takes the answer}
 
     def home(self, key: Key) -> NodeID:
