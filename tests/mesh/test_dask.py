@@ -3,6 +3,7 @@
 import os
 import pathlib
 import pickle
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -213,3 +214,13 @@ def test_shuffles_share_an_actor_but_no_rows_and_outlive_it():
     assert same is actor
     zmesh.kill(actor)
     assert groups(6)[0] == first
+
+
+def test_a_task_may_return_a_weak_proxy():
+    kept = []
+
+    def wrap():
+        kept.append({1})
+        return weakref.proxy(kept[0])
+
+    assert dask.delayed(wrap)().compute() == {1}

@@ -2,6 +2,7 @@
 
 import sys
 import warnings
+import weakref
 from collections import ChainMap, Counter
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
@@ -238,4 +239,6 @@ def _run(node: GraphNode, needs: tuple[Any, ...], *values: Any) -> tuple[Any, No
     for value in values:
         if type(value) is Shuffle:
             value.commit(node.key)
+    if isinstance(result, weakref.ProxyTypes):  # what keeps the object alive may end with this call
+        result = result.__repr__.__self__  # type: ignore[attr-defined]
     return result, None
