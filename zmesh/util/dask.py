@@ -240,5 +240,5 @@ def _run(node: GraphNode, needs: tuple[Any, ...], *values: Any) -> tuple[Any, No
         if type(value) is Shuffle:
             value.commit(node.key)
     if isinstance(result, weakref.ProxyTypes):  # what keeps the object alive may end with this call
-        result = result.__repr__.__self__  # type: ignore[attr-defined]
+        result = result.__repr__.__self__
     return result, None
