@@ -1,4 +1,4 @@
-"""The mesh for datasets in the process of the test."""
+"""Fixtures for datasets: a mesh in the process of the test, and input files."""
 
 from collections.abc import Iterator
 
@@ -14,3 +14,12 @@ def two_cpus() -> Iterator[None]:
     with zmesh.testing.mesh(num_cpus=2), pytest.MonkeyPatch.context() as patch:
         patch.setattr(options, "resource_limits", options.resource_limits.copy(cpu=2))
         yield
+
+
+@pytest.fixture
+def save(tmp_path):
+    def save(content, name="a.csv"):
+        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return tmp_path / name
+
+    return save

@@ -20,15 +20,6 @@ from zmesh.data.expressions import col  # noqa: E402
 from zmesh.exceptions import SchemaError  # noqa: E402
 
 
-@pytest.fixture
-def save(tmp_path):
-    def save(content, name="a.csv"):
-        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-        return tmp_path / name
-
-    return save
-
-
 def mapped(values, blocks):
     return data.range(len(values), override_num_blocks=blocks).map(lambda row: {"a": values[row["id"]]})
 

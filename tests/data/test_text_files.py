@@ -30,15 +30,6 @@ GERMAN = CSV.replace(",", ";").replace(".", ",")
 
 
 @pytest.fixture
-def save(tmp_path):
-    def save(content, name="a.csv"):
-        (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-        return tmp_path / name
-
-    return save
-
-
-@pytest.fixture
 def as_if_large(monkeypatch):
     """Treat files of a few lines like large ones: surveyed by tasks, guessed from a sample, read in many chunks."""
     monkeypatch.setattr(survey, "SMALL_BYTES", 0)
