@@ -26,7 +26,7 @@ ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
 RESEND_S = 0.5  # without progress; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
-# After so many resends without progress the connection is suspected. As the other side may merely be overloaded, and
+# After this many resends without progress the connection is suspected. As the other side may merely be overloaded, and
 # a handshake adds to that, the number doubles each time.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12

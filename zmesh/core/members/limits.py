@@ -23,7 +23,7 @@ class GossipLimits:
     load_floods: int = 2  # times that such a change is flooded, as PUB may drop one
 
     # The partial view.
-    view_all: int = 12  # up to so many members each subscribes to all others
+    view_all: int = 12  # up to this many members, each subscribes to all others
     view_extra: int = 4  # log2 N + this above. Source: HyParView's log n + c
     shuffle_s: float = 30.0  # one slot of the view is drawn anew: a PUB has no other randomness
     shuffle_jitter: float = 0.5
@@ -44,7 +44,7 @@ class GossipLimits:
     alone_s: float = 8.0  # and here it assumes that it is alone: the others have given it up by now
     health_max: int = 8  # Source: Lifeguard, memberlist AwarenessMaxMultiplier
     false_alarm_s: float = 20.0  # a suspect that turned out to be alive is remembered so long
-    false_alarms_per_step: int = 3  # each so many of them add the usual patience once more: the mesh is overloaded
+    false_alarms_per_step: int = 3  # this many add one more timeout period, as the mesh is overloaded
     patience_max: int = 4  # times the usual
     lag_s: float = 0.25  # of the loop, above which this node doubts itself
 

@@ -259,7 +259,7 @@ class ReduceNodeLease:
 
 @message(128)
 class LeasePending:
-    """Thief's node to victim's node: so many workers of a lease wait for tasks of other programs. The latest counts."""
+    """Thief's node to victim's node: how many workers of a lease wait for other programs' tasks. The latest counts."""
 
     client: PeerID
     shape: Shape
