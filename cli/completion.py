@@ -1,4 +1,4 @@
-"""`zmesh completion`: what a shell needs to complete commands, flags and nodes."""
+"""`zmesh completion`: shell completion for commands, options and node names."""
 
 import click
 from click.shell_completion import get_completion_class
@@ -7,7 +7,7 @@ from click.shell_completion import get_completion_class
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the completion of SHELL.
+    """Print the completion script for SHELL.
 
     \b
     bash: zmesh completion bash > ~/.local/share/bash-completion/completions/zmesh

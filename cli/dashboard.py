@@ -1,4 +1,4 @@
-"""The commands `zmesh dashboard` and `zmesh report`: the mesh as a page in a browser."""
+"""`zmesh dashboard` and `zmesh report`: the web dashboard, served live or saved as one HTML file."""
 
 import ipaddress
 import os
@@ -9,24 +9,45 @@ import webbrowser
 
 import click
 
-from zmesh._text import read_settings
+from zmesh._base.text import read_settings
+from zmesh._dashboard import check_installed
 from zmesh.exceptions import ConfigError
-from zmesh.web import NEEDS, is_installed
 
-from .watch.options import NODE
+from .options import NODE
 
 _TOKEN = re.compile(r"[A-Za-z0-9._~-]{16,200}")
 
 
 @click.command()
 @NODE
-@click.option("--port", type=click.IntRange(0, 65535), help="27703, or the next that is free, by default.")
-@click.option("--no-browser", is_flag=True, help="Open no browser.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    metavar="PORT",
+    help="Port to listen on. Default: 27703, or the next free port.",
+)
+@click.option("--no-browser", is_flag=True, help="Do not open a browser.")
 @click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDR", help="Address to listen on.")
-@click.option("--tls-cert", type=click.Path(exists=True, dir_okay=False), help="Certificate, to listen elsewhere.")
-@click.option("--tls-key", type=click.Path(exists=True, dir_okay=False), help="Its private key.")
-@click.option("--behind-proxy", is_flag=True, help="A proxy in front does TLS and checks the host name.")
-@click.option("--token-file", metavar="FILE", help="Keep the token in this file; it is made if it is not there.")
+@click.option(
+    "--tls-cert",
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="TLS certificate. A non-loopback --host requires this or --behind-proxy.",
+)
+@click.option(
+    "--tls-key",
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Private key of the TLS certificate.",
+)
+@click.option(
+    "--behind-proxy", is_flag=True, help="Rely on a reverse proxy to provide TLS and to check the Host header."
+)
+@click.option(
+    "--token-file",
+    metavar="FILE",
+    help="Read the access token from FILE, creating it if necessary. Default: a new token at each start.",
+)
 def dashboard(
     name: str,
     port: int | None,
@@ -37,30 +58,30 @@ def dashboard(
     behind_proxy: bool,
     token_file: str | None,
 ) -> None:
-    """Show the mesh as a page in a browser, until Ctrl-C.
+    """Serve the web dashboard until Ctrl-C.
 
-    The page shows what failed, what waits and why, and where the time goes. It changes nothing. /metrics is for
-    Prometheus, with the token as Bearer.
+    The dashboard is read-only. It shows failures, waiting tasks and where CPU time is spent. Prometheus can scrape
+    /metrics, using the access token as a bearer token.
     """
     if bool(tls_cert) != bool(tls_key):
-        raise ConfigError("--tls-cert and --tls-key belong together")
+        raise ConfigError("--tls-cert and --tls-key must be given together")
     if not (_is_local(host) or tls_cert or behind_proxy):
         raise ConfigError(
-            f"on {host} others could read the page on its way: add --tls-cert and --tls-key, or --behind-proxy. Or "
-            "leave --host out, and on your own machine type `ssh -L 27703:127.0.0.1:27703 THIS_HOST`"
+            f"on {host} the dashboard would be sent over the network unencrypted: add --tls-cert and --tls-key, or "
+            "--behind-proxy. Alternatively, omit --host and run `ssh -L 27703:127.0.0.1:27703 THIS_HOST` on your own "
+            "machine"
         )
     token = _token(token_file) if token_file else secrets.token_urlsafe(24)
     once = [] if no_browser or not _has_screen() else [secrets.token_urlsafe(24)]
 
     def announce(address: str) -> None:
         click.echo(address)
-        click.echo("Ctrl-C ends it.", err=True)
-        if once:  # other users see the arguments of a browser: what stands there is worth nothing a moment later
+        click.echo("Press Ctrl-C to stop.", err=True)
+        if once:  # other users can see the browser's command line, so give it a single-use token
             webbrowser.open(address.replace(token, once[0]))
 
-    if not is_installed():
-        raise ConfigError(NEEDS)
-    from zmesh.web import server
+    check_installed()
+    from zmesh._dashboard import server
 
     names = ("*",) if behind_proxy else (socket.gethostname(), socket.getfqdn()) if tls_cert else ()
     tls = (tls_cert, tls_key) if tls_cert and tls_key else None
@@ -79,7 +100,7 @@ def _has_screen() -> bool:
 
 
 def _token(path: str) -> str:
-    """Return the token in a file, which is made if it is not there."""
+    """Return the token stored in a file, creating the file if it does not exist."""
     try:
         token = read_settings(path).strip()
     except FileNotFoundError:
@@ -87,30 +108,37 @@ def _token(path: str) -> str:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(token + "\n")
     if not _TOKEN.fullmatch(token):
-        raise ConfigError(f"{path} must hold 16 to 200 letters, digits, dots, dashes or underscores, and nothing else")
+        raise ConfigError(
+            f"the token file {path} must contain only a token of 16 to 200 letters, digits, dots, dashes or underscores"
+        )
     return token
 
 
 @click.command()
 @NODE
 @click.option(
-    *("-o", "--output"), default="mesh.html", type=click.Path(dir_okay=False), show_default=True, metavar="FILE",
-    help="Where to; - is stdout.",
-)  # fmt: skip
+    "-o",
+    "--output",
+    default="mesh.html",
+    type=click.Path(dir_okay=False),
+    show_default=True,
+    metavar="FILE",
+    help="Write the report to FILE, or to standard output if FILE is -.",
+)
 def report(name: str, output: str) -> None:
-    """Write the page of the dashboard with its data as one file, which any browser opens without a server.
+    """Save the dashboard and its data as one HTML file that opens without a server.
 
-    It shows names, errors and printed lines of tasks: do not send it where these must not be read.
+    The report contains the names, errors and output of tasks. Share it only with people who may read them.
     """
+    from zmesh._dashboard.report import render
     from zmesh.watch.watch import Watch
-    from zmesh.web import report as page
 
     with Watch(name) as source:
-        text = page.whole(source)
+        text = render(source)
     if output == "-":
         click.echo(text, nl=False)
         return
-    with open(f"{output}.part", "w") as file:  # a disk that fills up leaves the old file as it was
+    with open(f"{output}.part", "w") as file:  # if the disk fills up, the old file stays intact
         file.write(text)
     os.replace(f"{output}.part", output)
     click.echo(f"{output}: {len(text) / 1e6:.1f} MB")

@@ -1,4 +1,4 @@
-"""`zmesh doctor`: checks this host and the members of its mesh, and says what to do about each finding."""
+"""`zmesh doctor`: checks this host and the members of its mesh, and suggests a fix for each finding."""
 
 import json
 import shutil
@@ -13,8 +13,8 @@ from zmesh import lifecycle, pools
 from zmesh._version import __version__
 from zmesh.exceptions import MeshError
 
-from .report import describe_pythons
-from .watch.options import JSON, NODE
+from .options import JSON, NODE
+from .status import describe_pythons
 
 TIMEOUT_S = 3.0  # for the reply of each member
 _COLORS = {"ok": "green", "warning": "yellow", "problem": "red"}
@@ -27,11 +27,13 @@ Check = dict[str, str]  # "name", "status", "found" and "advice"
 @click.command(short_help="Check this host and its mesh for problems.")
 @NODE
 @JSON
-@click.option("--key-file", metavar="FILE", help="Keyring to check, if not that of the node or the default one.")
+@click.option(
+    "--key-file", metavar="FILE", help="Keyring to check. Default: the node's keyring, or the default keyring."
+)
 def doctor(name: str, as_json: bool, key_file: str | None) -> None:
-    """Check versions, limits, GPUs and the key of this host, and that all members of its mesh reach each other.
+    """Check this host's versions, limits, GPUs and key, and the connections between all members of its mesh.
 
-    The exit code is 1 if there is a problem, and 0 if there are only warnings or none.
+    Exits with 1 if a problem is found, and with 0 otherwise. Warnings do not affect the exit code.
     """
     host, mesh = lifecycle.check_host(name, key_file), _check_mesh(name)
     counts = Counter(check["status"] for check in (*host, *mesh))
@@ -71,21 +73,23 @@ def _check_mesh(node: str) -> list[Check]:
         click.echo(f"zmesh: {error}", err=True)  # as in other commands
         return [_check("node", "problem", str(error))]
     if not replies:
-        return [_check("node", "ok", "it is private to one program; `zmesh up` starts one that other hosts can join")]
+        return [
+            _check("node", "ok", "the node is private to one program; `zmesh up` starts one that other hosts can join")
+        ]
     members = [member for member, _ in replies]
     checks = [_check_member(member, reply, members) for member, reply in replies]
     versions = sorted({__version__, *(member["version"] for member in members if member["state"] != "dead")})
     if len(versions) > 1:
-        found = f"this command and the members have zmesh {', '.join(versions)}"
+        found = f"this command and the members use different zmesh versions: {', '.join(versions)}"
         checks.append(_check("versions", "warning", found, "install one version everywhere, and restart the nodes"))
     if pythons := describe_pythons(members):
-        found = f"members with different minor versions share no tasks, actors or jobs: {pythons}"
+        found = f"members with different minor versions cannot share tasks, actors or jobs: {pythons}"
         checks.append(_check("python", "warning", found, "start all nodes with one minor version of Python"))
     return checks + [check for pool in listed for check in _check_pool(pool)]
 
 
 def _check_pool(pool: dict[str, Any]) -> list[Check]:
-    """Return a warning if a pool waits, or if a command has failed for one of its hosts."""
+    """Return a warning if a pool is blocked, or if a start or stop command has failed for one of its hosts."""
     faults = [f"{pool['name']}: {pool['why']}"] if pool["why"] else []
     failed = {" ".join(host["said"].split()): host for host in pool["members"] if host["said"]}  # one for each cause
     faults += [f"{host['id']} ({host['state']}): {said}" for said, host in failed.items()]
@@ -94,11 +98,12 @@ def _check_pool(pool: dict[str, Any]) -> list[Check]:
 
 
 def _check_member(member: dict[str, Any], reply: dict[str, Any] | None, members: list[dict[str, Any]]) -> Check:
-    """Check one member.
+    """Check that one member responds and can reach the others.
 
     Args:
-        member, members: as the node that was asked sees them.
-        reply: the member's own status, or None if it did not reply.
+        member: The member, as seen by the queried node.
+        reply: The member's own status, or None if it did not reply.
+        members: All members, as seen by the queried node.
     """
     if reply is None and member["state"] == "dead":
         advice = "check that host, and start its node again with `zmesh up --join`"

@@ -1,4 +1,4 @@
-"""`zmesh up --hosts` and `zmesh down --hosts`: nodes of other hosts, by ssh. A line a host."""
+"""`zmesh up --hosts` and `zmesh down --hosts`: start and stop nodes over SSH, printing one line per host."""
 
 import sys
 
@@ -9,35 +9,40 @@ from zmesh.exceptions import ConfigError
 
 
 def up_on(text: str, name: str, join: tuple[str, ...], *, foreground: bool) -> None:
-    """Start a node on each host, and exit with 1 if any has none."""
+    """Start a node on each host, and exit with 1 if that failed for any."""
     context = click.get_current_context()
     for wrong in ("host", "advertise"):
         if context.params[wrong] is not None:
-            raise ConfigError(f"--{wrong} is the address of one host: with --hosts each finds its own")
+            raise ConfigError(f"--{wrong} cannot be used with --hosts: each host determines its own address")
     if foreground:
-        raise ConfigError("--foreground is for a node of this host, not for --hosts")
+        raise ConfigError("--foreground cannot be used with --hosts: it applies only to a node on this host")
     key_file = context.params["key_file"]
     found = hosts.start(
-        hosts.parse(text), _given("hosts", "name", "join"), _tell, name=name, key_file=key_file, join=join
+        hosts.parse(text),
+        _forwarded_options("hosts", "name", "join"),
+        _print_result,
+        name=name,
+        key_file=key_file,
+        join=join,
     )
     up = [one for one in found if one.address]
     if up:
-        click.echo(f"{len(up)} of {len(found)} host(s) are up. From here: zmesh status --node {up[0].address}")
+        click.echo(f"{len(up)} of {len(found)} host(s) are up. Check them with: zmesh status --node {up[0].address}")
     sys.exit(len(up) < len(found))
 
 
 def down_on(text: str) -> None:
     """Stop the node of each host, and exit with 1 if that failed for any."""
-    found = hosts.stop(hosts.parse(text), _given("hosts"), _tell)
+    found = hosts.stop(hosts.parse(text), _forwarded_options("hosts"), _print_result)
     sys.exit(any(one.failed for one in found))
 
 
-def _tell(result: hosts.HostResult) -> None:
+def _print_result(result: hosts.HostResult) -> None:
     click.echo(f"{result.host}: {result.text.removeprefix('zmesh: ')}", err=result.failed)
 
 
-def _given(*without: str) -> list[str]:
-    """Return the options of this command as they were given, but for some."""
+def _forwarded_options(*without: str) -> list[str]:
+    """Rebuild the options that the user passed to the current command, except for those in `without`."""
     context = click.get_current_context()
     words: list[str] = []
     for option in context.command.params:

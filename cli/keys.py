@@ -1,4 +1,4 @@
-"""The commands `zmesh key`: make, carry and change the key of a mesh. A key never stands on a command line."""
+"""`zmesh key`: create, distribute and rotate the mesh key. A key is never passed on a command line."""
 
 import sys
 from typing import BinaryIO
@@ -6,22 +6,25 @@ from typing import BinaryIO
 import click
 
 from zmesh import keys
-from zmesh._text import decode
+from zmesh._base.text import decode
 from zmesh.exceptions import ConfigError
 
-_FILE = click.option("--key-file", metavar="FILE", help="Keyring, instead of the one `zmesh key path` prints.")
-_WARNING = "zmesh: this line is a shell on every node of the mesh: send it as you would a password"
+_FILE = click.option("--key-file", metavar="FILE", help="Keyring file. Default: the path printed by `zmesh key path`.")
+_WARNING = "zmesh: this key grants shell access to every node of the mesh: treat it like a password"
 
 
 @click.group()
 def key() -> None:
-    """Make, carry and change the key of the mesh."""
+    """Create, distribute and rotate the mesh key."""
 
 
 @key.command()
 @_FILE
 def create(key_file: str | None) -> None:
-    """Make the key of a new mesh. The first `zmesh up` does it too."""
+    """Create the key for a new mesh.
+
+    The first `zmesh up` does this automatically.
+    """
     made = keys.create(key_file)
     click.echo(f"key {made.ids[0]} is in {made.path}")
 
@@ -29,13 +32,15 @@ def create(key_file: str | None) -> None:
 @key.command()
 @_FILE
 def path(key_file: str | None) -> None:
-    """Print where the keyring lies."""
+    """Print the path of the keyring file."""
     click.echo(keys.path(key_file))
 
 
-@key.command("export", short_help="Print the key, for `zmesh key import` elsewhere.")
+@key.command("export", short_help="Print the key, for `zmesh key import`.")
 @_FILE
-@click.option("--output", metavar="FILE", help="Write to a new file that only you can read.")
+@click.option(
+    "--output", metavar="FILE", help="Write the key to a new file that only you can read. Default: standard output."
+)
 def export_command(key_file: str | None, output: str | None) -> None:
     """Print the key as one line, for `zmesh key import` on another host.
 
@@ -50,17 +55,17 @@ def export_command(key_file: str | None, output: str | None) -> None:
         keys.write_private(output, line)
 
 
-@key.command("import", short_help="Take over the key of a mesh.")
+@key.command("import", short_help="Import the key of an existing mesh.")
 @_FILE
-@click.option("--force", is_flag=True, help="Replace the key of another mesh.")
+@click.option("--force", is_flag=True, help="Overwrite the keyring even if it belongs to another mesh.")
 @click.argument("file", type=click.File("rb"), default="-")
 def import_command(key_file: str | None, force: bool, file: BinaryIO) -> None:
-    """Take over the key that `zmesh key export` printed, from standard input or FILE."""
+    """Import a key printed by `zmesh key export`, from FILE or standard input."""
     name = getattr(file, "name", "<stdin>")
     if name == "<stdin>" and sys.stdin.isatty():
         click.echo("paste the key, then press Ctrl-D", err=True)
     try:
-        text = decode(file.read(), name, warn=lambda _: None)  # a key is ASCII: anything else is refused below
+        text = decode(file.read(), name, warn=lambda _: None)  # a key is ASCII: anything else is rejected below
     except UnicodeDecodeError as error:
         raise ConfigError(f"this is not a key: {error.reason}") from None
     taken = keys.import_text(text, key_file, force=force)
@@ -69,12 +74,18 @@ def import_command(key_file: str | None, force: bool, file: BinaryIO) -> None:
 
 @key.command()
 @_FILE
-@click.option("--finish", is_flag=True, help="Accept the newest key only: when all hosts have it.")
+@click.option("--finish", is_flag=True, help="Stop accepting older keys. Use this once every host has the new key.")
 def rotate(key_file: str | None, finish: bool) -> None:
-    """Make a new key, and go on accepting the old one until --finish."""
+    """Create a new key.
+
+    The old key is still accepted until you run this command with --finish.
+    """
     changed = keys.rotate(key_file, finish=finish)
     click.echo(f"key {changed.ids[0]} is in {changed.path}; accepted: {', '.join(changed.ids)}")
     if finish:
-        click.echo("nodes that run take it over within seconds; those with only older keys are out")
+        click.echo("running nodes apply this within seconds; nodes that have only older keys can no longer connect")
     else:
-        click.echo("now carry it to each host (zmesh key export | ssh HOST zmesh key import), then: rotate --finish")
+        click.echo(
+            "copy the key to each host (zmesh key export | ssh HOST zmesh key import), then run: zmesh key rotate "
+            "--finish"
+        )

@@ -1,4 +1,4 @@
-"""The manual page, made from what `--help` says: `python -m cli.manual > docs/zmesh.1`."""
+"""Generates the manual page from the `--help` texts: `python -m cli.manual > docs/zmesh.1`."""
 
 import inspect
 import re
@@ -11,25 +11,25 @@ from .map.command import EXAMPLES, MapCommand
 from .map.settings import topics
 
 _EXIT_CODES = (
-    ("0", "Done."),
-    ("1", "It did not work; the reason is on standard error."),
-    ("2", "The command line makes no sense."),
-    ("3", "up: a node of that name runs, with other settings."),
+    ("0", "Success."),
+    ("1", "The command failed. The reason is printed on standard error."),
+    ("2", "The command line is invalid."),
+    ("3", "up: a node of that name is already running with different settings."),
     (
         "0 to 101",
-        "map: how many jobs failed, 101 at most; with --halt that of the job for which it ended, if one is enough.",
+        "map: the number of failed jobs, up to 101. If a single job triggered --halt, that job's exit code.",
     ),
-    ("130", "map: ended by Ctrl-C or SIGTERM."),
-    ("141", "map: its output was closed."),
+    ("130", "map: interrupted by Ctrl-C or SIGTERM."),
+    ("141", "map: standard output was closed."),
 )
 
 
 def page() -> str:
-    """Return it, as troff."""
+    """Return the manual page as troff source."""
     lines = [
         ".TH ZMESH 1",
         ".SH NAME",
-        "zmesh \\- one computer out of many hosts",
+        "zmesh \\- run Python programs and shell commands in parallel across a cluster",
         ".SH SYNOPSIS",
         ".B zmesh",
         "COMMAND ...",
@@ -70,7 +70,7 @@ def _command(command: click.Command, context: click.Context) -> Iterator[str]:
 
 
 def _plain(text: str) -> str:
-    """Return text in which troff finds no commands; what stands after \\b keeps its lines."""
+    """Convert help text to troff. A paragraph that starts with \\b keeps its line breaks."""
     found = []
     for paragraph in re.split(r"\n\s*\n", text.strip()):
         kept = "\b" in paragraph

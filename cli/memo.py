@@ -1,23 +1,23 @@
-"""The commands `zmesh memo`: look at the results that `memo=` keeps, and make room."""
+"""`zmesh memo`: inspect and prune the results cached by `memo=`."""
 
 import dataclasses
 import json
 
 import click
 
-from zmesh.memo import kept
+from zmesh._memo import usage
 
-from .watch.options import JSON, Size
-from .watch.text import ago, size, table
+from .formatting import ago, size, table
+from .options import JSON, Size
 
 _FOLDER = click.argument("folder", required=False)
 
 
 @click.group()
 def memo() -> None:
-    """Look at results that are kept for other runs of a program, and make room.
+    """Inspect and prune cached task results.
 
-    FOLDER is what the program names by memo=, by default $ZMESH_MEMO.
+    FOLDER is the directory that the program passes as memo=. Default: $ZMESH_MEMO.
     """
 
 
@@ -25,8 +25,8 @@ def memo() -> None:
 @_FOLDER
 @JSON
 def list_command(folder: str | None, as_json: bool) -> None:
-    """List how much is kept of each function."""
-    rows = kept.listed(kept.folder_at(folder))
+    """List the number and size of cached results per function."""
+    rows = usage.summarize(usage.open_folder(folder))
     if as_json:
         click.echo(json.dumps([dataclasses.asdict(row) for row in rows], indent=2))
         return
@@ -34,18 +34,25 @@ def list_command(folder: str | None, as_json: bool) -> None:
     click.echo(table(("FUNCTION", "RESULTS", "SIZE", "LAST USED"), shown))
 
 
-@memo.command(short_help="Remove the results that were not used for longest.")
+@memo.command(short_help="Remove the least recently used results.")
 @_FOLDER
-@click.option("--max", "most", type=Size(), required=True, help="How much may stay, e.g. 50G.")
+@click.option(
+    "--max",
+    "most",
+    type=Size(),
+    required=True,
+    metavar="SIZE",
+    help="Maximum total size of the results to keep, e.g. 50G.",
+)
 def trim(folder: str | None, most: int) -> None:
-    """Remove the results that were not used for longest, until the others fit."""
-    count, freed = kept.trim(kept.folder_at(folder), most)
+    """Remove the least recently used results until the rest fit in --max."""
+    count, freed = usage.trim(usage.open_folder(folder), most)
     click.echo(f"removed {count} result(s), {size(freed)}")
 
 
 @memo.command()
 @_FOLDER
 def clear(folder: str | None) -> None:
-    """Remove all results."""
-    count, freed = kept.trim(kept.folder_at(folder), 0)
+    """Remove all cached results."""
+    count, freed = usage.trim(usage.open_folder(folder), 0)
     click.echo(f"removed {count} result(s), {size(freed)}")

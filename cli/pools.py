@@ -1,4 +1,4 @@
-"""`zmesh pool`: hosts that the mesh starts and stops by itself."""
+"""`zmesh pool`: manage autoscaling pools of hosts."""
 
 import json
 import sys
@@ -8,28 +8,34 @@ from typing import Any, BinaryIO
 import click
 
 from zmesh import pools
-from zmesh._text import decode_settings
+from zmesh._base.text import decode_settings
 from zmesh.exceptions import ConfigError
 
-from .watch.options import JSON, NODE
+from .options import JSON, NODE
 
 
 @click.group()
 def pool() -> None:
-    """Have the mesh start hosts for the work that waits, and stop them when they idle."""
+    """Manage autoscaling pools of hosts.
+
+    The mesh starts hosts from a pool when work is waiting, and stops them when they are idle.
+    """
 
 
-@pool.command("apply", short_help="Make a pool, or change it.")
+@pool.command("apply", short_help="Create or update a pool.")
 @NODE
 @click.argument("file", type=click.File("rb"))
 def apply_command(name: str, file: BinaryIO) -> None:
-    """Make the pool that FILE describes, or give it these settings. docs/growing.md shows such files."""
+    """Create or update the pool described by the TOML file FILE.
+
+    See docs/autoscaling.md for examples.
+    """
     import tomllib
 
     try:
         settings = tomllib.loads(decode_settings(file.read(), file.name))
     except ValueError as error:
-        raise ConfigError(f"{file.name} is not TOML: {error}") from None
+        raise ConfigError(f"{file.name} is not valid TOML: {error}") from None
     made = pools.apply(settings, name)
     click.echo(f"pool {made['name']}: {made['min']} to {made['max']} hosts")
 
@@ -61,13 +67,21 @@ def _columns(host: dict[str, Any]) -> list[str]:
 
 @pool.command("set")
 @NODE
-@click.option("--min", "least", type=click.IntRange(min=0), help="Hosts that are there without work, too.")
-@click.option("--max", "most", type=click.IntRange(min=0), help="Hosts that there are at most.")
+@click.option(
+    "--min",
+    "least",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Minimum number of hosts, kept even when idle. Default: unchanged.",
+)
+@click.option(
+    "--max", "most", type=click.IntRange(min=0), metavar="N", help="Maximum number of hosts. Default: unchanged."
+)
 @click.argument("pool_name", metavar="NAME")
 def set_command(name: str, least: int | None, most: int | None, pool_name: str) -> None:
-    """Change how many hosts a pool has."""
+    """Change the size limits of a pool."""
     if least is None and most is None:
-        raise ConfigError("say what to change: --min, --max, or both")
+        raise ConfigError("nothing to change: give --min, --max or both")
     made = pools.resize(pool_name, name, least=least, most=most)
     click.echo(f"pool {made['name']}: {made['min']} to {made['max']} hosts")
 
@@ -76,19 +90,20 @@ def set_command(name: str, least: int | None, most: int | None, pool_name: str) 
 @NODE
 @click.argument("pool_name", metavar="NAME")
 def remove_command(name: str, pool_name: str) -> None:
-    """Stop all hosts of a pool in good order, and forget it."""
+    """Stop a pool's hosts gracefully and remove the pool."""
     pools.remove(pool_name, name)
-    click.echo(f"pool {pool_name} is removed once its hosts have left")
+    click.echo(f"pool {pool_name} will be removed once its hosts have left")
 
 
-@pool.command("provide", short_help="Call a provider, as the mesh does.")
+@pool.command("provide", short_help="Call a provider to start or stop one host.")
 @click.argument("provider", metavar="MODULE:CLASS")
 @click.argument("what", type=click.Choice(["start", "stop"]))
 @click.argument("words", metavar="ID [UP]", nargs=-1, required=True)
 def provide_command(provider: str, what: str, words: tuple[str, ...]) -> None:
-    """Have a Python class start or stop one host. The mesh runs this for a pool with a `provider`.
+    """Call a Python provider class to start or stop one host.
 
-    The class may lie in the directory in which this runs; for the mesh that is the home directory.
+    The mesh runs this command for pools that have a `provider`. The class can be imported from the current directory,
+    which is the home directory when the mesh runs the command.
     """
     sys.path.insert(0, "")
     pools.provide(provider, what, *words)

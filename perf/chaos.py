@@ -92,7 +92,7 @@ class Run:
             return False
         died, stopped = self.host.deaths > self.deaths_before, self.host.stops > self.stops_before
         refused = "StoreFullError" in err and "open files" in err  # its node could take no array as it began
-        return (died or refused or (stopped and "did not answer within" in err)) and "please report" not in err
+        return (died or refused or (stopped and "did not respond within" in err)) and "please report" not in err
 
 
 class Host:

@@ -4,6 +4,9 @@ Each engine takes turns in a fresh interpreter, in rotated order, and warms up o
 the file anew, so detection is included. The table has the medians of seconds, of CPU seconds of all processes, and of
 the highest peak of resident memory of one process. DuckDB runs if it is installed.
 
+polars and DuckDB take their types from a sample, and pyarrow, which only writes Parquet here, from its first block.
+With the suffix `-exact` in `--others` they read all rows for the types first, as zmesh does before it writes.
+
     mkdir /tmp/earlier && git archive COMMIT zmesh | tar -x -C /tmp/earlier
     python perf/csv_reading.py --megabytes 1000 --baseline /tmp/earlier
 """
@@ -21,6 +24,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from typing import Any
 
 from data_engines import cpu_seconds
 from processes import descendants_of
@@ -54,13 +58,29 @@ def generate(path: pathlib.Path, megabytes: float, quoted: bool) -> None:
             )
 
 
+def convert_with_arrow(path: str, target: str, is_exact: bool) -> None:
+    """Stream CSV to Parquet. The exact variant first checks that all rows parse with the types of the first block."""
+    from pyarrow import csv, parquet
+
+    reading = csv.ReadOptions(use_threads=False, block_size=8 << 20)
+    for _ in csv.open_csv(path, reading) if is_exact else ():
+        pass
+    batches = csv.open_csv(path, reading)
+    with parquet.ParquetWriter(target, batches.schema, use_dictionary=["city"]) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+
+
 def work_of(engine: str, out: str) -> Work:
     """Return {name: function of the path} for an engine."""
+    engine, is_exact, _ = engine.partition("-exact")
+    if engine == "pyarrow":
+        return {"parquet": lambda path: convert_with_arrow(path, f"{out}/a.parquet", bool(is_exact))}
     if engine == "polars":
         import polars as pl
 
         def scan(path: str) -> pl.LazyFrame:
-            return pl.scan_csv(path, try_parse_dates=True)
+            return pl.scan_csv(path, try_parse_dates=True, infer_schema_length=None if is_exact else 100)
 
         return {
             "count": lambda path: scan(path).select(pl.len()).collect().item(),
@@ -70,13 +90,17 @@ def work_of(engine: str, out: str) -> Work:
             "parquet": lambda path: scan(path).sink_parquet(f"{out}/a.parquet"),
         }
     if engine == "duckdb":
-        sql = importlib.import_module("duckdb").sql
+        duckdb = importlib.import_module("duckdb")
+
+        def table(path: str) -> Any:
+            return duckdb.sql(f"from read_csv('{path}'{', sample_size=-1' if is_exact else ''})")
+
         return {
-            "count": lambda path: sql(f"select count(*) from '{path}'").fetchall()[0][0],
-            "sum": lambda path: sql(f"select sum(count) from '{path}'").fetchall()[0][0],
-            "load": lambda path: len(sql(f"from '{path}'").to_arrow_table()),
-            "batches": lambda path: sum(map(len, sql(f"from '{path}'").to_arrow_reader())),
-            "parquet": lambda path: sql(f"from '{path}'").write_parquet(f"{out}/a.parquet"),
+            "count": lambda path: table(path).aggregate("count(*)").fetchall()[0][0],
+            "sum": lambda path: table(path).aggregate("sum(count)").fetchall()[0][0],
+            "load": lambda path: len(table(path).to_arrow_table()),
+            "batches": lambda path: sum(map(len, table(path).to_arrow_reader())),
+            "parquet": lambda path: table(path).write_parquet(f"{out}/a.parquet"),
         }
     import zmesh
 
@@ -122,7 +146,9 @@ def main() -> None:
     if given.turn:
         take_turn(*given.turn)
         return
-    others = [name for name in given.others.split(",") if name and importlib.util.find_spec(name)]
+    others = [
+        name for name in given.others.split(",") if name and importlib.util.find_spec(name.removesuffix("-exact"))
+    ]
     engines = ["zmesh", *["baseline"] * bool(given.baseline), *others]
     print(f"| seconds (CPU seconds), peak MB | {' | '.join(engines)} |\n|---|{'---:|' * len(engines)}")
     with tempfile.TemporaryDirectory(prefix="zp") as folder:

@@ -21,7 +21,7 @@ from tests.hosts.namespaces import why_not
 
 KEYS = """
 import sys, time, numpy as np, zmq
-from zmesh.runtime.network.curve import Gate, curve_keys, secure_client, secure_server
+from zmesh._runtime.network.curve import Gate, curve_keys, secure_client, secure_server
 keys = curve_keys("k", b"s" * 32, b"c" * 32)
 context = zmq.Context()
 """

@@ -5,6 +5,8 @@
     python -m perf.scale --only driver          no-op tasks on one remote host and on eight
     python -m perf.scale --only delay           two hosts with a round trip of 20 and of 80 ms
     python -m perf.scale --only serve           CPU time and traffic of starting eight replicas on 8 and on 32 hosts
+    python -m perf.scale --only libraries       the same for Tune, jobs, a shuffle and the dashboard
+    python -m perf.scale --only envelope        the limits that Ray publishes, as far as memory allows
 
 Nodes declare two CPUs, and tasks sleep. All hosts share the cores of this machine, which limits most of the figures.
 """
@@ -31,6 +33,7 @@ from tests.relay import Relay
 PROGRAMS = str(Path(__file__).with_name("scale_programs.py"))
 PROGRAM_S = 300.0
 IDLE_S = 10.0
+WORKER_BYTES = 8_000_000  # of an idle worker, with room to spare
 PORT, RELAY_PORT = 27700, 27800
 
 # {key: (description, target for 64 hosts on two cores)}
@@ -225,28 +228,54 @@ def delay() -> None:
             print("| " + " | ".join(f"{cell:.0f}" for cell in cells) + " |")
 
 
-def serve() -> None:
-    """Print what it costs all hosts together to start an application."""
-    print("| hosts | s | CPU s | MB sent |\n|---:|---:|---:|---:|")
+def growth(programs: dict[str, tuple[Any, ...]]) -> None:
+    """Print what each program costs all hosts together, on 8 and on 32 hosts."""
+    print("| | hosts | s | CPU s | MB sent |\n|---|---:|---:|---:|---:|")
     for hosts in (8, 32):
         with Mesh(hosts, cpus=2) as mesh:
             mesh.join_all()
             time.sleep(hosts / 3)
-            before = mesh.usage()
-            seconds = mesh.run(0, "serve_replicas", 8)
-            cpu_s, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
-            print(f"| {hosts} | {seconds:.1f} | {cpu_s:.1f} | {sent / 1e6:.1f} |", flush=True)
+            for name, arguments in programs.items():
+                before = mesh.usage()
+                seconds = mesh.run(0, name, *arguments)
+                cpu_s, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
+                print(f"| {name} | {hosts} | {seconds:.1f} | {cpu_s:.1f} | {sent / 1e6:.1f} |", flush=True)
+
+
+def envelope() -> None:
+    """Print how long large numbers of tasks, actors, placement groups and readers take."""
+    processes = min(10_000, psutil.virtual_memory().available // WORKER_BYTES // 500 * 500)
+    print("| | hosts | s |\n|---|---:|---:|")
+    for hosts, name, amount, title in (
+        (8, "queued", 1_000_000, "queued tasks"),
+        (8, "groups", 1000, "placement groups"),
+        (8, "actors", min(2000, processes), "actors"),
+        (8, "running", processes, "running tasks"),
+        (51, "broadcast", 32_000_000, "bytes broadcast to 50 hosts"),
+    ):
+        with Mesh(hosts, cpus=4) as mesh:
+            mesh.join_all()
+            print(f"| {amount:,} {title} | {hosts} | {mesh.run(0, name, amount):.1f} |", flush=True)
+
+
+OTHERS = {
+    "driver": driver,
+    "delay": delay,
+    "serve": lambda: growth({"serve_replicas": (8,)}),
+    "libraries": lambda: growth(dict.fromkeys(("dashboard", "jobs", "tune_trials", "shuffle"), ())),
+    "envelope": envelope,
+}
 
 
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--hosts", type=int, default=64, choices=range(8, 201), metavar="N", help="from 8 to 200")
-    parser.add_argument("--only", choices=("join", "driver", "delay", "serve"))
+    parser.add_argument("--only", choices=("join", *OTHERS))
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the hosts are removed
     if options.only not in (None, "join"):
-        {"driver": driver, "delay": delay, "serve": serve}[options.only]()
+        OTHERS[options.only]()
         return
     print(f"| | {options.hosts} hosts | target for 64 |\n|---|---:|---:|")
     for key, figure in measure(options.hosts, join_only=bool(options.only)):

@@ -5,11 +5,13 @@ import os
 import socket
 import sys
 import time
+import urllib.request
 from typing import Any
 
 import numpy as np
 
 import zmesh
+from zmesh.util import placement_group, remove_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 ARRAY_BYTES = 200_000
@@ -38,6 +40,32 @@ def parent(children: int) -> int:
 def random_bytes(size: int) -> Any:
     """Return an array that does not compress."""
     return np.frombuffer(os.urandom(size), dtype=np.uint8)
+
+
+@zmesh.remote(num_cpus=0)
+class Holder:
+    """An actor that does nothing."""
+
+    def host(self) -> str:
+        """Return where it runs."""
+        return socket.gethostname()
+
+
+@zmesh.remote(num_cpus=0, max_concurrency=100_000)
+class Gate:
+    """Opens when enough callers wait."""
+
+    def __init__(self, count: int) -> None:
+        import asyncio
+
+        self._missing, self._open = count, asyncio.Event()
+
+    async def wait(self) -> bool:
+        """Return when the gate is open."""
+        self._missing -= 1
+        if not self._missing:
+            self._open.set()
+        return await self._open.wait()
 
 
 def cpus() -> int:
@@ -147,6 +175,103 @@ def serve_replicas(count: int) -> float:
     started = time.monotonic()
     handle = serve.run(serve.deployment(num_replicas=count)(lambda: 1).bind())
     assert handle.remote().result() == 1
+    return time.monotonic() - started
+
+
+def tune_trials() -> float:
+    """Run two trials of one second for each CPU, and return how long that took."""
+    from zmesh import tune
+
+    started, count = time.monotonic(), 2 * cpus()
+    config = tune.TuneConfig(num_samples=count, metric="x", mode="min")
+    tuner = tune.Tuner(lambda one: time.sleep(1) or one, param_space={"x": tune.uniform(0, 1)}, tune_config=config)
+    results = tuner.fit()
+    assert (len(results), results.num_errors) == (count, 0)
+    return time.monotonic() - started
+
+
+def jobs() -> float:
+    """Run a job for each CPU, and return how long that took."""
+    from zmesh.job_submission import JobStatus, JobSubmissionClient
+
+    started, client = time.monotonic(), JobSubmissionClient()
+    for job in [client.submit_job(entrypoint="sleep 1", entrypoint_num_cpus=1) for _ in range(cpus())]:
+        while not (status := client.get_job_status(job)).is_terminal():
+            time.sleep(0.5)
+        assert status == JobStatus.SUCCEEDED
+    return time.monotonic() - started
+
+
+def shuffle() -> float:
+    """Shuffle a block of 1 MB for each host, and return how long that took."""
+    started, hosts = time.monotonic(), len(zmesh.nodes())
+    rows = 125_000 * hosts
+    dataset = zmesh.data.range(rows, override_num_blocks=hosts).random_shuffle()
+    assert sum(int(batch["id"].sum()) for batch in dataset.iter_batches(batch_size=None)) == rows * (rows - 1) // 2
+    return time.monotonic() - started
+
+
+def dashboard() -> float:
+    """Ask a dashboard for its overview once a second, ten times, and return how long that took."""
+    started = time.monotonic()
+    address, _, token = zmesh.dashboard().url.partition("?token=")
+    request = urllib.request.Request(f"{address}api/v1/now", headers={"Authorization": f"Bearer {token}"})
+    for _ in range(10):
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+            json.load(response)
+        time.sleep(1)
+    return time.monotonic() - started
+
+
+# The envelope. Each function returns its duration in seconds.
+
+
+def queued(count: int) -> float:
+    """Queue tasks while every CPU is taken, then run them."""
+    holders = [Holder.options(num_cpus=1).remote() for _ in range(cpus())]
+    zmesh.get([holder.host.remote() for holder in holders])
+    started = time.monotonic()
+    refs = [noop.remote() for _ in range(count)]
+    assert not zmesh.wait(refs, timeout=0)[0]
+    del holders
+    assert zmesh.get(refs) == [None] * count
+    return time.monotonic() - started
+
+
+def running(count: int) -> float:
+    """Run tasks that each wait until all of them have started."""
+    started, barrier = time.monotonic(), Gate.remote(count)
+    function = zmesh.remote(num_cpus=int(cpus() / count / 1.05 * 10_000) / 10_000)(
+        lambda: zmesh.get(barrier.wait.remote())
+    )
+    assert all(zmesh.get([function.remote() for _ in range(count)]))
+    return time.monotonic() - started
+
+
+def actors(count: int) -> float:
+    """Create actors on all hosts, and call each."""
+    started = time.monotonic()
+    holders = [Holder.options(scheduling_strategy="SPREAD").remote() for _ in range(count)]
+    assert len(set(zmesh.get([holder.host.remote() for holder in holders]))) == len(zmesh.nodes())
+    return time.monotonic() - started
+
+
+def groups(count: int) -> float:
+    """Reserve placement groups of two bundles, all at once, and remove them."""
+    started, bundle = time.monotonic(), {"CPU": int(cpus() / count / 2.5 * 10_000) / 10_000}
+    reserved = [placement_group([bundle, bundle], "SPREAD") for _ in range(count)]
+    zmesh.get([group.ready() for group in reserved])
+    for group in reserved:
+        remove_placement_group(group)
+    return time.monotonic() - started
+
+
+def broadcast(size: int) -> float:
+    """Read one array on every host."""
+    array = np.frombuffer(os.urandom(size), np.uint8)
+    started, ref, total = time.monotonic(), zmesh.put(array), zmesh.remote(lambda data: int(data.sum()))
+    strategies = [NodeAffinitySchedulingStrategy(node["NodeID"]) for node in zmesh.nodes()]
+    assert set(zmesh.get([total.options(scheduling_strategy=one).remote(ref) for one in strategies])) == {array.sum()}
     return time.monotonic() - started
 
 

@@ -5,7 +5,7 @@
 
 Programs share a mesh: one that lives to the end, and others beside it that are killed as they work, as are workers,
 actors, and all nodes but that of the first; those are replaced. When the first has dropped all it had, no process may
-keep more than at the start, in any table it has (runtime/node/table_sizes.py); when it has left, the stores are empty,
+keep more than at the start, in any table it has (_runtime/node/table_sizes.py); when it has left, the stores are empty,
 and no node that was not killed has crashed. Prints what was done, how long it took, and what stayed.
 """
 
@@ -29,13 +29,13 @@ from typing import Any
 import zmesh
 from perf.soak_program import Keeper, Program, kill_all_named, measure
 from zmesh import lifecycle
+from zmesh._runtime.host import rundir
+from zmesh._runtime.node.table_sizes import table_sizes
+from zmesh._runtime.session import session
 from zmesh.exceptions import MeshError
-from zmesh.runtime.host import rundir
-from zmesh.runtime.node.table_sizes import table_sizes
-from zmesh.runtime.session import session
 from zmesh.util import list_named_actors
 
-ROOMS = ("zmesh.core.", "zmesh.runtime.")
+ROOMS = ("zmesh._core.", "zmesh._runtime.")
 NAMESPACE = "soak"
 # Tables that may be larger at the end, and why; those that begin with one of these names.
 MAY_GROW = {

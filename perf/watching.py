@@ -15,8 +15,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import zmesh
-from zmesh.runtime.session import session
-from zmesh.runtime.watching.recorder import Recorders
+from zmesh._runtime.monitoring.recorder import Recorders
+from zmesh._runtime.session import session
 from zmesh.watch.watch import Watch
 
 LOOP = 3000

@@ -16,7 +16,9 @@ def requirements_of(extra):
     """Return what setup.cfg requires for an extra, or for "" the core dependencies."""
     setup = configparser.ConfigParser()
     setup.read(ROOT / "setup.cfg")
-    return (setup["options.extras_require"][extra] if extra else setup["options"]["install_requires"]).split()
+    text = setup["options.extras_require"][extra] if extra else setup["options"]["install_requires"]
+    lines = [line for line in text.splitlines() if line]
+    return [line for line in lines if not (marker := Requirement(line).marker) or marker.evaluate()]
 
 
 def distributions(requirements):
@@ -44,6 +46,10 @@ def link_packages(wanted, folder):
         requirements += requirements_of(one.strip("[]")) if one.startswith("[") else [one]
     venv.create(folder, symlinks=True)
     packages = folder / f"lib/python3.{sys.version_info.minor}/site-packages"
+    if emulation := sys.modules.get("like_macos"):  # see tests/portable/emulation.py
+        requirements.append("psutil")
+        (packages / "like_macos.py").symlink_to(emulation.__file__)
+        (packages / "like_macos.pth").write_text("import like_macos\n")
     for distribution in distributions(requirements):
         for top in {file.parts[0] for file in distribution.files} - {"..", "__pycache__"}:
             if not (packages / top).is_symlink():

@@ -2,7 +2,7 @@
 
 import atexit
 
-from zmesh.runtime.host.machine import _claimed, _claims
+from zmesh._runtime.host.machine import _claimed, _claims
 
 _ports = iter(range(21_000, 26_000, 10))  # nodes and the kernel give out others
 

@@ -14,31 +14,36 @@ from pathlib import Path
 
 import pytest
 
+from tests.portable.linux_only import LINUX_ONLY
+from zmesh._system import IS_LINUX
+
 ROOT = Path(__file__).resolve().parent.parent
 
 # {library: how the paths of its code, guide, examples and tests begin}
 LIBRARIES = {
     "data": ("zmesh/data/", "docs/data.md", "docs/data-files.md", "docs/examples/data_", "tests/data/"),
-    "serve": ("zmesh/serve/", "cli/serving.py", "docs/serve.md", "docs/examples/serve_", "tests/serve/"),
-    "tune": ("zmesh/tune/", "zmesh/runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
-    "train": ("zmesh/train/", "zmesh/air/", "zmesh/runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),
+    "serve": ("zmesh/serve/", "cli/serve.py", "docs/serve.md", "docs/examples/serve_", "tests/serve/"),
+    "tune": ("zmesh/tune/", "zmesh/_runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
+    "train": ("zmesh/train/", "zmesh/air/", "zmesh/_runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),
     "rl": ("zmesh/rl/", "docs/rl.md", "docs/examples/rl_", "tests/rl/"),
-    "jobs": ("zmesh/jobs/", "zmesh/job_submission.py", "tests/jobs/"),
-    "memo": ("zmesh/memo/", "zmesh/util/checkpoint/", "docs/lasting.md", "tests/memo/"),
-    "dashboard": ("zmesh/web/", "tests/web/"),
+    "jobs": ("zmesh/_jobs/", "zmesh/job_submission.py", "tests/jobs/"),
+    "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/caching.md", "tests/memo/"),
+    "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "docs/as-ray.md", "tests/as_ray/"),
+    "dashboard": ("zmesh/_dashboard/", "tests/web/"),
     "shell": (
         "cli/map/",
         "docs/shell.md",
         *(f"tests/cli/test_{one}" for one in ("map", "like_parallel", "shell_guide")),
     ),
     "integrations": (
-        *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/bridges.md", "tests/hosts/test_integrations.py"),
+        *("zmesh/util/dask.py", "zmesh/util/joblib.py", "docs/integrations.md", "tests/hosts/test_integrations.py"),
         *(f"tests/mesh/test_{one}.py" for one in ("dask", "joblib", "their_parallel")),
     ),
 }
 SUITES = LIBRARIES | {
     "logic": ("tests/core/", "tests/wire/", "tests/sim/"),  # no processes
     "hosts": ("tests/hosts/",),  # network namespaces, ssh and SLURM
+    "portable": ("tests/portable/",),  # the layer over the operating system
     "runtime": ("tests/",),  # everything else
 }
 # Each test in these files belongs to the library whose guide or example it runs.
@@ -65,7 +70,7 @@ SAMPLES = {
         "tests/releases/test_stored.py::test_what_a_release_stored_opens[8ba8d941-actor]",
         *(
             f"{GUIDE}[docs/{page}.md]"
-            for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "lasting")
+            for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "caching")
         ),
     ),
     # What depends on the version of a package in an extra, beyond the smoke tests.
@@ -78,7 +83,7 @@ SAMPLES = {
         "tests/tune/test_study_file.py::",
         "tests/web/test_server.py",
         "tests/test_private_names.py::",
-        f"{GUIDE}[docs/bridges.md]",
+        f"{GUIDE}[docs/integrations.md]",
     ),
     # What depends on the version of Python or of a core dependency: pickling, fork, asyncio, sockets, shared memory.
     "core": (
@@ -98,6 +103,17 @@ SAMPLES = {
         "tests/mesh/test_hosts.py::test_a_backlog_is_worked_off_by_all_nodes",
         "tests/cli/test_cli.py::test_map_runs_a_command_for_each_line",
         f"{GUIDE}[docs/quickstart.md]",
+    ),
+    # What assumes no particular system. It runs in the emulation of macOS, in gVisor, and on a Mac.
+    "posix": ("tests/portable/test_laptop.py", "tests/portable/test_system.py"),
+    # With `core` and `smoke`: every area that has processes, for the emulation.
+    "posix-all": (
+        *(f"tests/mesh/test_{one}.py" for one in ("guests", "hosts", "local", "objects", "output", "spill")),
+        *(f"tests/mesh/test_{one}.py" for one in ("forked_children", "start_variables", "watching")),
+        *(f"tests/serve/test_{one}.py" for one in ("draining", "handles", "http")),
+        *(f"tests/{one}/test_processes.py" for one in ("data", "train", "tune", "web")),
+        *("tests/cli/test_cli.py", "tests/jobs/test_jobs.py", "tests/rl/test_training.py"),
+        "tests/cli/test_shell_guide.py",
     ),
 }
 
@@ -162,7 +178,11 @@ def pytest_collection_modifyitems(config, items):
     named = tuple(prefix for prefix in sampled if "::" in prefix)
     passed = set(log.read_text().splitlines()) if log and log.exists() else set()
 
+    unsupported = () if IS_LINUX else tuple(prefix for prefixes in LINUX_ONLY.values() for prefix in prefixes)
+
     def is_wanted(item):
+        if item.nodeid.startswith(unsupported):
+            return False
         if not wanted or item.nodeid.startswith(named) or suite_of_item(item) in wanted:
             return True
         return item.nodeid.startswith(tuple(sampled)) and not item.get_closest_marker("slow")

@@ -1,15 +1,15 @@
-"""zmesh/_dataclass.py: its classes do what those of the standard decorator do."""
+"""zmesh/_base/dataclass.py: its classes do what those of the standard decorator do."""
 
 import copy
 import dataclasses
 import inspect
 import weakref
 from dataclasses import field
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
-from zmesh._dataclass import FEW, dataclass, finish_all
+from zmesh._base.dataclass import FEW, dataclass, finish_all
 
 
 def finished(**how: Any) -> Any:
@@ -114,3 +114,36 @@ def test_a_class_may_stand_on_another(decorator: Any) -> None:
     assert repr(Slot("a", 2)).endswith("Slot(host='a', number=2)")
     assert [one.name for one in dataclasses.fields(Place)] == ["host"]
     assert Slot.__slots__ == ("number",)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "scope"),
+    [
+        (ClassVar[int], {"x": 1}),
+        ("ClassVar[int]", {"x": 1}),
+        (dataclasses.InitVar[int], {}),
+        (dataclasses.KW_ONLY, {}),
+        (int, {"x": field(init=False, default=1)}),
+        (list, {"x": field(init=False, default_factory=list)}),
+        (int, {"x": field(compare=False)}),
+        (int, {"x": field(kw_only=True)}),
+        (list, {"x": []}),
+        (int, {"__init__": lambda self: None}),
+        (int, {"__eq__": lambda self, other: True}),
+    ],
+)
+def test_unsupported_features_raise(annotation, scope):
+    with pytest.raises(TypeError, match=r"Point: .* not supported"):
+        dataclass(slots=True)(type("Point", (), {"__annotations__": {"x": annotation}, **scope}))
+
+
+@pytest.mark.parametrize("decorator", DECORATORS)
+def test_a_class_keeps_its_own_repr(decorator):
+    @decorator(slots=True)
+    class Key:
+        secret: str
+
+        def __repr__(self):
+            return "Key(...)"
+
+    assert repr(Key("hidden")) == "Key(...)"

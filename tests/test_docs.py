@@ -8,6 +8,7 @@ import pathlib
 import re
 import subprocess
 import sys
+import tomllib
 from collections import Counter
 from typing import Any
 
@@ -21,9 +22,10 @@ import zmesh.util.multiprocessing
 import zmesh.util.queue
 import zmesh.util.semaphore
 import zmesh.util.state
+from tests import cli_reference, ray_table
 from tests.environments import python_with
-from zmesh.wire.gossip import GOSSIP
-from zmesh.wire.messages import MESSAGES
+from zmesh._wire.gossip import GOSSIP
+from zmesh._wire.messages import MESSAGES
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 CODE = "\n".join(path.read_text() for path in ROOT.glob("zmesh/**/*.py"))
@@ -31,16 +33,17 @@ BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 EXAMPLE = re.compile(r"^```python\n(.*?)^```\n(?:\s*^```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
 WORKER_LINE = re.compile(r"^\((\w+) pid=\d+\) (.*\n)", re.MULTILINE)
 
-PAGES = ("quickstart", "actors", "growing", "placement", "memory", "runtime-env", "coming-from-ray", "watching")
+PAGES = ("quickstart", "actors", "autoscaling", "placement", "memory", "runtime-env", "coming-from-ray", "monitoring")
 # {guide: the extras and other packages that it tells the reader to install}
 GUIDES = {
     "README.md": (),
     **{f"docs/{page}.md": () for page in PAGES},
+    **{f"docs/{page}.md": () for page in ("tasks", "script-variables", "fault-tolerance")},
     "docs/testing.md": ("pytest",),
-    "docs/bridges.md": ("dask[array]", "joblib", "optuna"),
+    "docs/integrations.md": ("dask[array]", "joblib", "optuna"),
     "docs/data.md": ("[data]",),
     "docs/data-files.md": ("[data]",),
-    "docs/lasting.md": ("[memo]",),
+    "docs/caching.md": ("[memo]",),
     "docs/rl.md": ("[rl]", "[rl-show]", "[rl-torch]"),
     "docs/serve.md": ("[serve]",),
     "docs/train.md": ("torch",),
@@ -131,7 +134,7 @@ def test_the_scenario_for_contributors_runs_in_the_root_of_the_clone() -> None:
 
 
 def test_no_word_of_the_glossary_has_two_rows() -> None:
-    words = re.findall(r"^\| \*\*(.+?)\*\*", (ROOT / "docs/glossary.md").read_text(), re.MULTILINE)
+    words = re.findall(r"^\| \*\*(.+?)\*\*", (ROOT / "docs/internals/glossary.md").read_text(), re.MULTILINE)
     assert len(words) > 50
     meant = [re.sub(r" \(.*\)", "", word).lower() for word in words]  # "view (of gossip)" would be a second view
     assert sorted(set(meant)) == meant, "each word once, in the order of the alphabet"
@@ -139,15 +142,15 @@ def test_no_word_of_the_glossary_has_two_rows() -> None:
 
 ROOMS = [
     path.parent
-    for path in sorted(ROOT.glob("zmesh/core/*/__init__.py")) + sorted(ROOT.glob("zmesh/runtime/*/__init__.py"))
+    for path in sorted(ROOT.glob("zmesh/_core/*/__init__.py")) + sorted(ROOT.glob("zmesh/_runtime/*/__init__.py"))
 ]
-PAGES_OF_ROOMS = sorted(ROOT.glob("docs/design/*.md"))
+PAGES_OF_ROOMS = [page for page in sorted(ROOT.glob("docs/internals/*.md")) if page.stem != "architecture"]
 
 
 @pytest.mark.parametrize("room", ROOMS, ids=lambda room: f"{room.parent.name}/{room.name}")
 def test_each_room_has_a_page_that_names_its_modules(room: pathlib.Path) -> None:
     """And `__init__.py` says which page that is."""
-    (page,) = re.findall(r"docs/design/\w+\.md", (room / "__init__.py").read_text())
+    (page,) = re.findall(r"docs/internals/\w+\.md", (room / "__init__.py").read_text())
     text = (ROOT / page).read_text()
     assert f"`{room.relative_to(ROOT)}/`" in text
     for module in room.glob("[a-z]*.py"):
@@ -155,12 +158,12 @@ def test_each_room_has_a_page_that_names_its_modules(room: pathlib.Path) -> None
 
 
 def test_the_overview_links_each_design_page() -> None:
-    overview = (ROOT / "docs/design.md").read_text()
+    overview = (ROOT / "docs/internals/architecture.md").read_text()
     for page in PAGES_OF_ROOMS:
-        assert f"(design/{page.name})" in overview or page.name == "lineage.md", page.name
+        assert f"({page.name})" in overview or page.name == "lineage.md", page.name
 
 
-@pytest.mark.parametrize("page", [ROOT / "docs/design.md", *PAGES_OF_ROOMS], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [ROOT / "docs/internals/architecture.md", *PAGES_OF_ROOMS], ids=lambda page: page.stem)
 def test_constants_and_files_that_the_design_names_are_there(page: pathlib.Path) -> None:
     text = page.read_text()
     for name in re.findall(r"\b[A-Z]+(?:_[A-Z]+)*_(?:S|AT|MAX|MIN|BYTES|ABOVE|MS|TRIES)\b", text):
@@ -183,22 +186,30 @@ def test_links_between_documents_lead_somewhere() -> None:
             assert (path.parent / target).exists(), f"{path.name}: {target}"
 
 
-def test_each_row_on_fault_tolerance_names_a_test_that_there_is() -> None:
-    rows = [line for line in (ROOT / "docs/fault-tolerance.md").read_text().splitlines() if line.startswith("| ")]
-    rows = [row for row in rows if not row.startswith("| what happens")]
+def test_each_row_on_fault_tolerance_has_a_test() -> None:
+    rows = []
+    for section in (ROOT / "docs/fault-tolerance.md").read_text().split("\n## "):
+        failures = re.findall(r"^\| (?!Failure \|)(.+?) \|", section, re.MULTILINE)
+        rows += [(section.split("\n")[0], failure) for failure in failures]
     assert len(rows) > 40
-    for row in rows:
-        shown = re.findall(r"`([\w/]+\.py)::(test_\w+)`", row.split("|")[-2])
-        assert shown, f"no test: {row:.80}"
-        for path, name in shown:
-            assert f"def {name}(" in (ROOT / "tests" / path).read_text(), f"{path}::{name}"
+    listed = tomllib.loads((ROOT / "tests/fault_tolerance.toml").read_text())
+    assert rows == [(section, failure) for section, failures in listed.items() for failure in failures]
+    for section, failure in rows:
+        assert listed[section][failure], f"no test: {failure}"
+        for test in listed[section][failure]:
+            path, name = test.split("::")
+            assert f"def {name}(" in (ROOT / "tests" / path).read_text(), test
 
 
-PROTOCOL = ROOT / "docs" / "protocol.md"
+def test_the_command_line_reference_is_current() -> None:
+    assert (ROOT / "docs/cli.md").read_text() == cli_reference.page(), "run python -m tests.test_docs"
+
+
+PROTOCOL = ROOT / "docs/internals/protocol.md"
 
 
 def messages_as_declared() -> dict[str, str]:
-    """Return {module: its table in docs/protocol.md}, with what the docstrings say."""
+    """Return {module: its table in docs/internals/protocol.md}, with what the docstrings say."""
     modules: dict[str, list[type[Any]]] = {}
     for cls in [*MESSAGES.values(), *GOSSIP.values()]:
         modules.setdefault(cls.__module__, []).append(cls)
@@ -220,9 +231,11 @@ def test_the_protocol_lists_each_message_as_it_is_declared() -> None:
 
 
 if __name__ == "__main__":
+    (ROOT / "docs/cli.md").write_text(cli_reference.page())
+    (ROOT / "docs/ray-api.md").write_text(ray_table.page())
     page = PROTOCOL.read_text()
     for module, table in messages_as_declared().items():
         old = re.compile(rf"^\*\*`{module.split('.')[-1]}\.py`\.\*\*.*\n(.+\n)*\n(\|.*\n)+", re.MULTILINE)
-        assert old.search(page), f"docs/protocol.md has no place for {module}"
+        assert old.search(page), f"docs/internals/protocol.md has no place for {module}"
         page = old.sub(lambda _, table=table: table, page)
     PROTOCOL.write_text(page)

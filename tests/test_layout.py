@@ -1,4 +1,4 @@
-"""The architecture, as tests: which module may import which, what core/ may use, and what an import costs."""
+"""The architecture, as tests: which module may import which, what the core may use, and what an import costs."""
 
 import ast
 import functools
@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import zmesh
-from zmesh.wire.messages import MESSAGES
+from zmesh._wire.messages import MESSAGES
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 FILES = {
@@ -20,64 +20,54 @@ FILES = {
 # Lowest first: a package may import itself and those listed before it. The longest matching name counts.
 RANKS = (
     "zmesh._version",
-    "zmesh._dataclass",
-    "zmesh._digest",
-    "zmesh._linux",
-    "zmesh._log",
-    "zmesh._text",
+    "zmesh._moved",
     "zmesh.exceptions",
-    "zmesh._urls",
-    "zmesh._spreadsheets",
-    "zmesh._formats",
-    "zmesh._tracebacks",
-    "zmesh.wire",
-    "zmesh.core",
-    "zmesh.core.scheduling",
-    "zmesh.core.store",
-    "zmesh.core.links",
-    "zmesh.core.members",
-    "zmesh.core.groups",
-    "zmesh.core.objects",
-    "zmesh.core.tasks",
-    "zmesh.core.actors",
-    "zmesh.core.output",
-    "zmesh.core.waiting",
-    "zmesh.core.watching",
-    "zmesh.core.growth",
-    "zmesh.core.roles",
-    "zmesh.options",
-    "zmesh.runtime",
-    "zmesh.runtime.host",
-    "zmesh.runtime.program",
-    "zmesh.runtime.values",
+    "zmesh._system",
+    "zmesh._base",
+    "zmesh.cloudpickle",
+    "zmesh._wire",
+    "zmesh._core",
+    "zmesh._core.scheduling",
+    "zmesh._core.store",
+    "zmesh._core.links",
+    "zmesh._core.members",
+    "zmesh._core.groups",
+    "zmesh._core.objects",
+    "zmesh._core.tasks",
+    "zmesh._core.actors",
+    "zmesh._core.output",
+    "zmesh._core.waiting",
+    "zmesh._core.monitoring",
+    "zmesh._core.autoscaling",
+    "zmesh._core.roles",
+    "zmesh._options",
+    "zmesh._runtime",
+    "zmesh._runtime.host",
+    "zmesh._runtime.program",
+    "zmesh._runtime.values",
     "zmesh.stored",
-    "zmesh.runtime.store",
-    "zmesh.runtime.network",
-    "zmesh.runtime.output",
-    "zmesh.runtime.reactor",
-    "zmesh.object_ref",
-    "zmesh.runtime.session",
-    "zmesh.runtime.watching",
-    "zmesh.runtime.connect",
-    "zmesh.runtime.worker",
-    "zmesh.runtime.growing",
-    "zmesh.runtime.node",
-    "zmesh.local",
-    "zmesh.face_types",
-    "zmesh.api",
-    "zmesh.runs.storage",
-    "zmesh.memo",
-    "zmesh.cluster",
-    "zmesh.observer",
+    "zmesh._runtime.store",
+    "zmesh._runtime.network",
+    "zmesh._runtime.output",
+    "zmesh._runtime.reactor",
+    "zmesh._runtime.session.object_ref",
+    "zmesh._runtime.session",
+    "zmesh._runtime.monitoring",
+    "zmesh._runtime.connect",
+    "zmesh._runtime.worker",
+    "zmesh._runtime.autoscaling",
+    "zmesh._runtime.node",
+    "zmesh._runtime.local",
+    "zmesh._types",
+    "zmesh._api",
+    "zmesh._runs.storage",
+    "zmesh._memo",
+    "zmesh.dag",
     "zmesh.actor",
     "zmesh.remote_function",
-    "zmesh.progress_bar",
-    "zmesh.parallel_map",
-    "zmesh.executor_map",
-    "zmesh.executor_callables",
-    "zmesh.executor",
+    "zmesh._parallel",
     "zmesh.runtime_context",
-    "zmesh.dashboard_process",
+    "zmesh._dashboard.process",
     "zmesh.lifecycle",
     "zmesh.keys",
     "zmesh.hosts",
@@ -85,65 +75,72 @@ RANKS = (
     "zmesh.testing",
     "zmesh.watch",
     "zmesh.util",
-    "zmesh.jobs",
+    "zmesh._jobs",
     "zmesh.job_submission",
     "zmesh.serve",
-    "zmesh.runs",
+    "zmesh._runs",
     "zmesh.tune",
     "zmesh.train",
     "zmesh.air",
     "zmesh.data",
     "zmesh.rl",
-    "zmesh.web",
+    "zmesh.as_ray",
+    "zmesh._dashboard",
     "zmesh",
     "tests.sim",
     "cli",
 )
 UPWARDS = {  # {(importer, what it imports from above): why}
-    ("zmesh.object_ref", "zmesh.runtime.session.session"): "a ref that arrives in a value belongs to the session there",
-    ("zmesh.actor", "zmesh.face_types"): "types only",
-    ("zmesh.runtime.host.processes", "zmesh"): "where the package lies",
+    (
+        "zmesh._runtime.session.object_ref",
+        "zmesh._runtime.session.session",
+    ): "a ref that arrives in a value belongs to the session there",
+    ("zmesh.actor", "zmesh._types"): "types only",
+    ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
 }
-# The modules that users import.
-PUBLIC = ("zmesh", *(f"zmesh.{name}" for name in (
-    "_formats",  # shared by the libraries
-    "_linux",  # stands for a part of the standard library
-    "_text",  # shared by every reader of user files
-    "_urls", "_spreadsheets",  # shared by the libraries
-    "_tracebacks", "_version", "actor", "api", "cluster", "dashboard_process", "exceptions", "executor", "face_types",
-    "hosts", "keys", "lifecycle", "object_ref", "observer", "options", "parallel_map", "pools", "progress_bar",
-    "remote_function", "runtime_context", "stored", "testing", "util", "watch",
-)))  # fmt: skip
+# What libraries may import: the public API, the modules that implement it, and shared helpers.
+PUBLIC = (
+    "zmesh",
+    *(f"zmesh.{name}" for name in ("_api", "_base", "_options", "_parallel", "_system", "_types", "_version")),
+    *(
+        f"zmesh.{name}"
+        for name in ("_dashboard.process", "_runtime.session.object_ref", "actor", "exceptions", "hosts")
+    ),
+    *(f"zmesh.{name}" for name in ("keys", "lifecycle", "pools", "remote_function", "runtime_context", "stored")),
+    *(f"zmesh.{name}" for name in ("testing", "util", "watch")),
+)
 MAY_IMPORT = {  # {package: the only packages it may import}
-    "zmesh.core": ("zmesh._dataclass", "zmesh._version", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
+    "zmesh._core": ("zmesh._base.dataclass", "zmesh._version", "zmesh._core", "zmesh.exceptions", "zmesh._wire"),
     "zmesh.util": (
         *PUBLIC,
-        *("zmesh.executor_map", "zmesh.memo.folder", "zmesh.wire.constraints", "zmesh.runtime.values.serialization"),
+        *("zmesh._memo.folder", "zmesh._wire.constraints", "zmesh._runtime.values.serialization"),
     ),
-    "zmesh.jobs": (*PUBLIC, "zmesh.jobs"),
-    "zmesh.job_submission": (*PUBLIC, "zmesh.jobs"),
-    "zmesh.runs": (*PUBLIC, "zmesh.runs"),
-    "zmesh.watch": (*PUBLIC, "zmesh.watch", "zmesh.wire.runs"),
-    "zmesh.serve": (
-        *(*PUBLIC, "zmesh.runtime.host.processes", "zmesh.runtime.host.time_slices", "zmesh.runtime.program.preload"),
-        *("zmesh.runtime.values.serialization", "zmesh.serve"),
-    ),
-    "zmesh.tune": (
-        *(*PUBLIC, "zmesh.runs", "zmesh.tune"),
-        *("zmesh.runtime.program.generators", "zmesh.runtime.values.definitions"),  # each trial starts afresh
-    ),
-    "zmesh.train": (*PUBLIC, "zmesh.runs", "zmesh.tune", "zmesh.train"),
-    "zmesh.air": ("zmesh.air", "zmesh.runs", "zmesh.train"),
-    "zmesh.data": (*PUBLIC, "zmesh.data", "zmesh.train.torch"),
-    "zmesh.rl": (*PUBLIC, "zmesh.runs", "zmesh.tune", "zmesh.rl"),
-    "zmesh.web": (*PUBLIC, "zmesh.web"),
+    "zmesh._jobs": (*PUBLIC, "zmesh._jobs"),
+    "zmesh.job_submission": (*PUBLIC, "zmesh._jobs"),
+    "zmesh._runs": (*PUBLIC, "zmesh._runs"),
+    "zmesh.watch": (*PUBLIC, "zmesh.watch", "zmesh._wire.runs"),
+    "zmesh.serve": (*PUBLIC, "zmesh.serve"),
+    "zmesh.tune": (*PUBLIC, "zmesh._runs", "zmesh.tune"),
+    "zmesh.train": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.train"),
+    "zmesh.air": ("zmesh.air", "zmesh._runs", "zmesh.train"),
+    "zmesh.data": (*PUBLIC, "zmesh.cloudpickle", "zmesh.data", "zmesh.train.torch"),
+    "zmesh.rl": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.rl"),
+    "zmesh._dashboard": (*PUBLIC, "zmesh._dashboard", "zmesh._runtime.host.processes"),
     "cli": (
-        *(*PUBLIC, "zmesh._dataclass", "zmesh.jobs", "zmesh.memo.kept", "cli", "zmesh.serve", "zmesh.web"),
-        *("zmesh.runtime.host.handover", "zmesh.runtime.host.processes"),  # for stand-ins
+        *(
+            *PUBLIC,
+            "zmesh._base.dataclass",
+            "zmesh.as_ray",
+            "zmesh._jobs",
+            "zmesh._memo.usage",
+            "cli",
+            "zmesh.serve",
+            "zmesh._dashboard",
+        ),
     ),
     "tests.sim": (
-        *("tests.sim", "zmesh._dataclass", "zmesh._version", "zmesh.core", "zmesh.exceptions", "zmesh.wire"),
-        "zmesh.runtime.node.table_sizes",
+        *("tests.sim", "zmesh._base.dataclass", "zmesh._version", "zmesh._core", "zmesh.exceptions", "zmesh._wire"),
+        "zmesh._runtime.node.table_sizes",
     ),
 }
 CORE_STDLIB = (
@@ -177,8 +174,8 @@ def imported_by(module, nodes):
             found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             # cli/ is installed as zmesh_cli, so it imports its own modules by relative name.
-            assert node.level == 0 or (node.level == 1 and module.startswith("cli.")), f"{module}: relative import"
-            base = module.rpartition(".")[0] if node.level else ""
+            assert node.level == 0 or module.startswith("cli."), f"{module}: relative import"
+            base = module.rsplit(".", node.level)[0] if node.level else ""
             source = f"{base}.{node.module}".strip(".")
             names = [f"{source}.{alias.name}" for alias in node.names]
             found += [name if name in FILES else source for name in names]
@@ -203,8 +200,8 @@ def test_imports_follow_the_ranks():
     for module in FILES:
         allow_lists = [allowed for package, allowed in MAY_IMPORT.items() if within(module, package)]
         for name in imports(module):
-            if within(name, "zmq") and not within(module, "zmesh.runtime.network"):
-                offenders.append(f"{module} imports zmq outside zmesh.runtime.network")
+            if within(name, "zmq") and not within(module, "zmesh._runtime.network"):
+                offenders.append(f"{module} imports zmq outside zmesh._runtime.network")
             if name.split(".")[0] not in ("zmesh", "cli", "tests"):
                 continue
             if rank_of(name) > rank_of(module) and (module, name) not in UPWARDS:
@@ -212,6 +209,19 @@ def test_imports_follow_the_ranks():
             if not all(is_allowed(name, allowed) for allowed in allow_lists):
                 offenders.append(f"{module} imports {name}, which MAY_IMPORT does not allow")
     assert not offenders, "\n".join(offenders)
+
+
+def test_libraries_do_not_use_the_session():
+    """They use zmesh/_api/internal.py instead."""
+    libraries = [f"zmesh.{name}" for name in ("data", "tune", "train", "serve", "rl", "_jobs", "_runs")]
+    offenders = [
+        f"{module}:{node.lineno}"
+        for module in FILES
+        if is_allowed(module, libraries)
+        for node in ast.walk(tree_of(module))
+        if isinstance(node, ast.Attribute | ast.Assign) and ast.unparse(node.value).endswith("auto_init()")
+    ]
+    assert offenders == []
 
 
 def test_there_are_no_import_cycles_at_load():
@@ -224,7 +234,7 @@ def test_there_are_no_import_cycles_at_load():
 
 def test_core_does_no_io_and_is_deterministic():
     offenders = []
-    for module in (module for module in FILES if within(module, "zmesh.core")):
+    for module in (module for module in FILES if within(module, "zmesh._core")):
         offenders += [
             f"{module} imports {n}" for n in imports(module) if n.split(".")[0] not in (*CORE_STDLIB, "zmesh")
         ]
@@ -241,10 +251,10 @@ def test_core_does_no_io_and_is_deterministic():
 
 
 def test_runtime_never_branches_on_the_type_of_a_message():
-    """core/ decides what a message means; runtime/ only builds messages and passes them on."""
+    """The core decides what a message means; the runtime only builds messages and passes them on."""
     messages = {cls.__name__ for cls in MESSAGES.values()}
     offenders = []
-    for module in (module for module in FILES if within(module, "zmesh.runtime")):
+    for module in (module for module in FILES if within(module, "zmesh._runtime")):
         for node in ast.walk(tree_of(module)):
             tested = set()
             if isinstance(node, ast.Call) and getattr(node.func, "id", None) in ("isinstance", "issubclass"):
@@ -268,9 +278,15 @@ HEAVY = ("asyncio", "cloudpickle", "concurrent", "logging", "numpy", "subprocess
 NOT_LOADED_BY = {  # {what is imported: what that must not load}
     "zmesh": (*HEAVY, "ctypes", "inspect", "lz4", "msgpack", "multiprocessing", "socket", "tempfile", "zmq"),
     # `zmesh status` and `zmesh map` must start quickly, and most programs are never monitored and log nothing.
-    "zmesh_cli.main, zmesh.runtime.connect.driver": (
+    "zmesh_cli.main, zmesh._runtime.connect.driver": (
         *HEAVY,
-        *("traceback", "zmesh.watch", "zmesh.web", "zmesh.runtime.watching", "zmesh.core.watching.client_answers"),
+        *(
+            "traceback",
+            "zmesh.watch",
+            "zmesh._dashboard",
+            "zmesh._runtime.monitoring",
+            "zmesh._core.monitoring.client_reports",
+        ),
     ),
 }
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from zmesh.runtime.output import printer
+from zmesh._runtime.output import printer
 from zmesh.util._private_api import private_api
 
 pytestmark = pytest.mark.slow

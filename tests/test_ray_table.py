@@ -1,4 +1,4 @@
-"""docs/coming-from-ray.md agrees with the code: the same is there, with these defaults; the absent is not."""
+"""ray_table.toml agrees with the code: the names that it lists exist, with its defaults, and absent ones do not."""
 
 import ast
 import builtins
@@ -6,48 +6,29 @@ import importlib.util
 import inspect
 import pathlib
 import re
+from collections import Counter
 from typing import Any
 
 import pytest
 
 import zmesh
+from tests import ray_table
 from zmesh import exceptions
-from zmesh.options import actors as actor_options
-from zmesh.options import environments as runtime_env
-from zmesh.options import tasks as options
+from zmesh._options import actors as actor_options
+from zmesh._options import environments as runtime_env
+from zmesh._options import tasks as options
 
-PAGE = pathlib.Path(__file__).resolve().parent.parent / "docs" / "coming-from-ray.md"
-CODE = re.compile(r"`([^`]+)`")
+DOCS = pathlib.Path(__file__).resolve().parent.parent / "docs"
 MISSING = object()
 
-
-def rows() -> list[tuple[str, list[str], str]]:
-    """Return (section, code in the first cell, text of the second) of each row."""
-    found = []
-    section = ""
-    for line in PAGE.read_text().splitlines():
-        if line.startswith("#"):
-            section = line.lstrip("# ")
-        elif line.startswith("| ") and not line.startswith(("| Ray |", "| in Ray |")):
-            cells = [cell.strip() for cell in line.strip("|").split(" | ")]
-            found.append((section, CODE.findall(cells[0]), cells[1]))
-    return found
-
-
-ROWS = rows()
+ROWS = [row for row in ray_table.rows() if row.name]
 NAMES = [
     # Those of datasets need pyarrow, which CI installs for slow tests.
-    pytest.param(code, verdict, marks=[pytest.mark.slow] if code.startswith("ray.data.") else [])
-    for _, codes, verdict in ROWS
-    for code in codes
-    if re.match(r"ray\.\w", code)
+    pytest.param(row.name, row.status, marks=[pytest.mark.slow] if row.name.startswith("ray.data.") else [])
+    for row in ROWS
+    if row.name.startswith("ray.")
 ]
-OPTIONS = [
-    (section, code, verdict)
-    for section, codes, verdict in ROWS
-    if section in ("Options of tasks", "Options of actors")
-    for code in codes
-]
+OPTIONS = [(row.section, row.name, row.status) for row in ROWS if row.section in ("Task options", "Actor options")]
 
 
 def resolve(dotted: str) -> Any:
@@ -96,12 +77,12 @@ def test_names_are_there_or_not_as_the_table_says(code: str, verdict: str) -> No
 
 @pytest.mark.parametrize(("section", "code", "verdict"), OPTIONS)
 def test_options_have_the_defaults_of_the_table(section: str, code: str, verdict: str) -> None:
-    defaults = options.DEFAULTS if section == "Options of tasks" else actor_options.DEFAULTS
+    defaults = options.DEFAULTS if section == "Task options" else actor_options.DEFAULTS
     name, equals, value = code.partition("=")
     name = options.ALIASES.get(name, name)
     if verdict == "absent":
         assert name not in defaults, f"{name} is an option: the table should say so"
-        with pytest.raises(exceptions.ConfigError, match="there is no option"):
+        with pytest.raises(exceptions.ConfigError, match=f"option {name!r} is not supported"):
             options.parse({name: 1})
     else:
         assert equals, f"{name}: the table gives no default"
@@ -110,7 +91,7 @@ def test_options_have_the_defaults_of_the_table(section: str, code: str, verdict
 
 def test_every_option_is_in_the_table() -> None:
     own = {"generator_backpressure"}
-    for section, valid in (("Options of tasks", options.VALID), ("Options of actors", actor_options.VALID)):
+    for section, valid in (("Task options", options.VALID), ("Actor options", actor_options.VALID)):
         listed = {
             options.ALIASES.get(name, name) for of, code, _ in OPTIONS if of == section for name in [code.split("=")[0]]
         }
@@ -118,21 +99,21 @@ def test_every_option_is_in_the_table() -> None:
 
 
 def test_ray_names_of_errors_are_the_same_classes() -> None:
-    errors = [(codes, verdict) for section, codes, verdict in ROWS if section == "Errors"]
+    errors = [row for row in ROWS if row.section == "Exceptions"]
     assert len(errors) > 20
-    for codes, verdict in errors:
-        for code in codes:
-            found = getattr(exceptions, code, None)
-            if verdict == "absent":
-                assert found is None, code
-            else:
-                assert found is getattr(exceptions, verdict.strip("`")), code
-                assert issubclass(found, exceptions.RayError)
+    for row in errors:
+        found = getattr(exceptions, row.name, None)
+        if row.status == "absent":
+            assert found is None, row.name
+        else:
+            assert found is getattr(exceptions, row.alias), row.name
+            assert issubclass(found, exceptions.RayError)
 
 
 def test_runtime_env_keys_are_those_of_the_table() -> None:
-    same = [codes for _, codes, verdict in ROWS if "runtime_env" in codes and verdict == "same"]
-    assert {code for codes in same for code in codes if code != "runtime_env"} == set(runtime_env.KEYS)
+    keys = [row for row in ROWS if row.section == "Runtime environments" and not row.name.startswith("ray.")]
+    supported = {*runtime_env.KEYS, "excludes"}  # KEYS are those that reach workers; `excludes` applies to the upload
+    assert {row.name for row in keys if row.status == "same"} == supported
 
 
 def test_programs_for_ray_find_the_methods_of_every_actor() -> None:
@@ -140,7 +121,7 @@ def test_programs_for_ray_find_the_methods_of_every_actor() -> None:
     class Plain:
         pass
 
-    names = [code for section, codes, _ in ROWS if section == "Actors" for code in codes if code.startswith("__ray")]
+    names = [row.name for row in ROWS if row.name.startswith("__ray")]
     assert len(names) == 3
     with zmesh.init(local=True):
         actor = Plain.remote()
@@ -148,14 +129,24 @@ def test_programs_for_ray_find_the_methods_of_every_actor() -> None:
             assert hasattr(actor, name)
 
 
-def test_every_row_has_a_verdict() -> None:
-    for section, codes, verdict in ROWS:
-        if section not in ("What is different on purpose", "Errors"):
-            assert verdict in ("same", "different", "absent"), (section, codes)
+def test_every_row_has_a_status_and_every_difference_a_note() -> None:
+    for row in ray_table.rows():
+        assert bool(row.name) != bool(row.topic), row
+        assert row.status in ("same", "different", "absent", "extra"), row
+        assert row.note or row.status != "different", row
+
+
+def test_no_name_has_two_rows() -> None:
+    counts = Counter((row.section, row.name.partition("(")[0]) for row in ROWS)
+    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_the_appendix_is_current() -> None:
+    assert (DOCS / "ray-api.md").read_text() == ray_table.page(), "run python -m tests.test_docs"
 
 
 def test_errors_that_the_pages_name_exist() -> None:
-    for page in (PAGE, PAGE.with_name("fault-tolerance.md")):
-        for name in re.findall(r"\b[A-Z]\w+Error\b", page.read_text()):
-            known = hasattr(exceptions, name) or hasattr(builtins, name)
-            assert known or any(name in codes and verdict == "absent" for _, codes, verdict in ROWS), name
+    absent = {row.name for row in ROWS if row.status == "absent"}
+    for page in ("coming-from-ray.md", "ray-api.md", "fault-tolerance.md"):
+        for name in re.findall(r"\b[A-Z]\w+Error\b", (DOCS / page).read_text()):
+            assert hasattr(exceptions, name) or hasattr(builtins, name) or name in absent, name

@@ -1,18 +1,43 @@
-"""The site of the documents can be built, without a warning: all links, headings and docstrings are in order."""
+"""The documentation site builds without warnings, and its API reference covers every public name."""
 
+import importlib
+import inspect
 import pathlib
+import pkgutil
+import re
 import subprocess
 import sys
 
 import pytest
 
-import zmesh
-
 ROOT = pathlib.Path(__file__).resolve().parent.parent
+MODULES = (
+    *("", ".util", ".data", ".tune", ".tune.schedulers", ".tune.search", ".train", ".rl", ".serve", ".serve.handle"),
+    *(".as_ray", ".job_submission", ".lifecycle", ".hosts", ".pools", ".keys"),
+)
 
 pytestmark = pytest.mark.slow  # Sphinx is in the extra `docs`
 pytest.importorskip("sphinx", reason="in the extra `docs`")
 pytest.importorskip("dask", reason="in the extra `libraries`")
+
+
+def public_names(module):
+    """Return `__all__`, or else the public functions and classes that the module defines."""
+    defined = [name for name, value in vars(module).items() if inspect.getmodule(value) is module and name[0] != "_"]
+    return getattr(module, "__all__", defined)
+
+
+def undocumented(site):
+    """Return the public functions and classes that the reference lacks. Any alias of an object counts."""
+    html = "".join(page.read_text() for page in site.glob("docs/reference*.html"))
+    entries = re.findall(r'<dl class="py (?:function|class|exception)">\s*<dt [^>]*id="([a-z_.]+)\.(\w+)"', html)
+    documented = [pkgutil.resolve_name(f"{module}:{name}") for module, name in entries]
+    return [
+        f"{module.__name__}.{name}"
+        for module in (importlib.import_module(f"zmesh{suffix}") for suffix in MODULES)
+        for name in public_names(module)
+        if callable(value := getattr(module, name)) and value not in documented
+    ]
 
 
 def test_the_site_has_each_page_and_each_public_name(tmp_path: pathlib.Path) -> None:
@@ -22,6 +47,4 @@ def test_the_site_has_each_page_and_each_public_name(tmp_path: pathlib.Path) -> 
     assert done.returncode == 0
     pages = [path.relative_to(ROOT).with_suffix("") for path in ROOT.glob("docs/**/*.md")]
     assert all((tmp_path / f"{page}.html").exists() for page in pages)
-    shown = (tmp_path / "docs/reference.html").read_text()
-    missing = [name for name in zmesh.__all__ if callable(getattr(zmesh, name)) and f'id="zmesh.{name}"' not in shown]
-    assert not missing, "docs/reference.md does not list them"
+    assert not undocumented(tmp_path)

@@ -48,6 +48,6 @@ def test_suites_and_samples_name_files_and_tests_that_exist():
 
 
 def test_a_change_selects_the_libraries_that_own_the_file():
-    assert changed_libraries(["zmesh/core/tasks/thief.py", "README.md"]) == []
-    assert changed_libraries(["zmesh/runs/storage.py", "tests/data/test_flow.py"]) == ["data", "tune", "train"]
+    assert changed_libraries(["zmesh/_core/tasks/thief.py", "README.md"]) == []
+    assert changed_libraries(["zmesh/_runs/storage.py", "tests/data/test_flow.py"]) == ["data", "tune", "train"]
     assert changed_libraries([prefixes[0] for prefixes in LIBRARIES.values()]) == list(LIBRARIES)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zmesh._urls import join, redact, redacted_errors
+from zmesh._base.urls import join, redact, redacted_errors
 
 
 @pytest.mark.parametrize(
@@ -14,6 +14,15 @@ from zmesh._urls import join, redact, redacted_errors
         ("https://host/x?X-Amz-Signature=12&sig=34&n=5", "https://host/x?X-Amz-Signature=***&sig=***&n=5"),
         ("s3://bucket/users/ann@example.org/x", "s3://bucket/users/ann@example.org/x"),
         ("/data/x?key=1", "/data/x?key=1"),
+        ("s3://KEY:secret @bucket", "s3://***@bucket"),
+        ("s3://KEY\n:secret\n@bucket", "s3://***@bucket"),
+        ("s3:// KEY: secret@bucket", "s3://***@bucket"),
+        ("sftp://ann:two words@host/x", "sftp://***@host/x"),
+        ("https://token\n@host/x", "https://***@host/x"),
+        ("/home/s3:/KEY:a/b@bucket?secret_key=c", "/home/s3:/***@bucket?secret_key=***"),
+        ("http://host:80 refused ann@host", "http://host:80 refused ann@host"),
+        ("s3://bucket: not for ann@host", "s3://bucket: not for ann@host"),
+        ("C:/ann@host/x", "C:/ann@host/x"),
     ],
 )
 def test_credentials_are_redacted(text, shown):

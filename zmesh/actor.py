@@ -1,12 +1,24 @@
-"""`@zmesh.remote` on a class: `.remote()` makes an actor, a worker with state; its methods run there, one by one."""
+"""Actors: stateful workers created from a class that is decorated with `@zmesh.remote`.
+
+`ActorClass.remote()` creates an actor and returns an `ActorHandle`. The handle's attributes are `ActorMethod` objects,
+whose `.remote()` sends a call to the actor.
+"""
 
 import functools
 import inspect
+import os
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
-from zmesh._dataclass import dataclass
-from zmesh._tracebacks import SHOWN, shorten, shortened
+from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
+from zmesh._api.registration import register_actor_class, register_method
+from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
+from zmesh._options import actors as actor_options
+from zmesh._options import arguments as signatures
+from zmesh._options.actors import ActorOptions, MethodOptions
+from zmesh._options.arguments import CallSignature
+from zmesh._options.limits import is_text
+from zmesh._runtime.session.object_ref import ActorExit, ObjectRef
 from zmesh.exceptions import (
     ActorAlreadyExistsError,
     ActorNotFoundError,
@@ -14,53 +26,23 @@ from zmesh.exceptions import (
     ConfigError,
     LocalProtocolError,
 )
-from zmesh.object_ref import ActorExit, ObjectRef
-from zmesh.options import actors as actor_options
-from zmesh.options import arguments as signatures
-from zmesh.options import tasks as opts
-from zmesh.options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
-from zmesh.options.arguments import Takes
-from zmesh.options.limits import STREAMING, is_text
-from zmesh.wire.constraints import ENVIRONMENT, UNIT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from zmesh.core.records import Entry
-    from zmesh.face_types import Method
-    from zmesh.runtime.session.session import Session
+    from zmesh._core.records import Entry
+    from zmesh._runtime.session.session import Session
+    from zmesh._types import Method
+    from zmesh.dag import ClassMethodNode, ClassNode
 
 P = ParamSpec("P")
 T = TypeVar("T")
 C = TypeVar("C")
 Self = TypeVar("Self")
-# For type checkers: a handle of an actor of that class, which knows its methods if they have `@zmesh.method`.
+# For type checkers: a handle to an actor of the given class. Methods decorated with `@zmesh.method` are typed.
 ActorProxy = Annotated[T, "actor"]
 
-_MARK = "__zmesh_method__"  # what `method` leaves on a function
-# Methods every actor has; Ray's names mean the same.
-_BUILT_IN = ("__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__")
-_ALIASES = {name.replace("zmesh", "ray"): name for name in _BUILT_IN}
-
-
-@dataclass(slots=True, frozen=True)
-class Description:
-    """What a handle needs to know of its actor to call it. It travels with each handle.
-
-    Attributes:
-        name: name of the class.
-        methods: {name: (options, whether it is a generator, the arguments it takes)}.
-        ordered: whether the actor runs one call at a time.
-        max_task_retries, max_pending_calls: as in the options of the actor.
-        groups: names of its concurrency groups.
-    """
-
-    name: str
-    methods: dict[str, tuple[MethodOptions, bool, Takes]]
-    ordered: bool
-    max_task_retries: int
-    max_pending_calls: int
-    groups: tuple[str, ...]
+_RAY_ALIASES = {name.replace("zmesh", "ray"): name for name in BUILT_IN_METHODS}
 
 
 @overload
@@ -68,11 +50,24 @@ def method(function: "Callable[Concatenate[Self, P], T]", /) -> "Method[P, T]": 
 @overload
 def method(**given: Any) -> "Callable[[Callable[Concatenate[Self, P], T]], Method[P, T]]": ...
 def method(*args: Any, **given: Any) -> Any:
-    """Set options of a method of an actor class; see zmesh.options.actors.MethodOptions.
+    """Set the options of an actor method. `handle.method.options(...)` accepts the same options.
+
+    Keyword Args:
+        num_returns: Number of ObjectRefs that `.remote()` returns, as for tasks.
+        concurrency_group: The concurrency group whose limit applies to the method's calls. Default: the group shared by
+            all methods without one.
+        max_task_retries: Number of times to resend a call if the actor dies while running it, or -1 for no limit.
+            Default: the actor's setting.
+        retry_exceptions: True, or a list of exception classes, to also retry calls that raise any exception, or one of
+            those classes. These retries count towards `max_task_retries`, and a retried call may run after later calls.
+            Default: False.
+        generator_backpressure: Maximum number of values by which a generator may run ahead of its consumer. Default: no
+            limit.
+        name: The method's name in logs and errors.
 
     Raises:
-        ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
-        TypeError: an option was given without its name.
+        ConfigError: An option is unknown or has an invalid value.
+        TypeError: An option was passed positionally.
 
     Example:
         >>> @zmesh.remote
@@ -85,19 +80,21 @@ def method(*args: Any, **given: Any) -> Any:
     """
     if args:
         if given or len(args) > 1 or not callable(args[0]):
-            raise TypeError("@zmesh.method takes keyword options only, e.g. @zmesh.method(num_returns=2)")
+            raise TypeError("@zmesh.method takes only keyword arguments, for example @zmesh.method(num_returns=2)")
         return args[0]
     options = actor_options.parse_method(given)
 
     def mark(function: Any) -> Any:
-        setattr(function, _MARK, options)
+        setattr(function, OPTIONS_ATTRIBUTE, options)
         return function
 
     return mark
 
 
 class ActorClass(Generic[C]):
-    """A class whose instances are actors. Any thread.
+    """A class whose instances are actors, as returned by `@zmesh.remote`. Thread-safe.
+
+    Create an actor with `.remote()`. Calling the class directly raises TypeError.
 
     Example:
         >>> @zmesh.remote
@@ -123,42 +120,80 @@ class ActorClass(Generic[C]):
         self._options = options
         self._session: Session | None = None  # the session that _spec is registered with
         self._spec: Any = None
-        self._captured: list[Any] = []  # refs that the class refers to: kept as long as this object may make actors
+        self._captured_refs: list[Any] = []  # refs used by the class, kept alive while it can create actors
         self._group: Any = None  # the placement group in which _spec was registered
-        self._excerpt: Any = None  # the globals of the program that were pickled with _spec
-        # While a class whose methods refer to this ActorClass is unpickled, it has no methods: `described` has them.
-        self._is_async, self._description = _describe(cls, options) if described is None else described
+        self._captured_globals: Any = None  # the program's globals that were pickled with _spec
+        # A class whose methods refer to this ActorClass has no methods yet while it is unpickled; `described` has them.
+        self._is_async, self._description = describe(cls, options) if described is None else described
 
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refuse: the instances of this class are actors."""
+        """Raise TypeError: actors are created with `.remote()`."""
         name = self._cls.__name__
         raise TypeError(f"actor class {name} cannot be instantiated directly: use {name}.remote()")
 
     def __getattr__(self, name: str) -> Any:
-        """Return a constant, a static method or a class method of the class: these need no actor."""
+        """Return a constant, static method or class method of the class, none of which needs an actor."""
         found = inspect.getattr_static(self.__dict__.get("_cls"), name, None)
         if name.startswith("__") or found is None:
             raise AttributeError(f"actor class {self.__dict__.get('__name__')} has no attribute {name!r}")
         if inspect.isroutine(found) and not isinstance(found, staticmethod | classmethod):
             raise AttributeError(
-                f"{name} is a method of the actors of {self.__name__}: make one with actor = {self.__name__}.remote(), "
+                f"{name} is an instance method of {self.__name__}: create an actor with "
+                f"actor = {self.__name__}.remote(), "
                 f"then call actor.{name}.remote()"
             )
         return getattr(self._cls, name)
 
     def __mro_entries__(self, bases: tuple[Any, ...]) -> NoReturn:
-        """Refuse: an actor class has no subclasses."""
+        """Raise TypeError: an actor class cannot be subclassed."""
         name = self._cls.__name__
         raise TypeError(
             f"actor class {name} cannot be subclassed: subclass the plain class, without @zmesh.remote, and call "
-            "zmesh.remote() on each of the two"
+            "zmesh.remote() on both classes"
         )
 
     def options(self, **given: Any) -> "ActorClass[C]":
-        """Return a copy of this actor class with other options; see zmesh.options.actors.ActorOptions.
+        """Return a copy of this actor class with different options.
+
+        `@zmesh.remote(...)` accepts the same options on a class. Passing None selects an option's default.
+
+        Keyword Args:
+            num_cpus: Number of CPUs that the actor holds for its lifetime. By default it needs 1 to start and holds
+                none afterwards.
+            num_gpus: Number of GPUs that it holds for its lifetime; `CUDA_VISIBLE_DEVICES` lists them. Default: 0.
+            memory: Bytes of memory that it reserves for its lifetime. It may use more. Default: 0.
+            resources: Custom resources that it holds for its lifetime, as `{name: amount}`.
+            max_restarts: Number of times to restart the actor, with the same arguments, if its process or host dies, or
+                -1 for no limit. Default: 0.
+            max_task_retries: Number of times to resend a call if the actor dies while running it, or -1 for no limit.
+                Default: 0.
+            max_concurrency: Maximum number of concurrent calls. Default: 1, or 1,000 if the class has `async def`
+                methods.
+            concurrency_groups: Separate concurrency limits, as `{name: maximum number of concurrent calls}`.
+                `@zmesh.method` assigns methods to the groups. Can be set only in the decorator.
+            max_pending_calls: Maximum number of unfinished calls per calling process. Default: -1, for no limit.
+            name: A name by which `zmesh.get_actor` finds the actor from any program in the mesh. It must be unique
+                within its namespace.
+            namespace: The namespace of that name. Default: the program's namespace; see `zmesh.init`.
+            get_if_exists: If an actor with this name exists, make `.remote()` return its handle instead of raising an
+                error. Default: False.
+            lifetime: With "detached", the actor outlives the program and needs a `name`. It runs until `zmesh.kill` or
+                `exit_actor` is called, or the node on which it was created stops. With None (the default) or
+                "non_detached", it exits when its last handle is deleted or the program ends.
+            checkpoint: A `zmesh.util.checkpoint.Store` in which the actor's state is saved, and from which a restarted
+                actor resumes. The class must define `__zmesh_save__()`, which returns the state, and
+                `__zmesh_restore__(state)`. See docs/caching.md.
+            checkpoint_s: Seconds between checkpoints, greater than 0. Default: 60.
+            scheduling_strategy: Where the actor runs, as for tasks; see `zmesh.remote`.
+            label_selector: As for tasks.
+            fallback_strategy: As for tasks.
+            accelerator_type: As for tasks.
+            priority: Actors with a higher priority start first. Default: 0.
+            runtime_env: Environment variables, files and packages for the actor and the tasks that it submits, in
+                addition to the program's.
 
         Raises:
-            ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
+            ConfigError: An option is unknown or has an invalid value.
         """
         if "concurrency_groups" in given:
             raise ConfigError(
@@ -167,120 +202,97 @@ class ActorClass(Generic[C]):
         return ActorClass(self._cls, actor_options.parse(given, self._options))
 
     @shortened
-    # Any: type checkers take it for what it is assigned to, an ActorHandle or an ActorProxy[Class].
+    # Returns Any so that the result can be assigned to an ActorHandle or to an ActorProxy[Class].
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Make an actor and return its handle.
+        """Create an actor and return its handle.
 
-        Does not wait for `__init__`. If that raises, each call of a method raises ActorDiedError with the traceback.
-        With `name=` it waits until the mesh has registered the name.
+        This does not wait for `__init__`. If `__init__` raises, every method call raises ActorDiedError with the
+        traceback. With `name=`, this waits until the mesh has registered the name.
 
-        The actor lives until its last handle is gone, `zmesh.kill` ends it, or the program ends. One with
-        `lifetime="detached"` lives until it is killed or its node ends.
+        The actor runs until its last handle is deleted, `zmesh.kill` is called, or the program ends. With
+        `lifetime="detached"`, it runs until it is killed or its node stops.
 
         Raises:
-            ActorAlreadyExistsError: another actor has the name; `get_if_exists=True` returns that one.
-            ConfigError: a detached actor needs a name.
-            SerializationError: the class or an argument cannot be pickled; the text names what prevents it.
-            TypeError: `__init__` does not take these arguments.
+            ActorAlreadyExistsError: Another actor has the same name. With `get_if_exists=True` that actor is returned.
+            ConfigError: The actor is detached but has no name.
+            SerializationError: The class or an argument cannot be pickled. The message names the part responsible.
+            StoreFullError: Large arguments do not fit in the object store.
+            TypeError: The arguments do not match the signature of `__init__`.
         """
-        takes = self._takes
-        if kwargs or not takes.least <= len(args) <= takes.most:
-            takes.check(self.__name__, args, kwargs)
+        signature = self._call_signature
+        if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
+            signature.check(self.__name__, args, kwargs)
         session = self._session
-        told, options = self._description, self._options
+        description, options = self._description, self._options
         detached = options.lifetime == "detached"
         if detached and options.name is None:
+            from zmesh._api.internal import has_ray_semantics
+
+            if has_ray_semantics():  # Ray requires no name
+                return self.options(name=f"{self.__name__}-{os.urandom(8).hex()}").remote(*args, **kwargs)
             raise ConfigError(
-                'lifetime="detached" needs a name, e.g. .options(name="counter", lifetime="detached"): other programs '
-                "find the actor by its name"
+                'lifetime="detached" requires a name by which other programs can find the actor, for example '
+                '.options(name="counter", lifetime="detached")'
             )
-        known = self._excerpt
+        captured = self._captured_globals
         if (
             session is None
             or session.closed
             or session.group is not self._group
-            or (known is not None and known.since.over and known.outdated())
+            or (captured is not None and captured.since.over and captured.outdated())
         ):
-            from zmesh import api
+            from zmesh._api import functions as api
 
             session = api.auto_init()
             self._register(session)
         if options.name is None:
-            first = session.actors.create(self._spec, args, kwargs, name=told.name, ordered=told.ordered)
-            return ActorHandle(first, session, told)
-        called = (options.namespace or session.actors.namespace, options.name)
-        entry, told, made = session.actors.create_named(
-            self._spec, args, kwargs, name=told.name, ordered=told.ordered, called=called, description=told,
-            detached=detached, here=options.scheduling_strategy in ("DEFAULT", None),
-        )  # fmt: skip
-        handle = ActorHandle(entry, session, told)
-        if not made and not options.get_if_exists:
+            first = session.actors.create(self._spec, args, kwargs, name=description.name, ordered=description.ordered)
+            return ActorHandle(first, session, description)
+        full_name = (options.namespace or session.actors.namespace, options.name)
+        entry, description, created = session.actors.create_named(
+            self._spec,
+            args,
+            kwargs,
+            name=description.name,
+            ordered=description.ordered,
+            called=full_name,
+            description=description,
+            detached=detached,
+            here=options.scheduling_strategy in ("DEFAULT", None),
+        )
+        handle = ActorHandle(entry, session, description)
+        if not created and not options.get_if_exists:
             raise ActorAlreadyExistsError(
-                f"an actor named {options.name!r} exists already in namespace {called[0]!r}: get its handle with "
+                f"an actor named {options.name!r} already exists in namespace {full_name[0]!r}: get its handle with "
                 f"zmesh.get_actor({options.name!r}), or add get_if_exists=True to the options"
             )
         return handle
 
+    def bind(self, *args: Any, **kwargs: Any) -> "ClassNode":
+        """Return a node of a graph that creates an actor when it is executed. See `zmesh.dag`."""
+        from zmesh.dag import ClassNode
+
+        return ClassNode(self, args, kwargs)
+
     @functools.cached_property
-    def _takes(self) -> Takes:
-        """The arguments that `__init__` takes."""
+    def _call_signature(self) -> CallSignature:
+        """The signature of `__init__`."""
         return signatures.of_function(self._cls)
 
     def _register(self, session: "Session") -> None:
-        options = self._options
-        task = actor_options.as_task(options)
-        captured = session.group
-        shapes = opts.placed(task, captured)
-        at_once = options.max_concurrency or (ASYNC_CONCURRENCY if self._is_async else 1)
-        cpu = [name for name in shapes[0] if name.partition("@")[0] == "CPU"]  # also as a placement group calls it
-        lent = dict.fromkeys(cpu, UNIT) if options.num_cpus is None else {}
-        environment = session.environments.of_task(options.runtime_env)
-        sent: dict[str, Any] = {"max_calls": 1}
-        group = opts.group_of(task, captured)
-        if group is not None:
-            sent["group"] = group
-        if environment is not None:
-            sent["env"] = environment
-            constraint = {f"{ENVIRONMENT}{environment['id']}": 1}
-            shapes = [shape | constraint for shape in shapes]
-        plan = {
-            "places": {"": at_once, **(options.concurrency_groups or {})},
-            "async": self._is_async,
-            "lent": lent,
-            "name": options.name or "",
-        }
-        self._spec, self._excerpt = session.tasks.register(
-            (self._cls, self._description, actor_options.saved(options, self._cls, session.actors.namespace)),
-            self._description.name,
-            shapes[0],
-            STREAMING,
-            {
-                "fallbacks": shapes[1:],
-                "options": sent | {"actor": plan},
-                "max_retries": options.max_restarts,
-                "retry_classes": (),
-                "priority": options.priority,
-            },
-            (
-                "actor",
-                opts.key(task),
-                options.max_restarts,
-                str(plan),
-                options.checkpoint_s,
-                captured and captured["id"],
-                environment and environment["id"],
-            ),
-            self._excerpt,
+        group = session.group
+        self._spec, self._captured_globals = register_actor_class(
+            session, self._cls, self._options, self._description, group, self._captured_globals, is_async=self._is_async
         )
-        self._captured = session.tasks.captured(self._spec)
+        self._captured_refs = session.tasks.captured(self._spec)
         self._session = session
-        self._group = captured
+        self._group = group
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._options
         if options.runtime_env:
-            # Its paths exist on this machine only, so the files themselves must travel.
-            from zmesh import api
+            # Its paths exist only on this machine, so the files themselves must be sent.
+            from zmesh._api import functions as api
 
             options = replace(options, runtime_env=api.auto_init().environments.packed(options.runtime_env))
         return ActorClass, (self._cls, options, (self._is_async, self._description))
@@ -289,48 +301,29 @@ class ActorClass(Generic[C]):
         return f"ActorClass({self._cls.__qualname__})"
 
 
-def _describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
-    """Return whether the actor has async methods, and the Description for its handles."""
-    methods = {name: (MethodOptions(), False, signatures.ANY) for name in _BUILT_IN}
-    is_async = False
-    groups = tuple(options.concurrency_groups or ())
-    for name in dir(cls):
-        function = getattr(cls, name, None)
-        if not callable(function) or (name.startswith("__") and name in vars(object)) or inspect.isclass(function):
-            continue
-        is_async = is_async or inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-        streams = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        given: MethodOptions = getattr(function, _MARK, MethodOptions())
-        _check_group(given, groups, f"{cls.__name__}.{name}")
-        methods[name] = (given, streams, signatures.of_method(cls, name))
-    at_once = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
-    ordered = at_once == 1 and not groups
-    description = Description(
-        cls.__qualname__, methods, ordered, options.max_task_retries, options.max_pending_calls, groups
-    )
-    return is_async, description
-
-
-def _check_group(options: MethodOptions, groups: tuple[str, ...], name: str) -> None:
-    if options.concurrency_group and options.concurrency_group not in groups:
-        has = ", ".join(groups) or "none"
-        raise ConfigError(
-            f"{name}: there is no concurrency group {options.concurrency_group!r}; the class has: {has}. "
-            "@zmesh.remote(concurrency_groups={...}) defines them"
-        )
-
-
 if TYPE_CHECKING:
-    _Known = Any  # so that type checkers accept a handle as an ActorProxy
+    _HandleBase = Any  # so that type checkers accept a handle as an ActorProxy
 else:
-    _Known = object
+    _HandleBase = object
 
 
-class ActorHandle(_Known):  # type: ignore[misc]  # on purpose
-    """A handle of an actor: `handle.method.remote(...)` calls a method. Any thread.
+class ActorHandle(_HandleBase):  # type: ignore[misc]  # on purpose
+    """A handle to an actor. `handle.method.remote(...)` calls one of its methods. Thread-safe.
 
-    A handle may be passed to tasks and other actors, returned, and stored in a value given to `zmesh.put`. It cannot
-    be pickled in other ways. The actor lives as long as a handle exists. Handles of the same actor are equal.
+    A handle can be passed to tasks and actors, returned from them, and stored in a value passed to `zmesh.put`. It
+    cannot be pickled in any other way. The actor stays alive as long as a handle exists. Handles to the same actor are
+    equal. Only methods are accessible; other attributes raise AttributeError.
+
+    `handle.method.remote()` treats arguments and results as a task does, and raises PendingCallsLimitExceededError when
+    `max_pending_calls` is reached. `handle.method.options(...)` accepts the options of `zmesh.method`. Calling a method
+    directly raises TypeError.
+
+    Every actor also has these methods, which are available under Ray's names `__ray_ready__`, `__ray_call__` and
+    `__ray_terminate__` too:
+
+    - `__zmesh_ready__()` returns True once the actor has been created.
+    - `__zmesh_call__(function, *args, **kwargs)` runs `function(self, *args, **kwargs)` in the actor.
+    - `__zmesh_terminate__()` stops the actor after the calls that precede this one.
 
     Example:
         >>> settings = zmesh.remote(dict).remote(rate=0.1)
@@ -345,23 +338,23 @@ class ActorHandle(_Known):  # type: ignore[misc]  # on purpose
         self._description = description
 
     def __getattr__(self, name: str) -> "ActorMethod":
-        known = self._description.methods.get(_ALIASES.get(name, name))
+        known = self._description.methods.get(_RAY_ALIASES.get(name, name))
         if known is None:
             if name.startswith("__"):
                 raise AttributeError(name)
             methods = ", ".join(sorted(m for m in self._description.methods if not m.startswith("__")))
             raise AttributeError(
-                f"actor {self._description.name} has no method {name!r}; it has: {methods}. To read an attribute, "
-                "add a method that returns it"
+                f"actor {self._description.name} has no method {name!r}; its methods are: {methods}. To read an "
+                "attribute, add a method that returns it"
             )
-        return ActorMethod(self, _ALIASES.get(name, name), *known)
+        return ActorMethod(self, _RAY_ALIASES.get(name, name), *known)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("_entry", "_session", "_description"):
-            told = self._description.name
+            cls = self._description.name
             raise AttributeError(
-                f"attribute {name!r} of actor {told} cannot be set through a handle: add a method to {told} that sets "
-                "it, and call that method with .remote()"
+                f"attribute {name!r} of actor {cls} cannot be set through a handle: add a method to {cls} that "
+                "sets it, and call that method with .remote()"
             )
         object.__setattr__(self, name, value)
 
@@ -401,193 +394,191 @@ class ActorHandle(_Known):  # type: ignore[misc]  # on purpose
         return f"ActorHandle({self._description.name}, {self._actor_id.hex()})"
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
-        """Show in a notebook whether the actor lives."""
-        told = self._description
-        printer.text(f"<ActorHandle: {self._session.actors.describe(self._entry, told.name, ordered=told.ordered)}>")
+        """Show the actor's state in a notebook."""
+        description = self._description
+        state = self._session.actors.describe(self._entry, description.name, ordered=description.ordered)
+        printer.text(f"<ActorHandle: {state}>")
 
 
 def _borrow(oid: bytes, description: Description) -> ActorHandle:
-    """Make the handle for a pickled one that arrived inside a value."""
-    from zmesh.runtime.session import session
+    """Rebuild a handle that was pickled inside a value."""
+    from zmesh._runtime.session import session
 
     current = session.current()
     return ActorHandle(current.values.borrow(oid), current, description)
 
 
 class ActorMethod:
-    """A method of an actor: `.remote()` calls it. Any thread."""
+    """A method of an actor, which is called with `.remote()`. Thread-safe."""
 
-    def __init__(self, handle: ActorHandle, name: str, options: MethodOptions, streams: bool, takes: Takes) -> None:
+    def __init__(
+        self, handle: ActorHandle, name: str, options: MethodOptions, streams: bool, takes: CallSignature
+    ) -> None:
         self._handle = handle
         self._name = name
         self._options = options
         self._streams = streams
-        self._takes = takes
-        self._found: Any = None  # see `_spec`
+        self._call_signature = takes
+        self._cached_spec: Any = None  # see `_spec`
 
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refuse: the method runs in the actor."""
+        """Raise TypeError: actor methods are called with `.remote()`."""
         raise TypeError(
-            f"method {self._name} of an actor cannot be called directly: use .{self._name}.remote(...), "
-            "and zmesh.get() on what that returns"
+            f"actor method {self._name} cannot be called directly: use .{self._name}.remote(...) "
+            "and pass the result to zmesh.get()"
         )
 
     def options(self, **given: Any) -> "ActorMethod":
-        """Return the method with other options; see zmesh.options.actors.MethodOptions.
+        """Return a copy of this method with different options. See `zmesh.method` for the options.
 
         Raises:
-            ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
+            ConfigError: An option is unknown or has an invalid value.
         """
         options = actor_options.parse_method(given, self._options)
-        told = self._handle._description
-        _check_group(options, told.groups, f"{told.name}.{self._name}")
-        return ActorMethod(self._handle, self._name, options, self._streams, self._takes)
+        description = self._handle._description
+        check_group(options, description.groups, f"{description.name}.{self._name}")
+        return ActorMethod(self._handle, self._name, options, self._streams, self._call_signature)
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the method and return at once. Calls of one process to one actor start in the order they were made.
+        """Call the method without blocking. Calls from one process to one actor start in the order they were made.
 
-        An ObjectRef among the arguments arrives as its value; one inside a list or object arrives as a ref.
+        An ObjectRef passed as an argument is replaced by its value. One nested in a list or object is passed as a ref.
 
         Returns:
-            An ObjectRef; a list of n refs for num_returns=n; None for 0; an ObjectRefGenerator for a generator.
+            An ObjectRef; a list of n refs if `num_returns` is n > 1; None if it is 0; or an ObjectRefGenerator if the
+            method is a generator.
 
         Raises:
-            MeshError: zmesh was shut down after the handle was made, or this process was forked since.
-            PendingCallsLimitExceededError: `max_pending_calls` calls have no result yet; get some of them first.
-            SerializationError: an argument cannot be pickled; the text names what prevents it.
-            TypeError: the method does not take these arguments.
+            MeshError: zmesh was shut down, or this process was forked, after the handle was created.
+            PendingCallsLimitExceededError: `max_pending_calls` calls are unfinished. Wait for some of them first.
+            SerializationError: An argument cannot be pickled. The message names the part responsible.
+            TypeError: The arguments do not match the method's signature.
         """
         try:
-            handle, takes = self._handle, self._takes
-            session, told = handle._session, handle._description
-            if kwargs or not takes.least <= len(args) <= takes.most:
-                takes.check(f"{told.name}.{self._name}", args, kwargs)
+            handle, signature = self._handle, self._call_signature
+            session, description = handle._session, handle._description
+            if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
+                signature.check(f"{description.name}.{self._name}", args, kwargs)
             return session.actors.call(
-                handle._entry, told.name, self._found or self._spec(session, told), args, kwargs,
-                ordered=told.ordered, pending_max=told.max_pending_calls,
-            )  # fmt: skip
-        except SHOWN as error:
+                handle._entry,
+                description.name,
+                self._cached_spec or self._spec(session, description),
+                args,
+                kwargs,
+                ordered=description.ordered,
+                pending_max=description.max_pending_calls,
+            )
+        except USER_FACING_ERRORS as error:
             shorten(error)
             raise
 
+    def bind(self, *args: Any, **kwargs: Any) -> "ClassMethodNode":
+        """Return a node of a graph that calls the method when it is executed. See `zmesh.dag`."""
+        from zmesh.dag import ClassMethodNode
+
+        return ClassMethodNode(lambda resolve: self, args, kwargs)
+
     def remote_each(self, each: list[tuple[Any, ...]]) -> "list[ObjectRef[Any]]":
-        """Call a method that returns one ref, with each of these arguments. The calls leave together, which is faster.
+        """Call a method that returns one ref once for each tuple of arguments.
 
-        Raises what `remote` raises for one of them; then none was made.
+        The calls are sent together, which is faster than calling `remote` for each. If `remote` would raise an error
+        for any of them, that error is raised and no call is made.
         """
-        told, session = self._handle._description, self._handle._session
-        spec = self._spec(session, told)
-        return session.actors.call_each(self._handle._entry, told.name, spec, each, ordered=told.ordered)
+        description, session = self._handle._description, self._handle._session
+        spec = self._spec(session, description)
+        return session.actors.call_each(self._handle._entry, description.name, spec, each, ordered=description.ordered)
 
-    def _spec(self, session: "Session", told: Description) -> Any:
+    def _spec(self, session: "Session", description: Description) -> Any:
+        """Return the spec of calls to this method, registering it with the session on first use."""
         options, returns = self._options, self._options.returns(streams=self._streams)
-        self._found = spec = _specs(session).get((told.name, self._name, options, told.max_task_retries, returns))
-        if spec is not None:
-            return spec
-        retries = told.max_task_retries if options.max_task_retries is None else options.max_task_retries
-        retry = options.retry_exceptions
-        sent: dict[str, Any] = {"method": self._name}
-        if options.concurrency_group:
-            sent["group"] = options.concurrency_group
-        if options.generator_backpressure and options.generator_backpressure > 0:
-            sent["backpressure"] = options.generator_backpressure
-        if retry:
-            sent["retry"] = True
-        classes = () if isinstance(retry, bool) else retry
-        key = (told.name, self._name, options, told.max_task_retries, returns)
-        spec, _ = session.tasks.register(
-            None,
-            options.name or f"{told.name}.{self._name}",
-            {},
-            returns,
-            {"options": sent, "max_retries": retries, "retry_classes": classes},
-            key,
-        )
-        _specs(session)[key] = spec
+        key = (description.name, self._name, options, description.max_task_retries, returns)
+        self._cached_spec = spec = session.actors.specs.get(key)
+        if spec is None:
+            spec = session.actors.specs[key] = register_method(session, description, self._name, options, returns, key)
         return spec
 
     def __repr__(self) -> str:
         return f"ActorMethod({self._handle._description.name}.{self._name})"
 
 
-def _specs(session: "Session") -> dict[Any, Any]:
-    """Return {(class, method, options, retries, returns): spec}, the methods that this session has registered."""
-    return session.actors.specs
-
-
 def make(cls: type[C], given: dict[str, Any]) -> ActorClass[C]:
     """Turn a class into an ActorClass, as `@zmesh.remote` does.
 
     Raises:
-        ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
+        ConfigError: An option is unknown or has an invalid value.
     """
     return ActorClass(cls, actor_options.parse(given))
 
 
 @shortened
 def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
-    """Return a handle of the actor with this name, on whichever node it runs. Asks other nodes, and waits for them.
+    """Return a handle to a named actor on any node. Blocks while other nodes are queried.
 
     Args:
-        name: the `name=` that the actor was made with.
-        namespace: the `namespace=` that it was made with; by default that of this program.
+        name: The `name` that the actor was created with.
+        namespace: The `namespace` that it was created with. Default: this program's namespace.
 
     Raises:
-        ActorNotFoundError: no living actor has the name; also a ValueError.
+        ActorNotFoundError: No live actor has this name. The error is also a ValueError.
 
     Example:
         >>> settings = zmesh.remote(dict).options(name="settings").remote(rate=0.1)
         >>> zmesh.get(zmesh.get_actor("settings").get.remote("rate"))
         0.1
     """
-    from zmesh import api
+    from zmesh._api import functions as api
 
     if not is_text(name) or not (namespace is None or is_text(namespace)):
         raise ArgumentError(
-            f"get_actor() takes a name and a namespace, both of type str, not {name!r} and {namespace!r}"
+            f"get_actor() takes a name and a namespace that are strings; got {name!r} and {namespace!r}"
         )
     session = api.auto_init()
-    where = namespace or session.actors.namespace
-    found = session.actors.find(where, name)
+    namespace = namespace or session.actors.namespace
+    found = session.actors.find(namespace, name)
     if found is None:
         raise ActorNotFoundError(
-            f"there is no actor named {name!r} in namespace {where!r}: it was not made yet, it died, or it ended with "
-            "its last handle or its program. zmesh.util.list_named_actors(all_namespaces=True) lists those that live"
+            f"there is no actor named {name!r} in namespace {namespace!r}: it has not been created yet, has died, or "
+            "exited with its last handle or its program. zmesh.util.list_named_actors(all_namespaces=True) lists "
+            "the live actors"
         )
     return ActorHandle(found[0], session, found[1])
 
 
 @shortened
 def kill(actor: "ActorHandle | ActorProxy[Any]", *, no_restart: bool = True) -> None:
-    """Kill an actor at once, even while a method runs. Does not wait. Its unfinished calls raise ActorDiedError.
+    """Kill an actor immediately, even while a method is running. Does not block.
+
+    The actor's unfinished calls raise ActorDiedError.
 
     Args:
-        actor: a handle of the actor.
-        no_restart: do not restart it. If False, the kill counts as a crash, and `max_restarts` may restart it.
+        actor: A handle to the actor.
+        no_restart: Do not restart the actor. If False, the kill counts as a crash, so `max_restarts` applies.
 
     Raises:
-        ArgumentError: `actor` is not a handle.
+        ArgumentError: `actor` is not an actor handle.
 
     Example:
         >>> settings = zmesh.remote(dict).remote()
         >>> zmesh.kill(settings)
     """
     if not isinstance(actor, ActorHandle):
-        raise ArgumentError(f"kill() takes an ActorHandle, not {type(actor).__name__}; zmesh.cancel(ref) ends a task")
-    told = actor._description
-    actor._session.actors.kill(actor._entry, told.name, ordered=told.ordered, no_restart=no_restart)
+        raise ArgumentError(
+            f"kill() takes an ActorHandle; got {type(actor).__name__}. To stop a task, use zmesh.cancel(ref)"
+        )
+    description = actor._description
+    actor._session.actors.kill(actor._entry, description.name, ordered=description.ordered, no_restart=no_restart)
 
 
 def exit_actor() -> NoReturn:
-    """End the actor whose method calls this function. `atexit` handlers run, and open files are written.
+    """Stop the current actor from within one of its methods. `atexit` handlers run, and open files are flushed.
 
-    This call, other calls that run, and all later ones raise ActorDiedError.
+    This call, any other running calls and all later calls raise ActorDiedError.
 
     Raises:
-        LocalProtocolError: the caller is not a method of an actor.
+        LocalProtocolError: The caller is not an actor method.
     """
-    from zmesh import api
+    from zmesh._api import functions as api
 
     if api.require_running().in_actor() is None:
-        raise LocalProtocolError("exit_actor() must be called by a method of an actor; no actor runs in this process")
+        raise LocalProtocolError("exit_actor() must be called from an actor method, but this process is not an actor")
     raise ActorExit

@@ -1,4 +1,4 @@
-"""The package `cloudpickle`, for programs that take it from `ray.cloudpickle`."""
+"""Re-exports `cloudpickle`, for programs that import it as `ray.cloudpickle`."""
 
 from cloudpickle import CloudPickler, Pickler, dump, dumps, load, loads
 

@@ -1,20 +1,59 @@
-"""All errors that zmesh raises, in one tree. The text of each says what happened, to what, and what to do::
+"""The exceptions that zmesh raises. All derive from MeshError and can be pickled.
 
-    MeshError
-      you     ConfigError > ArgumentError, AlreadyRunningError, NotRunningError, LocalProtocolError,
-              SerializationError, TaskUnschedulableError, PlacementGroupUnschedulableError
-      they    TaskError (also an instance of the user's own class), TaskCancelledError > TaskInterruptedError,
-              TaskTimeoutError, WorkerDiedError > OutOfMemoryError, NodeDiedError, GetTimeoutError,
-              ObjectLostError > OwnerDiedError, StoreFullError > SpillError,
-              RemoteProtocolError > UnknownWordError,
-              StreamReplayError, TaskPlacementGroupRemovedError, RuntimeEnvError,
-              ActorError > ActorDiedError > ActorPlacementGroupRemovedError, ActorError > ActorUnavailableError,
-              ActorNotFoundError, ActorAlreadyExistsError, PendingCallsLimitExceededError, TuneError,
-              TrainingFailedError > WorkerGroupError, EnvError, DivergedError
-      us      InternalError
+Parentheses show additional base classes. Errors in the program::
 
-"You" are mistakes of the program, "they" are failures of tasks, workers, nodes or objects, "us" are bugs of zmesh.
-RemoteTraceback is the `__cause__` of a TaskError. Attributes hold the facts of the text. All errors can be pickled.
+    ConfigError (ValueError)
+        ArgumentError (TypeError)
+        AlreadyRunningError
+    NotRunningError (ConnectionError)
+    LocalProtocolError (RuntimeError)
+    SerializationError (PicklingError, TypeError)
+    TaskUnschedulableError (RuntimeError)
+    PlacementGroupUnschedulableError (RuntimeError)
+
+Failures of tasks, actors, workers, nodes and objects::
+
+    TaskError (the class of the task's exception)
+    RemoteTraceback
+    TaskCancelledError
+        TaskInterruptedError (TaskError)
+    TaskPlacementGroupRemovedError
+    RuntimeEnvError
+    WorkerDiedError
+        OutOfMemoryError
+        TaskTimeoutError (TimeoutError)
+    NodeDiedError (ConnectionError)
+    ActorError
+        ActorDiedError
+            ActorPlacementGroupRemovedError
+        ActorUnavailableError
+    ActorNotFoundError (ValueError)
+    ActorAlreadyExistsError (ValueError)
+    PendingCallsLimitExceededError
+    GetTimeoutError (TimeoutError)
+    ObjectLostError
+        OwnerDiedError
+    StoreFullError (MemoryError)
+        SpillError
+    StreamReplayError
+    RemoteProtocolError
+        UnknownWordError
+
+Failures in the libraries::
+
+    TuneError (RuntimeError)
+    TrainingFailedError (RuntimeError)
+        WorkerGroupError
+    EnvError (ValueError)
+    DivergedError (RuntimeError)
+    SchemaError (ValueError)
+
+Bugs in zmesh::
+
+    InternalError (AssertionError)
+
+Each message says what happened, to what, and what to do. Attributes hold the same facts for programs. Ray's names, such
+as RayTaskError, are aliases of these classes.
 """
 
 from _pickle import PicklingError  # that of `pickle`, without 2 ms for the rest
@@ -22,60 +61,60 @@ from typing import Any
 
 
 class MeshError(Exception):
-    """The base class of all errors of zmesh."""
+    """The base class of all zmesh exceptions."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, (type(self), self.args, self.__dict__)
 
 
 def bare(cls: type["MeshError"]) -> "MeshError":
-    """Make an error without running its __init__, by the __new__ of the built-in exception whose layout it has."""
+    """Create an exception without calling `__init__`, using the `__new__` of its built-in base class."""
     builtin: Any = cls
     while builtin.__module__ != "builtins":
         builtin = builtin.__base__
-    made: MeshError = builtin.__new__(cls)
-    return made
+    error: MeshError = builtin.__new__(cls)
+    return error
 
 
 def _rebuild(cls: type[MeshError], args: tuple[Any, ...], attributes: dict[str, Any]) -> MeshError:
-    """Make an error without running its __init__, whose signature may ask for more than `args`."""
+    """Unpickle an exception without calling `__init__`, whose signature may require more than `args`."""
     error = bare(cls)
     error.args = args
     error.__dict__.update(attributes)
     return error
 
 
-# You: the program asked for something impossible or invalid.
+# Errors in the program.
 
 
 class ConfigError(MeshError, ValueError):
-    """A setting, an option or a command line is invalid; the text says what is valid."""
+    """A setting, an option or a command line is invalid. The message says what is accepted."""
 
 
 class ArgumentError(ConfigError, TypeError):
-    """An argument has the wrong type, e.g. a value where an ObjectRef is needed.
+    """An argument has the wrong type, such as a value where an ObjectRef is required.
 
-    It is a TypeError and a ValueError, since Ray raises one or the other.
+    It is both a TypeError and a ValueError, because Ray raises either, depending on the function.
     """
 
 
 class AlreadyRunningError(ConfigError):
-    """A node of this name runs on this host already, with other settings."""
+    """A node with this name is already running on this host, with different settings."""
 
 
 class NotRunningError(MeshError, ConnectionError):
-    """The call needs a running node and there is none."""
+    """The call requires a running node, and none was found."""
 
 
 class LocalProtocolError(MeshError, RuntimeError):
-    """The program called zmesh at a time or place where that is not allowed; the text says what is."""
+    """The program called zmesh at a time or in a context where that is not allowed."""
 
 
 class SerializationError(MeshError, PicklingError, TypeError):
     """A value cannot be pickled.
 
     Attributes:
-        path: the part of the value that cannot be pickled, e.g. `args[0].model.lock`.
+        path: The part of the value that cannot be pickled, such as `args[0].model.lock`.
     """
 
     def __init__(self, text: str, path: str = "") -> None:
@@ -84,24 +123,28 @@ class SerializationError(MeshError, PicklingError, TypeError):
 
 
 class TaskUnschedulableError(MeshError, RuntimeError):
-    """No node can ever run this task; the text says which resource is missing."""
+    """No node can ever run this task. The message names the missing resource."""
 
 
 class PlacementGroupUnschedulableError(MeshError, RuntimeError):
-    """The nodes of the mesh can never provide the bundles of this placement group; the text says what is missing."""
+    """The mesh can never provide this placement group's bundles. The message says what is missing."""
 
 
-# They: the task, a worker, a node or an object failed.
+# Failures of tasks, actors, workers, nodes and objects.
 
 
 class TaskError(MeshError):
-    """The code of a task raised an exception. What `get` raises is an instance of TaskError and of its class.
+    """A task raised an exception. The error that `get` raises is an instance of both TaskError and that class.
+
+    If the task's exception cannot be pickled, `get` raises a plain TaskError. An exception whose class cannot be
+    subclassed, such as pydantic's ValidationError, is raised as itself and is not a TaskError. StopIteration
+    arrives as a RuntimeError that names it, with the original as `cause`.
 
     Attributes:
-        cause: the exception that the task raised, or None if it could not be pickled.
-        function: name of the remote function.
-        traceback_text: the worker's traceback.
-        pid: process id of the worker.
+        cause: The exception that the task raised, or None if it could not be pickled.
+        function: The name of the remote function.
+        traceback_text: The worker's traceback.
+        pid: The worker's process ID.
     """
 
     cause: BaseException | None = None
@@ -111,37 +154,39 @@ class TaskError(MeshError):
 
 
 class RemoteTraceback(MeshError):
-    """The traceback of the task as text; the `__cause__` of a TaskError."""
+    """A task's traceback as a string. It is the `__cause__` of a TaskError."""
 
     def __str__(self) -> str:
         return f"\n{self.args[0]}"
 
 
 class TaskCancelledError(MeshError):
-    """The task was cancelled before it had a result."""
+    """The task was cancelled before it finished."""
 
 
 class TaskInterruptedError(TaskCancelledError, TaskError):
-    """The task was cancelled while it ran. As in Ray, this is both a TaskCancelledError and a TaskError."""
+    """The task was cancelled while running. As in Ray, this is both a TaskCancelledError and a TaskError."""
 
 
 class TaskPlacementGroupRemovedError(MeshError):
-    """The task's placement group was removed, or ended with its program or its node."""
+    """The task's placement group was removed, explicitly or because its program or node stopped."""
 
 
 class RuntimeEnvError(MeshError):
-    """A worker could not set up the `runtime_env=` of a task, which did not run; the text ends with pip's output."""
+    """The task did not run because its `runtime_env` could not be set up. The message ends with pip's output."""
 
 
 class WorkerDiedError(MeshError):
-    """The worker process that ran the task died, and no retries are left.
+    """The worker process that was running the task died, and no retries are left.
+
+    If native code crashed the worker, the task's Python stack is written to stderr.
 
     Attributes:
-        exit_code: exit code of the process, or None if a signal ended it.
-        signal_name: e.g. "SIGSEGV", or None if the process exited.
-        stderr_tail: the last 4 KiB at most that it wrote to stderr.
-        attempts: how often the task was started.
-        pid: process id of the last worker.
+        exit_code: The exit code of the process, or None if a signal killed it.
+        signal_name: The name of that signal, such as "SIGSEGV", or None if the process exited.
+        stderr_tail: Up to the last 4 KiB that the process wrote to stderr.
+        attempts: The number of times the task was started.
+        pid: The process ID of the last worker.
     """
 
     def __init__(
@@ -162,35 +207,40 @@ class WorkerDiedError(MeshError):
 
 
 class OutOfMemoryError(WorkerDiedError):
-    """Memory ran out, and the node or the kernel killed the task's worker; the text lists the largest processes."""
+    """The node or kernel killed the task's worker because memory ran out. The message lists the largest processes."""
 
 
 class TaskTimeoutError(WorkerDiedError, TimeoutError):
-    """The task ran longer than its `timeout=`; its worker was killed."""
+    """The task ran longer than its `timeout`, so its worker was killed."""
 
 
 class NodeDiedError(MeshError, ConnectionError):
-    """The node of this program died. Its tasks and refs are lost: call `zmesh.shutdown()`, then start anew."""
+    """This program's node died, and its tasks and objects are lost.
+
+    The message includes the end of the node's log. All unfinished and new tasks fail with this error. Call
+    `zmesh.shutdown()` and then `zmesh.init()` to start again.
+    """
 
 
 class ActorError(MeshError):
-    """An actor failed, rather than the method that was called.
+    """An actor failed, as opposed to one of its methods raising an exception.
 
     Attributes:
-        actor_id: ID of the actor, hexadecimal.
+        actor_id: The actor's ID in hexadecimal.
     """
 
     actor_id: str = ""
 
 
 class ActorDiedError(ActorError):
-    """The actor is dead and will not be restarted; the text says why.
+    """The actor is dead and will not be restarted. The message says why.
+
+    If its process died, `exit_code`, `signal_name`, `stderr_tail`, `pid` and `attempts` are set as in WorkerDiedError.
 
     Attributes:
-        class_name: name of the actor's class.
-        actor_init_failed: whether its `__init__` raised; the text then has the traceback.
-        may_have_run: whether the call may have begun before the actor died. If not, it may be made anew elsewhere.
-        exit_code, signal_name, stderr_tail, pid, attempts: as in WorkerDiedError, if the actor's process died.
+        class_name: The name of the actor's class.
+        actor_init_failed: Whether `__init__` raised an exception. The message then includes the traceback.
+        may_have_run: Whether the call may have started before the actor died. If not, it is safe to repeat elsewhere.
     """
 
     class_name: str = ""
@@ -204,76 +254,77 @@ class ActorDiedError(ActorError):
 
 
 class ActorPlacementGroupRemovedError(ActorDiedError):
-    """The actor's placement group was removed, or ended with its program or its node."""
+    """The actor's placement group was removed, explicitly or because its program or node stopped."""
 
 
 class ActorNotFoundError(MeshError, ValueError):
-    """No actor has that name."""
+    """No actor has the requested name."""
 
 
 class ActorAlreadyExistsError(MeshError, ValueError):
-    """Another actor has that name in that namespace."""
+    """Another actor in the same namespace already has this name."""
 
 
 class ActorUnavailableError(ActorError):
-    """The actor's process died or was cut off during this call. The call may or may not have run.
+    """The actor's process died or became unreachable during this call, which may or may not have run.
 
-    With `max_task_retries` such calls are sent again.
+    Set `max_task_retries` to resend such calls automatically.
     """
 
 
 class PendingCallsLimitExceededError(MeshError):
-    """The call was not made, as `max_pending_calls` earlier calls of this process have no result yet."""
+    """The call was rejected because this process already has `max_pending_calls` unfinished calls to the actor."""
 
 
 class TuneError(MeshError, RuntimeError):
-    """A trial of a parameter search failed, or no trial has what was asked for; the text says which and why."""
+    """A tuning trial failed, or no trial has the requested result. The message says which and why."""
 
 
 class TrainingFailedError(MeshError, RuntimeError):
-    """A training run has failed; the text says why."""
+    """A training run failed. The message says why."""
 
 
 class WorkerGroupError(TrainingFailedError):
-    """Ranks of a training run have failed.
+    """One or more workers of a training run failed.
 
     Attributes:
-        worker_failures: {rank: its error}. The first is the cause; others may only have lost their connection to it.
+        worker_failures: Maps each failed rank to its error. The first is the root cause; the others may only have lost
+            their connection to it.
     """
 
     worker_failures: dict[int, BaseException]
 
 
 class EnvError(MeshError, ValueError):
-    """An environment of `zmesh.rl` does not keep to its spaces; the text says which, and at which step."""
+    """A `zmesh.rl` environment does not conform to its spaces. The message names the space and the step."""
 
 
 class DivergedError(MeshError, RuntimeError):
-    """Training in `zmesh.rl` has numbers that are not finite; the text says what may help."""
+    """Training in `zmesh.rl` produced values that are not finite. The message suggests remedies."""
 
 
 class SchemaError(MeshError, ValueError):
-    """Columns of a dataset do not fit together; the text names the column and both types."""
+    """A dataset has incompatible columns. The message names the column and both types."""
 
 
 class GetTimeoutError(MeshError, TimeoutError):
-    """The value was not ready within the timeout; the text says what the task waits for. The task goes on."""
+    """A value was not ready in time. The task keeps running, and the message says what it is waiting for."""
 
 
 class ObjectLostError(MeshError):
-    """The bytes of an object are lost and cannot be made again; the text says why."""
+    """An object's data is lost and cannot be recomputed. The message says why."""
 
 
 class OwnerDiedError(ObjectLostError):
-    """The process that submitted the task died before the task had a result."""
+    """The process that submitted the task died before the task finished."""
 
 
 class StoreFullError(MeshError, MemoryError):
-    """An object does not fit into shared memory; the text has the numbers."""
+    """An object does not fit in the shared-memory object store. The message gives the sizes."""
 
 
 class SpillError(StoreFullError):
-    """An object does not fit into shared memory, and the disk that takes older objects is full too."""
+    """An object does not fit in the object store, and the spill disk is full or has reached its limit."""
 
 
 class RemoteProtocolError(MeshError):
@@ -284,18 +335,18 @@ class UnknownWordError(RemoteProtocolError):
     """A message has an unknown type; a newer version of zmesh may have sent it."""
 
 
-# Us.
+# Bugs in zmesh.
 
 
 class InternalError(MeshError, AssertionError):
-    """A bug of zmesh: please report it, with the traceback."""
+    """A bug in zmesh. Please report it, with the traceback."""
 
 
 class StreamReplayError(MeshError):
-    """A generator task that was run again yielded another number of values than the first time."""
+    """A generator task that was run again yielded a different number of values than the first time."""
 
 
-# Ray's names of the same errors, for programs written for Ray.
+# Ray's names for the same exceptions, for programs written for Ray.
 
 RayError = MeshError
 RayTaskError = UserCodeException = TaskError

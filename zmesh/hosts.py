@@ -1,8 +1,9 @@
-"""Nodes on other hosts, started and stopped over ssh: the functions behind `zmesh up --hosts`, for scripts. Any thread.
+"""Start and stop nodes on other hosts over SSH: the Python API behind `zmesh up --hosts`.
 
-Nothing has to run on the machine from which they are called, and it does not become a member.
+The calling machine needs no node of its own and does not join the mesh. All functions can be called from any thread.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -11,21 +12,21 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from zmesh import keys
-from zmesh._dataclass import dataclass
-from zmesh._text import read_settings
+from zmesh._base.dataclass import dataclass
+from zmesh._base.text import read_settings
 from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from zmesh.runtime.host.ssh import Answer
+    from zmesh._runtime.host.ssh import ScriptResult
 
 LOOK_TIMEOUT_S = 60.0
 START_TIMEOUT_S = 90.0
-SEEDS_MAX = 3  # members that each newcomer is told to join
+SEEDS_MAX = 3  # the number of existing members that a new node is told to join
 
 # systemd removes the directory of a node at the user's last logout, which is when ssh ends.
-_STAY = """case "$XDG_RUNTIME_DIR" in /run/user/*)
+_ENABLE_LINGER = """case "$XDG_RUNTIME_DIR" in /run/user/*)
 loginctl --no-ask-password enable-linger </dev/null >/dev/null 2>&1 ||
-echo "zmesh: systemd ends it at logout, until an administrator runs: loginctl enable-linger $(id -un)" ;; esac
+echo "zmesh: systemd stops the node at logout unless an admin runs: loginctl enable-linger $(id -un)" ;; esac
 """
 _HOST = re.compile(r"[A-Za-z0-9_\[][^\s,]*")
 _FILE_NAME = re.compile(r"(?i)[^:,]*(/[^:,]*|\.(txt|csv|lst|list|conf|cfg))")  # no host has such a name
@@ -33,7 +34,14 @@ _FILE_NAME = re.compile(r"(?i)[^:,]*(/[^:,]*|\.(txt|csv|lst|list|conf|cfg))")  #
 
 @dataclass(slots=True, frozen=True)
 class HostResult:
-    """What became of the node of one host. `text` is a line for the user; `address` is "" if it does not run."""
+    """The result of starting or stopping the node on one host.
+
+    Attributes:
+        host: The host, as it was given.
+        text: A one-line message for the user.
+        address: The address of the node, or "" if it is not running.
+        failed: Whether the operation failed.
+    """
 
     host: str
     text: str
@@ -45,10 +53,14 @@ Tell = Callable[[HostResult], None]
 
 
 def parse(text: str) -> list[str]:
-    """Return the hosts of `a,b,c`, or of a file that has them in lines or between commas; `#` begins a comment.
+    """Parse a list of hosts.
+
+    Args:
+        text: A comma-separated list such as `a,b,c`, or the path of a file in which hosts are separated by newlines or
+            commas and `#` starts a comment.
 
     Raises:
-        ConfigError: there is none, one is named twice, a line is no host, or the file cannot be read.
+        ConfigError: The list is empty, a host is invalid or listed twice, or the file cannot be read.
     """
     names = text.split(",")
     path = os.path.expanduser(text)
@@ -60,37 +72,57 @@ def parse(text: str) -> list[str]:
     found = [name.strip() for name in names if name.strip()]
     wrong = next((name for name in found if not _HOST.fullmatch(name)), None)
     if wrong is not None:
-        raise ConfigError(f"{wrong!r} is no host: give names as ssh takes them, as a,b,c or as a file with one a line")
+        raise ConfigError(
+            f"{wrong!r} is not a valid host: use names that ssh accepts, as a,b,c or in a file with one per line"
+        )
     if not found:
-        raise ConfigError(f"--hosts {text!r} names no host")
+        raise ConfigError(f"--hosts {text!r} contains no hosts")
     if len(dict.fromkeys(found)) != len(found):
-        raise ConfigError("a host is named twice: a host needs one node only")
+        raise ConfigError("a host is listed twice: list each host once, because it needs only one node")
     return found
 
 
-def _run(hosts: list[str], script: str, stdin: str, timeout_s: float) -> "Iterator[Answer]":
-    from zmesh.runtime.host import ssh
+def _run(hosts: list[str], script: str, stdin: str, timeout_s: float) -> "Iterator[ScriptResult]":
+    from zmesh._runtime.host import ssh
 
     return ssh.run_on_all(hosts, script, stdin, timeout_s)
 
 
-def start(
-    hosts: list[str], options: list[str], tell: Tell, *, name: str = "default", key_file: str | None = None,
-    join: tuple[str, ...] = (),
-) -> list[HostResult]:  # fmt: skip
-    """Start a node on each host, all in one mesh. The key is carried there first, and made if there is none.
+def _address_in(output: str) -> str:
+    """Return the address in the output of `zmesh status --json`, or "". A wrapper script may print other lines."""
+    for brace in re.finditer(r"^\{", output, re.MULTILINE):
+        with contextlib.suppress(ValueError, LookupError):
+            return str(json.JSONDecoder().raw_decode(output, brace.start())[0]["members"][0]["address"])
+    return ""
 
-    A host whose node runs already keeps it, and the others join that one: so a second call adds what is missing.
+
+def start(
+    hosts: list[str],
+    options: list[str],
+    tell: Tell,
+    *,
+    name: str = "default",
+    key_file: str | None = None,
+    join: tuple[str, ...] = (),
+) -> list[HostResult]:
+    """Start a node on each host, all in one mesh.
+
+    The mesh key is created if necessary and copied to the hosts first. A node that is already running is kept and the
+    others join it, so a second call starts only the missing nodes.
 
     Args:
-        options: of `zmesh up`, for each of them, without those that have a name here.
-        tell: is called with each host as soon as its fate is known.
-        name: of each node.
-        key_file: path of the keyring, here and there.
-        join: members to join; without any, the hosts make a mesh of their own.
+        hosts: The hosts, as names that ssh accepts.
+        options: Command-line options of `zmesh up` for every host, except for those that are parameters here.
+        tell: Called with each host's result as soon as it is known.
+        name: The name of each node.
+        key_file: The path of the keyring, on this machine and on the hosts.
+        join: Addresses of members to join. If empty, the hosts form a new mesh.
+
+    Returns:
+        One result per host, in order of completion.
 
     Raises:
-        ConfigError: the key cannot be read or made.
+        ConfigError: The key cannot be read or created.
     """
     line = keys.export(key_file, make=True) + "\n"
     ring = f" --key-file {shlex.quote(key_file)}" if key_file else ""
@@ -103,30 +135,31 @@ def start(
 
     def up(some: list[str], seeds: list[str]) -> None:
         words = [*options, "--name", name, "--host", "auto", *(word for seed in seeds for word in ("--join", seed))]
-        for answer in _run(some, f'{_STAY}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S):
-            told = re.search(r"address (\S+)\.$", answer.output, re.MULTILINE)
-            if answer.why or told is None:
-                note(HostResult(answer.host, answer.why or "it gave no address", failed=True))
+        for reply in _run(some, f'{_ENABLE_LINGER}"$zmesh" up {shlex.join(words)}', "", START_TIMEOUT_S):
+            match = re.search(r"address (\S+)\.$", reply.output, re.MULTILINE)
+            if reply.why or match is None:
+                note(HostResult(reply.host, reply.why or "the node did not report its address", failed=True))
             else:
-                lines = [line for line in answer.output.splitlines() if line.startswith(("node ", "zmesh: "))]
-                note(HostResult(answer.host, " ".join(reversed(lines)), told[1]))
+                lines = [line for line in reply.output.splitlines() if line.startswith(("node ", "zmesh: "))]
+                note(HostResult(reply.host, " ".join(reversed(lines)), match[1]))
 
     running: dict[str, str] = {}  # {host: address of its node}
     ready: list[str] = []
     look = f'{take_key}"$zmesh" status --json --node {shlex.quote(name)} 2>/dev/null || true'
-    for answer in _run(hosts, look, line, LOOK_TIMEOUT_S):
-        if answer.why:
-            note(HostResult(answer.host, answer.why, failed=True))
-        elif not answer.output.strip():
-            ready.append(answer.host)
+    for reply in _run(hosts, look, line, LOOK_TIMEOUT_S):
+        if reply.why:
+            note(HostResult(reply.host, reply.why, failed=True))
+        elif not (address := _address_in(reply.output)):
+            ready.append(reply.host)
+        elif address.startswith(("127.", "[::1]")):
+            why = (
+                f"node {name} is already running there on the loopback address {address}, which other hosts "
+                "cannot reach: stop it first, or use another --name"
+            )
+            note(HostResult(reply.host, why, failed=True))
         else:
-            address = json.loads(answer.output)["members"][0]["address"]
-            if address.startswith(("127.", "[::1]")):
-                why = f"node {name} runs there for that host alone, at {address}: stop it first, or use another --name"
-                note(HostResult(answer.host, why, failed=True))
-            else:
-                running[answer.host] = address
-                note(HostResult(answer.host, f"node {name} runs already: address {address}", address))
+            running[reply.host] = address
+            note(HostResult(reply.host, f"node {name} is already running: address {address}", address))
     ready.sort(key=hosts.index)
     seeds = [*join] or list(running.values())[:SEEDS_MAX]
     while ready and not seeds:
@@ -138,15 +171,19 @@ def start(
 
 
 def stop(hosts: list[str], options: list[str], tell: Tell) -> list[HostResult]:
-    """Stop the node of each host.
+    """Stop the node on each host.
 
     Args:
-        options: of `zmesh down`.
-        tell: is called with each host as soon as its fate is known.
+        hosts: The hosts, as names that ssh accepts.
+        options: Command-line options of `zmesh down` for every host.
+        tell: Called with each host's result as soon as it is known.
+
+    Returns:
+        One result per host, in order of completion.
     """
     results: list[HostResult] = []
-    for answer in _run(hosts, f'"$zmesh" down {shlex.join(options)}', "", START_TIMEOUT_S):
-        said = ", ".join(answer.output.splitlines())
-        results.append(HostResult(answer.host, answer.why or said, failed=bool(answer.why)))
+    for reply in _run(hosts, f'"$zmesh" down {shlex.join(options)}', "", START_TIMEOUT_S):
+        said = ", ".join(reply.output.splitlines())
+        results.append(HostResult(reply.host, reply.why or said, failed=bool(reply.why)))
         tell(results[-1])
     return results

@@ -1,4 +1,4 @@
-"""Ray's way to submit jobs, on those of zmesh: docs/jobs.md."""
+"""Ray's job submission API, implemented with zmesh jobs. See docs/jobs.md."""
 
 import asyncio
 import enum
@@ -6,16 +6,17 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from zmesh import api
+from zmesh._api import internal
+from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id
+from zmesh._jobs.record import Record
+from zmesh._options import environments
+from zmesh._options.init import check_others
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
-from zmesh.jobs.client import LOOK_S, Jobs, check_id
-from zmesh.jobs.record import Record
-from zmesh.options.init import check_others
 
 
 class JobStatus(enum.StrEnum):
-    """How far a job is."""
+    """The state of a job."""
 
     PENDING = "PENDING"
     RUNNING = "RUNNING"
@@ -24,13 +25,26 @@ class JobStatus(enum.StrEnum):
     FAILED = "FAILED"
 
     def is_terminal(self) -> bool:
-        """Return whether it stays as it is."""
+        """Return whether the state is final."""
         return self in (JobStatus.STOPPED, JobStatus.SUCCEEDED, JobStatus.FAILED)
 
 
 @dataclass
 class JobDetails:
-    """What is known of a job. Times are milliseconds since 1970, as in Ray."""
+    """Information about a job.
+
+    Attributes:
+        submission_id: The job's ID.
+        entrypoint: Its shell command.
+        status: Its state.
+        message: Why it is pending or has failed, or "".
+        start_time: When it was submitted, in milliseconds since the Unix epoch, as in Ray.
+        end_time: When it finished, in the same unit, or None.
+        metadata: The metadata given to `submit_job`.
+        driver_exit_code: The command's exit code, or None if it has not exited.
+        driver_node_id: ID of the node that it is assigned to, or None.
+        type: Always "SUBMISSION".
+    """
 
     submission_id: str
     entrypoint: str
@@ -50,13 +64,16 @@ class JobDetails:
 
 
 class JobSubmissionClient:
-    """Submits jobs and asks for them. It connects this program to the mesh, unless it is connected.
+    """Submits and manages jobs. It connects this program to the mesh, unless it is already connected.
+
+    Methods that take a job ID raise a MeshError if no live host has that job.
 
     Args:
-        address: as for `zmesh.init`; None: the running node of this host.
+        address: As for `zmesh.init`. None uses the running node of this host.
 
     Raises:
-        NotRunningError: there is no such node.
+        NotRunningError: There is no such node.
+        ConfigError: The address is a dashboard URL.
 
     Example:
         >>> client = zmesh.job_submission.JobSubmissionClient()  # doctest: +SKIP
@@ -68,11 +85,10 @@ class JobSubmissionClient:
         check_others(others)
         if address and address.startswith(("http://", "https://")):
             raise ConfigError(
-                f"{address!r} is the address of a dashboard, and jobs need none: leave it out on a host with a node, "
-                "or give HOST:PORT of any member"
+                f"{address!r} is a dashboard URL, but jobs are submitted directly to the mesh; omit the address on a "
+                "host that runs a node, or pass the HOST:PORT of any member"
             )
-        if not api.is_initialized():
-            api.init(address or "auto")
+        internal.init_for_any_python(address or "auto")
         self._jobs = Jobs()
 
     def submit_job(
@@ -88,55 +104,68 @@ class JobSubmissionClient:
         entrypoint_resources: Mapping[str, float] | None = None,
         restarts: int = 0,
     ) -> str:
-        """Have a command run on some host, and return the ID of the job.
+        """Submit a shell command as a job, and return the job's ID.
+
+        The `entrypoint_*` resources are reserved for the command itself; by default, nothing is. Tasks and actors that
+        the command creates reserve their own.
 
         Args:
-            entrypoint: the command, for a shell.
-            submission_id: the ID to give it; by default one by chance.
-            runtime_env: {"working_dir": a directory that travels along, "env_vars": {name: value}}.
-            metadata: texts that come back with `get_job_info`.
-            entrypoint_num_cpus, entrypoint_num_gpus, entrypoint_memory, entrypoint_resources: what the command books,
-                memory in bytes; nothing by default. What it submits books its own.
-            restarts: how often it may run again if its host dies. Ray has none.
+            entrypoint: The shell command.
+            submission_id: The ID to use. Defaults to a random one.
+            runtime_env: Supports "working_dir", a directory to upload and run in; "excludes", patterns of its files to
+                leave out; and "env_vars", a dict of strings.
+            metadata: Strings to store with the job, which `get_job_info` returns.
+            entrypoint_num_cpus: CPUs to reserve.
+            entrypoint_num_gpus: GPUs to reserve.
+            entrypoint_memory: Memory to reserve, in bytes.
+            entrypoint_resources: Custom resources to reserve.
+            restarts: Maximum number of restarts after a failure of the job's host. Ray has no such option.
 
         Raises:
-            ConfigError: the environment has other keys.
-            ValueError: there is a job with this ID.
+            ConfigError: An argument is invalid, or `runtime_env` has other keys.
+            ValueError: A job with this ID already exists.
         """
         environment = dict(runtime_env or {})
         working_dir, variables = environment.pop("working_dir", None), environment.pop("env_vars", {})
+        excludes = environments.check({"excludes": environment.pop("excludes", None)}).get("excludes", ())
         if environment:
             raise ConfigError(
-                f"the runtime_env of a job may have working_dir and env_vars, not {', '.join(environment)}: give these "
-                "to zmesh.init() in the program that it runs"
+                f"the runtime_env of a job supports only working_dir, excludes and env_vars; got "
+                f"{', '.join(environment)}. Pass other keys to zmesh.init() in the job's program"
             )
         if submission_id is not None and any(one.job_id == check_id(submission_id) for one in self._jobs.all()):
-            raise ValueError(f"there is a job with the ID {submission_id!r} already")
+            raise ValueError(f"a job with the ID {submission_id!r} already exists")
         resources = {"GPU": entrypoint_num_gpus or 0.0, "memory": entrypoint_memory or 0.0}
         return self._jobs.submit(
-            entrypoint, job_id=submission_id or "", working_dir=working_dir, environment=variables,
-            metadata=metadata or {}, restarts=restarts, num_cpus=entrypoint_num_cpus or 0.0,
+            entrypoint,
+            job_id=submission_id or "",
+            working_dir=working_dir,
+            excludes=excludes,
+            environment=variables,
+            metadata=metadata or {},
+            restarts=restarts,
+            num_cpus=entrypoint_num_cpus or 0.0,
             resources=resources | dict(entrypoint_resources or {}),
-        )  # fmt: skip
+        )
 
     def get_job_status(self, job_id: str) -> JobStatus:
-        """Return how far a job is."""
+        """Return the state of a job."""
         return JobStatus(self._jobs.find(job_id).state)
 
     def get_job_info(self, job_id: str) -> JobDetails:
-        """Return what is known of a job."""
+        """Return the details of a job."""
         return _details(self._jobs.find(job_id))
 
     def list_jobs(self) -> list[JobDetails]:
-        """Return all jobs, the oldest first."""
+        """Return all jobs, oldest first."""
         return [_details(record) for record in self._jobs.all()]
 
     def get_job_logs(self, job_id: str) -> str:
-        """Return what a job has written so far."""
+        """Return the output of a job so far."""
         return b"".join(self._jobs.output(job_id)).decode(errors="replace")
 
     async def tail_job_logs(self, job_id: str) -> AsyncIterator[str]:
-        """Yield what a job writes, until it ends."""
+        """Yield the output of a job as it is written, until the job finishes."""
         given, over = 0, False
         while not over:
             over = bool((await asyncio.to_thread(self._jobs.find, job_id)).over)
@@ -145,20 +174,20 @@ class JobSubmissionClient:
                 yield text[given:]
                 given = len(text)
             if not over:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
     def stop_job(self, job_id: str) -> bool:
-        """Have a job end. Return whether it ran or waited. Does not wait for its end."""
+        """Request that a job stop, without waiting for it. Return whether it was still pending or running."""
         return not self._jobs.find(job_id, stop=True).over
 
     def delete_job(self, job_id: str) -> bool:
-        """Forget a job that has ended.
+        """Delete a finished job and its output. Returns True.
 
         Raises:
-            RuntimeError: it has not ended.
+            RuntimeError: The job has not finished.
         """
         if not self._jobs.find(job_id, delete=True).over:
-            raise RuntimeError(f"job {job_id} has not ended: call stop_job first")
+            raise RuntimeError(f"job {job_id} has not finished; call stop_job() first")
         return True
 
     def get_version(self) -> str:
@@ -169,6 +198,13 @@ class JobSubmissionClient:
 def _details(record: Record) -> JobDetails:
     order = record.order
     return JobDetails(
-        order.job_id, order.command, JobStatus(record.state), record.why, int(order.submitted_s * 1000),
-        int(record.ended_s * 1000) or None, dict(order.metadata), record.exit_code, record.node or None,
-    )  # fmt: skip
+        order.job_id,
+        order.command,
+        JobStatus(record.state),
+        record.why,
+        int(order.submitted_s * 1000),
+        int(record.ended_s * 1000) or None,
+        dict(order.metadata),
+        record.exit_code,
+        record.node or None,
+    )

@@ -1,4 +1,7 @@
-"""Nodes that outlive a program: the functions behind `zmesh up`, `down` and `status`, for scripts. Any thread."""
+"""Start, stop and inspect long-running nodes: the Python API behind `zmesh up`, `down` and `status`.
+
+These nodes outlive the program that starts them. All functions except `run` can be called from any thread.
+"""
 
 import contextlib
 import json
@@ -9,67 +12,85 @@ from collections.abc import Callable
 from dataclasses import asdict, field
 from typing import Any
 
-from zmesh._dataclass import dataclass
+from zmesh._base.dataclass import dataclass
+from zmesh._options import init as init_settings
 from zmesh.exceptions import AlreadyRunningError, ConfigError, GetTimeoutError, NodeDiedError, NotRunningError
-from zmesh.options import init as init_settings
 
-STOP_TIMEOUT_S = 65.0  # 30 s for tasks of other hosts, 30 s to copy objects to other hosts, and some time to end
-JOBS_FOLDER = ".jobs"  # beside the directories of the nodes, with a folder for each; no node can have this name
-STOPPED_FILE = "stopped"  # in such a folder: the IDs of the nodes that `stop` has ended
+STOP_TIMEOUT_S = 65.0  # 30 s for other hosts' tasks, 30 s to copy objects to other hosts, and time to exit
+JOBS_FOLDER = ".jobs"  # next to the nodes' directories, with one subdirectory per node; not a valid node name
+STOPPED_FILE = "stopped"  # in such a subdirectory: the IDs of the nodes that `stop` has stopped
 
 
 @dataclass(slots=True, frozen=True)
 class RunningNode:
-    """A node of this user on this host."""
+    """A node that this user runs on this host.
+
+    Attributes:
+        name: The name of the node.
+        id: The node ID.
+        pid: The process ID of the node.
+        address: The HOST:PORT at which other hosts reach it.
+        warning: A warning for the user, such as a low limit on open files, or "".
+        new: False if the node was already running.
+        dashboard: The URL of its dashboard, or "" if it has none.
+    """
 
     name: str
     id: str
     pid: int
-    address: str  # HOST:PORT, by which other hosts find it
-    warning: str = ""  # e.g. that it may open few files
-    new: bool = True  # False: it ran already
-    dashboard: str = ""  # the address of its page, if it has one
+    address: str
+    warning: str = ""
+    new: bool = True
+    dashboard: str = ""
 
 
 @dataclass(slots=True, frozen=True)
 class StoppedNode:
-    """A node that was stopped, and what became of objects that only this node had and other hosts need."""
+    """A stopped node, and what happened to the objects that only it held and that other hosts need.
+
+    Attributes:
+        name: The name of the node.
+        moved: The number of objects that were copied to other hosts.
+        lost: The number of objects that were lost.
+        notes: Messages about anything that was or may have been lost.
+    """
 
     name: str
-    moved: int = 0  # number of objects that were copied to other hosts
-    lost: int = 0  # number of objects that were lost
-    notes: list[str] = field(default_factory=list)  # sentences about what was lost, or may be
+    moved: int = 0
+    lost: int = 0
+    notes: list[str] = field(default_factory=list)
 
 
 def start(name: str, settings: dict[str, Any]) -> RunningNode:
-    """Start a node that outlives this program, or return the node of this name if it runs with these settings.
+    """Start a node that outlives this program, and wait until it is up.
 
-    Waits until the node is up.
+    If a node of this name is already running with the same settings, it is returned instead.
 
     Args:
-        name: 1 to 32 letters, digits, dots, dashes or underscores.
-        settings: as the options of `zmesh up`, each optional: "host", "port", "advertise", "join" (pairs of host and
-            port), "key_file", "labels", "num_cpus", "num_gpus", "resources", "store_bytes", "spill_directory",
-            "spill_bytes_max", "spill_compression", "memory_limit" (bytes that its workers may use together), "preload"
-            (modules that workers have imported when they start), "dashboard" (port of its page; None: it has none).
-            "leave_when" is a shell command that is run every 5 s: when it succeeds the node leaves. "leave_within" is
-            how many seconds it then has, or after a SIGTERM; "give_up" how many it looks for the members to join.
-            "memory_steady_at" and "memory_kill_at" are shares of the memory, by default 0.8 and 0.92: above the first
-            the node starts no more tasks, above the second it kills some.
+        name: The name of the node: 1 to 32 letters, digits, dots, dashes or underscores.
+        settings: Optional settings that correspond to the options of `zmesh up`: "host", "port", "advertise", "join" (a
+            list of (host, port) pairs), "key_file", "labels", "num_cpus", "num_gpus", "resources", "store_bytes",
+            "spill_directory", "spill_bytes_max", "spill_compression", "memory_limit" (total bytes for all workers),
+            "preload" (modules imported before workers start) and "dashboard" (a port, or None for no dashboard).
+            "leave_when" is a shell command that runs every 5 s; the node leaves the mesh when it succeeds.
+            "leave_within" is the time in seconds allowed for leaving, also after SIGTERM. "give_up" is the time in
+            seconds allowed for reaching the "join" members. "memory_steady_at" and "memory_kill_at" are fractions of
+            the memory, 0.8 and 0.92 by default: above the first the node starts no more tasks, and above the second it
+            kills some.
 
     Raises:
-        AlreadyRunningError: a node of this name runs with other settings; the text says which.
-        ConfigError: a setting is invalid.
-        NotRunningError: a node of this name runs and does not answer.
+        AlreadyRunningError: A node of this name is running with different settings, which the message lists.
+        ConfigError: A setting is invalid.
+        NotRunningError: A node of this name exists but does not respond.
     """
-    from zmesh.runtime.host import processes, rundir
+    from zmesh._runtime.host import processes, rundir
 
     settings = settings | {"preload": init_settings.check_modules(settings.get("preload") or ())}
     record = rundir.find(name)
     if record is None or record["private"]:
         try:
             return _described(name, processes.start_node(settings, private=False, name=name).record, new=True)
-        except AlreadyRunningError:  # another process starts this node now, and it may not be ready yet
+        except AlreadyRunningError:  # another process is starting this node, and it may not be ready yet
             deadline = time.monotonic() + processes.START_TIMEOUT_S
             while (record := rundir.find(name)) is None:
                 if time.monotonic() >= deadline:
@@ -85,9 +106,9 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
     differs = {key: value for key, value in asked.items() if value not in (had.get(key), record.get(key))}
     if differs:
         wrong = "; ".join(f"{key} is {had.get(key)!r}, not {value!r}" for key, value in sorted(differs.items()))
-        text = f"node {name!r} runs already (pid {record['pid']}), with other settings: {wrong}"
+        text = f"node {name!r} is already running (pid {record['pid']}) with different settings: {wrong}"
         raise AlreadyRunningError(f"{text}. Stop it first with `zmesh down`, or use another --name")
-    from zmesh.runtime.connect import connect
+    from zmesh._runtime.connect import connect
 
     try:
         connect.observe(name, any_release=True).shutdown()
@@ -99,7 +120,7 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
 
 
 def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
-    from zmesh.runtime.host import machine, rundir
+    from zmesh._runtime.host import machine, rundir
 
     address = machine.format_address(record["host"], record["port"])
     warning = rundir.mismatch(record, "this command") or record.get("warning", "")
@@ -107,16 +128,16 @@ def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
 
 
 def parse_address(text: str, but: str = "") -> tuple[str, int]:
-    """Return (host, port) of a member.
+    """Resolve the name or address of a member to (host, port).
 
     Args:
-        text: the name of a node on this host, `host`, `host:port` or `[v6]:port`; the port is 27700 if none is given.
-        but: the name of a node that is not meant, as it is the one that looks for others.
+        text: The name of a node on this host, `host`, `host:port` or `[v6]:port`. The port defaults to 27700.
+        but: A node name that is not resolved locally, because it is the node that is joining.
 
     Raises:
-        ConfigError: the text is neither a name nor an address.
+        ConfigError: The text is neither a node name nor an address.
     """
-    from zmesh.runtime.host import machine, rundir
+    from zmesh._runtime.host import machine, rundir
 
     record = rundir.find(text) if text != but else None
     return machine.parse_address(text) if record is None else (record["host"], record["port"])
@@ -125,20 +146,20 @@ def parse_address(text: str, but: str = "") -> tuple[str, int]:
 def stop(
     name: str, *, now: bool = False, within_s: float | None = None, tell: Callable[[str], None] = lambda text: None
 ) -> StoppedNode:
-    """Stop a node that this user started, and wait for its end: up to 65 s if other hosts need it.
+    """Stop a node that this user started, and wait for it to exit: up to 65 s if other hosts depend on it.
 
     Args:
-        name: name of the node.
-        now: do not wait for other hosts. Their tasks on this node run again elsewhere, and objects that only this node
-            has are lost.
-        within_s: seconds in which it has to end, instead of 65.
-        tell: is called with a sentence that says what the node waits for, each time that changes.
+        name: The name of the node.
+        now: Do not wait for other hosts. Their tasks on this node are retried elsewhere, and objects stored only on
+            this node are lost.
+        within_s: The time limit in seconds, instead of 65.
+        tell: Called with a message about what the node is waiting for, whenever that changes.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: No node of this name is running.
         ConfigError: `name` is an address.
     """
-    from zmesh.runtime.host import processes, rundir
+    from zmesh._runtime.host import processes, rundir
 
     record = rundir.find(name)
     if record is None and rundir.is_address(name):
@@ -147,21 +168,21 @@ def stop(
         raise NotRunningError(rundir.absence(name))
     if within_s is not None:
         rundir.limit_leaving(record["path"], within_s)
-    _note_stop(record)
+    _record_stop(record)
     last = ""
 
     def pass_on(doing: str) -> None:
         nonlocal last
         if doing != last:
-            tell(f"node {name} (pid {record['pid']}) still runs: {doing}")
+            tell(f"node {name} (pid {record['pid']}) is still running: {doing}")
         last = doing
 
     timeout_s = within_s or record.get("settings", {}).get("leave_within") or STOP_TIMEOUT_S
     return StoppedNode(name, **processes.stop_node(record, timeout_s, now=now, tell=pass_on))
 
 
-def _note_stop(record: dict[str, Any]) -> None:
-    """Note that a node is stopped on purpose, so that its jobs use up no restart when the next node finds them."""
+def _record_stop(record: dict[str, Any]) -> None:
+    """Record that a node is stopped deliberately, so that its jobs do not use up a restart when they resume."""
     top, name = os.path.split(record["path"])
     path = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
     with contextlib.suppress(OSError), open(path, "ab") as file:  # without jobs there is no folder
@@ -169,24 +190,24 @@ def _note_stop(record: dict[str, Any]) -> None:
 
 
 def stop_all(**how: Any) -> list[StoppedNode]:
-    """Stop all nodes that this user started with `zmesh up`, one after the other; `how`: see `stop`."""
+    """Stop all nodes that this user started with `zmesh up`, one at a time. Takes the keyword arguments of `stop`."""
     return [stop(name, **how) for name in running()]
 
 
 def running() -> list[str]:
-    """Return the names of the nodes that this user started here with `zmesh up`."""
-    from zmesh.runtime.host import rundir
+    """Return the names of the nodes that this user started on this host with `zmesh up`."""
+    from zmesh._runtime.host import rundir
 
     return [record["name"] for record in rundir.list_running() if not record["private"]]
 
 
 def status(name: str) -> dict[str, Any]:
-    """Return the status of a node; see zmesh.status().
+    """Return the status of a node, in the format of `zmesh.status()`.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: No node of this name is running.
     """
-    from zmesh.runtime.connect import connect
+    from zmesh._runtime.connect import connect
 
     session = connect.observe(name, any_release=True)
     try:
@@ -196,13 +217,13 @@ def status(name: str) -> dict[str, Any]:
 
 
 def objects(name: str) -> list[dict[str, Any]]:
-    """Return the objects in the mesh of a node; see zmesh.util.state.list_objects.
+    """Return the objects in a node's mesh, in the format of `zmesh.util.state.list_objects`.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: No node of this name is running.
     """
-    from zmesh.runtime.connect import connect
-    from zmesh.runtime.session import listing
+    from zmesh._runtime.connect import connect
+    from zmesh._runtime.session import listing
 
     session = connect.observe(name)
     try:
@@ -212,16 +233,16 @@ def objects(name: str) -> list[dict[str, Any]]:
 
 
 def stacks(name: str | None = None) -> list[tuple[str, str]]:
-    """Return (process, Python stacks of its threads) for each process of a node, also if the node hangs.
+    """Return (description, Python stacks of all threads) for each process of a node, even if the node hangs.
 
     Args:
-        name: name of the node; None: all nodes of this user on this host, including private ones.
+        name: The name of the node. None selects all of this user's nodes on this host, including private ones.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: No node of this name is running.
     """
-    from zmesh.runtime.host import rundir
-    from zmesh.runtime.host import stacks as written
+    from zmesh._runtime.host import rundir
+    from zmesh._runtime.host import stacks as stack_dumps
 
     records = [rundir.find(name)] if name is not None else rundir.list_running()
     if records == [None]:
@@ -229,65 +250,69 @@ def stacks(name: str | None = None) -> list[tuple[str, str]]:
     found = []
     for record in filter(None, records):
         run_dir = rundir.RunDir(record["path"])
-        for pid, what in written.processes_of(record["pid"]):
-            found.append((f"{what} {pid} of node {record['name'] or record['node']}", written.read(run_dir, pid)))
+        for pid, what in stack_dumps.processes_of(record["pid"]):
+            found.append((f"{what} {pid} of node {record['name'] or record['node']}", stack_dumps.read(run_dir, pid)))
     return found
 
 
 def check_host(name: str = "default", key_file: str | None = None) -> list[dict[str, str]]:
-    """Return the checks of `zmesh doctor` on this host, each with "name", "status", "found" and "advice".
+    """Run the host checks of `zmesh doctor`. Each result has the keys "name", "status", "found" and "advice".
 
     Args:
-        name: of the node whose key and log are checked, if it runs here.
-        key_file: the keyring to check instead.
+        name: The node whose key and log are checked, if it is running on this host.
+        key_file: A keyring to check instead of the node's.
     """
-    from zmesh.runtime.connect import checks
+    from zmesh._runtime.connect import doctor
 
-    return [asdict(check) for check in checks.check_host(name, key_file)]
+    return [asdict(check) for check in doctor.check_host(name, key_file)]
 
 
 def ask_all(name: str, timeout: float) -> list[tuple[dict[str, Any], dict[str, Any] | None]]:
-    """Return for each member (its row in the node's status, its own status, or None if it did not answer).
+    """Request the status of every member of a node's mesh.
 
     Args:
-        name: name of the node that is asked for its members.
-        timeout: seconds to wait for each member.
+        name: The name of the node that provides the list of members.
+        timeout: The time to wait for each member, in seconds.
+
+    Returns:
+        One pair per member: its row in the node's status, and its own status or None if it did not respond.
 
     Raises:
-        NotRunningError: no node of this name runs.
+        NotRunningError: No node of this name is running.
     """
-    from zmesh.runtime.connect import connect
+    from zmesh._runtime.connect import connect
 
     session = connect.observe(name)
     try:
         own = session.status()
         found: list[tuple[dict[str, Any], dict[str, Any] | None]] = []
         for member in own["members"]:
-            told: dict[str, Any] | None = own if member["node"] == own["node"] else None
-            if told is None and member["state"] in ("alive", "suspect"):
+            reply: dict[str, Any] | None = own if member["node"] == own["node"] else None
+            if reply is None and member["state"] in ("alive", "suspect"):
                 with contextlib.suppress(GetTimeoutError):
-                    told = session.status(timeout, member["node"])
-            found.append((member, told))
+                    reply = session.status(timeout, member["node"])
+            found.append((member, reply))
         return found
     finally:
         session.shutdown()
 
 
 def run(name: str, settings: dict[str, Any], announce: Callable[[RunningNode], None]) -> StoppedNode:
-    """Start a node and wait until it ends. SIGINT, SIGTERM or SIGHUP stops it; a second signal stops it at once.
+    """Start a node and wait until it exits.
 
-    Main thread only, as it sets signal handlers.
+    SIGINT, SIGTERM or SIGHUP stops the node gracefully, and a second signal stops it immediately. Call this only from
+    the main thread, because it installs signal handlers.
 
     Args:
-        name: name of the node.
-        settings: as for `start`.
-        announce: is called when the node is up.
+        name: The name of the node.
+        settings: As for `start`.
+        announce: Called once the node is up.
 
     Raises:
-        AlreadyRunningError: a node of this name runs already.
-        NodeDiedError: the node was killed or crashed.
+        AlreadyRunningError: A node of this name is already running.
+        NodeDiedError: The node was killed or crashed.
     """
-    from zmesh.runtime.host import processes, rundir
+    from zmesh._runtime.host import processes, rundir
 
     def interrupt(number: int, frame: Any) -> None:
         raise KeyboardInterrupt
@@ -296,7 +321,7 @@ def run(name: str, settings: dict[str, Any], announce: Callable[[RunningNode], N
         signal.signal(number, interrupt)
     node = start(name, settings)
     if not node.new:
-        raise AlreadyRunningError(f"node {name!r} runs already (pid {node.pid}): stop it first with `zmesh down`")
+        raise AlreadyRunningError(f"node {name!r} is already running (pid {node.pid}): stop it first with `zmesh down`")
     leave_report = rundir.open_leave_report(os.path.join(rundir.base(), name))
     try:
         announce(node)
@@ -309,7 +334,7 @@ def run(name: str, settings: dict[str, Any], announce: Callable[[RunningNode], N
             try:
                 return stop(name)
             except KeyboardInterrupt:
-                return stop(name)  # sends a second SIGTERM, upon which the node ends without waiting
+                return stop(name)  # sends a second SIGTERM, which makes the node exit without waiting
     if rundir.was_killed(name, node.id):
         words = rundir.RunDir(os.path.join(rundir.base(), name)).last_words()
         raise NodeDiedError(f"node {name!r} (pid {node.pid}) was killed, or crashed{words}")

@@ -1,51 +1,74 @@
-"""Pools of hosts that a mesh starts and stops by itself: the functions behind `zmesh pool`, for scripts. Any thread."""
+"""Manage autoscaling pools of hosts: the Python API behind `zmesh pool`. Functions can be called from any thread."""
 
 import contextlib
 import operator
 import re
 from typing import TYPE_CHECKING, Any
 
+from zmesh._api.observer import Observer
+from zmesh._wire.constraints import UNIT, is_constraint
 from zmesh.exceptions import ConfigError
-from zmesh.observer import Observer
-from zmesh.wire.constraints import UNIT, is_constraint
 
 if TYPE_CHECKING:
-    from zmesh.wire.messages.pools import Pool
+    from zmesh._wire.messages.pools import Pool
 
-_NAME = re.compile(r"(?!p$)[a-z]([a-z0-9-]{0,18}[a-z0-9])?")  # with the number of a host it is the name of that, too
+_NAME = re.compile(r"(?!p$)[a-z]([a-z0-9-]{0,18}[a-z0-9])?")  # a host's name is the pool's name plus a number
 _PROVIDER = re.compile(r"[\w.]+:[\w.]+")
 _KEYS = {
-    "name": str, "start": str, "stop": str, "provider": str, "resources": dict, "max": int, "min": int,
-    "boot_s": (int, float), "idle_s": (int, float), "where": dict, "hosts": list,
-}  # fmt: skip
+    "name": str,
+    "start": str,
+    "stop": str,
+    "provider": str,
+    "resources": dict,
+    "max": int,
+    "min": int,
+    "boot_s": (int, float),
+    "idle_s": (int, float),
+    "where": dict,
+    "hosts": list,
+}
 _NEEDED = ("name", "start", "stop", "resources")
 _HOSTS_MAX = 100_000
 _SECONDS_MAX = 10**9
 
 
 def apply(settings: dict[str, Any], node: str = "default") -> dict[str, Any]:
-    """Make a pool, or give one other settings, and return it as `list_pools` does.
+    """Create or update a pool.
 
     Args:
-        settings: "name"; "start" and "stop", shell commands in which {id}, {up} and {host} are replaced; "resources" of
-            one host. "provider" takes the place of "start" and "stop": a class as `module:name`, with methods
-            `start(id, up)` and `stop(id)`, which is imported on the node that decides. Optional: "max" and "min"
-            (hosts), "boot_s" (how long one takes to come, at first), "idle_s" (after which it is stopped), "where"
-            (labels of the nodes that may run the commands), "hosts" (the values of {host}, each for one at a time).
-        node: any node of the mesh.
+        settings: The pool's settings. The required keys are "name"; "start" and "stop", which are shell commands with
+            the placeholders {id}, {up} and {host}; and "resources", the resources of one host. "provider" can replace
+            "start" and "stop": it names a class as `module:name`, with the methods `start(id, up)` and `stop(id)`, and
+            is imported on the pool's leader node. The optional keys are "min" and "max" (numbers of hosts; by default
+            0, and the length of "hosts" or 1), "boot_s" (initial estimate of a host's boot time; 60 s), "idle_s" (idle
+            time after which a host is stopped; 300 s), "where" (labels of the nodes that may run the commands) and
+            "hosts" (the values of {host}, each used by one host at a time).
+        node: Any node of the mesh.
+
+    Returns:
+        The pool, in the format of `list_pools`.
 
     Raises:
-        ConfigError: a setting is missing, unknown or invalid.
-        NotRunningError: there is no such node.
+        ConfigError: A setting is missing, unknown or invalid.
+        NotRunningError: The node is not running.
     """
     return _change(_checked(settings), node)
 
 
 def resize(name: str, node: str = "default", *, least: int | None = None, most: int | None = None) -> dict[str, Any]:
-    """Change how many hosts a pool has at least and at most, and return it.
+    """Change the size limits of a pool.
+
+    Args:
+        name: The name of the pool.
+        node: Any node of the mesh.
+        least: The minimum number of hosts, or None to keep the current one.
+        most: The maximum number of hosts, or None to keep the current one.
+
+    Returns:
+        The pool, in the format of `list_pools`.
 
     Raises:
-        ConfigError: there is no such pool, or a number makes no sense.
+        ConfigError: The pool does not exist, or a limit is invalid.
     """
     pool = _find(name, node)
     settings = pool | {"min": pool["min"] if least is None else least, "max": pool["max"] if most is None else most}
@@ -53,23 +76,23 @@ def resize(name: str, node: str = "default", *, least: int | None = None, most: 
 
 
 def remove(name: str, node: str = "default") -> None:
-    """Stop all hosts of a pool in good order, and forget it when they are gone. Does not wait.
+    """Stop a pool's hosts gracefully, and remove the pool once they are gone. Returns without waiting.
 
     Raises:
-        ConfigError: there is no such pool.
+        ConfigError: The pool does not exist.
     """
     pool = _find(name, node)
     _change(_checked({key: pool[key] for key in _KEYS if key in pool}) | {"removed": True}, node)
 
 
 def list_pools(node: str = "default") -> list[dict[str, Any]]:
-    """Return a dict for each pool: its settings as in `apply`, "decides" (NodeID), "members" and "why".
+    """List the pools of a mesh. A removed pool stays listed while its stop command fails for any host.
 
-    A pool that was removed is listed as long as its stop command fails for a host.
-
-    "why" says what keeps the mesh from starting and stopping hosts just now, "" if nothing does. "members" has a dict
-    for each host: "id", "state" ("ordered", "up", "leaving" or "stopping"), "since_s" (since 1970), "node", "host" and
-    "said", the last words of a command that failed.
+    Returns:
+        One dict per pool, with its settings as in `apply` and three more keys. "decides" is the ID of the leader node.
+            "why" explains what currently prevents the mesh from starting or stopping hosts, or is "". "members" has one
+            dict per host, with "id", "state" ("ordered", "up", "leaving" or "stopping"), "since_s" (a Unix timestamp),
+            "node", "host" and "said" (the last output of a failed command).
     """
     with contextlib.closing(Observer(node)) as observer:
         return [shown(pool) for pool in observer.pools()]
@@ -78,77 +101,85 @@ def list_pools(node: str = "default") -> list[dict[str, Any]]:
 def _find(name: str, node: str) -> dict[str, Any]:
     found = {pool["name"]: pool for pool in list_pools(node)}
     if name not in found:
-        raise ConfigError(f"there is no pool named {name!r}; there are: {', '.join(found) or 'none'}")
+        raise ConfigError(f"there is no pool named {name!r}; existing pools: {', '.join(found) or 'none'}")
     return found[name]
 
 
 def _change(settings: dict[str, Any], node: str) -> dict[str, Any]:
-    from zmesh.runtime.connect import pools
+    from zmesh._runtime.connect import pools
 
     return shown(pools.change(node, settings))
 
 
 def _checked(given: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of PoolRequest for the settings of a pool."""
+    """Validate the settings of a pool, and return them as the fields of a PoolRequest."""
     for key, value in given.items():
         if key not in _KEYS:
-            raise ConfigError(f"a pool has no setting {key!r}: it has {', '.join(_KEYS)}")
+            raise ConfigError(f"unknown pool setting {key!r}: the settings are {', '.join(_KEYS)}")
         if not isinstance(value, _KEYS[key]) or isinstance(value, bool):  # type: ignore[arg-type]
-            raise ConfigError(f"{key} of a pool must not be {value!r}")
+            raise ConfigError(f"the pool setting {key} has the wrong type; got {value!r}")
     given = _with_commands(given)
     missing = [key for key in _NEEDED if not given.get(key)]
     if missing:
-        raise ConfigError(f"the pool lacks {', '.join(missing)}")
+        raise ConfigError(f"the pool is missing required settings: {', '.join(missing)}")
     if not _NAME.fullmatch(given["name"]):
         raise ConfigError(
-            f"the name of a pool has up to 20 of a-z, 0-9 and -, begins with a letter, and is not p: {given['name']!r}"
+            "a pool name must have up to 20 characters from a-z, 0-9 and -, start with a letter, not end with -, and "
+            f"not be p; got {given['name']!r}"
         )
     hosts = given.get("hosts", [])
     least, most = given.get("min", 0), given.get("max", len(hosts) or 1)
     if not 0 <= least <= most <= _HOSTS_MAX:
-        raise ConfigError(f"a pool has from min to max hosts, at most {_HOSTS_MAX:,}: not {least} to {most}")
+        raise ConfigError(
+            f"a pool's limits must satisfy 0 <= min <= max <= {_HOSTS_MAX:,}; got min {least} and max {most}"
+        )
     resources = given["resources"]
     if not all(type(amount) in (int, float) and 0 <= amount < 1e12 for amount in resources.values()):
-        raise ConfigError(f"resources of a pool are amounts, such as {{CPU = 16}}, not {resources!r}")
+        raise ConfigError(f"a pool's resources must be non-negative numbers, such as {{CPU = 16}}; got {resources!r}")
     for key in ("boot_s", "idle_s"):
         if not 0 <= given.get(key, 0) <= _SECONDS_MAX:
-            raise ConfigError(f"{key} of a pool is from 0 to {_SECONDS_MAX:,} seconds, not {given[key]!r}")
+            raise ConfigError(f"a pool's {key} must be between 0 and {_SECONDS_MAX:,} seconds; got {given[key]!r}")
     if any(is_constraint(name) for name in resources):
-        raise ConfigError("resources of a pool must not be constraints")
+        raise ConfigError("a pool's resources must not be constraints")
     if "{host}" in given["start"] + given["stop"] and not hosts:
-        raise ConfigError("the commands name {host}: give `hosts`, a list of what it stands for")
+        raise ConfigError("the pool's commands use {host}: set `hosts` to the list of its values")
     return {
-        "name": given["name"], "start": given["start"], "stop": given["stop"],
+        "name": given["name"],
+        "start": given["start"],
+        "stop": given["stop"],
         "resources": {name: round(amount * UNIT) for name, amount in resources.items()},
-        "most": most, "least": least,
-        "boot_s": float(given.get("boot_s", 60.0)), "idle_s": float(given.get("idle_s", 300.0)),
+        "most": most,
+        "least": least,
+        "boot_s": float(given.get("boot_s", 60.0)),
+        "idle_s": float(given.get("idle_s", 300.0)),
         "where": [(str(label), str(value)) for label, value in given.get("where", {}).items()],
         "places": [str(host) for host in hosts],
-    }  # fmt: skip
+    }
 
 
 def _with_commands(given: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings with the commands that call a provider, if one is given."""
+    """Return the settings, adding the start and stop commands that call the provider if there is one."""
     provider = given.get("provider")
     if provider is None:
         return given
     if not _PROVIDER.fullmatch(provider):
-        raise ConfigError(f"the provider of a pool is a class, as module:name, not {provider!r}")
+        raise ConfigError(f"a pool's provider must name a class as module:name; got {provider!r}")
     if other := [key for key in ("start", "stop", "hosts") if given.get(key)]:
-        raise ConfigError(f"a pool has a provider or {other[0]}, not both: the provider says what happens")
+        raise ConfigError(f"a pool cannot have both a provider and {other[0]}: remove one of them")
     call = f"zmesh pool provide {provider}"
     return given | {"start": f"{call} start {{id}} '{{up}}'", "stop": f"{call} stop {{id}}"}
 
 
 def provide(provider: str, what: str, *words: str) -> None:
-    """Call a provider as the node does that decides for its pool.
+    """Call a provider's method, as the leader node of its pool does.
 
     Args:
-        provider: a class, or an object, as `module:name`.
-        what: "start" or "stop", the name of its method; `words` are what that gets.
+        provider: A class or an object, as `module:name`.
+        what: The name of the method: "start" or "stop".
+        words: The arguments of the method.
 
     Raises:
-        ConfigError: there is no such class, or it lacks the method.
+        ConfigError: The provider cannot be imported or lacks the method.
     """
     import importlib
 
@@ -162,15 +193,22 @@ def provide(provider: str, what: str, *words: str) -> None:
 
 
 def shown(pool: "Pool") -> dict[str, Any]:
-    """Return a pool as `list_pools` does."""
+    """Convert a pool message to the format of `list_pools`."""
     return {
-        "name": pool.name, "start": pool.start, "stop": pool.stop,
+        "name": pool.name,
+        "start": pool.start,
+        "stop": pool.stop,
         "resources": {name: amount / UNIT for name, amount in pool.resources.items()},
-        "max": pool.most, "min": pool.least, "boot_s": pool.boot_s, "idle_s": pool.idle_s,
-        "where": dict(pool.where), "hosts": list(pool.places), "decides": pool.keepers[0].hex() if pool.keepers else "",
+        "max": pool.most,
+        "min": pool.least,
+        "boot_s": pool.boot_s,
+        "idle_s": pool.idle_s,
+        "where": dict(pool.where),
+        "hosts": list(pool.places),
+        "decides": pool.keepers[0].hex() if pool.keepers else "",
         "why": pool.why,
         "members": [
             dict(zip(("id", "state", "since_s", "node", "host", "said"), row, strict=True))
             for row in ((f"{pool.name}-{one[0]}", *one[1:3], one[3].hex(), *one[4:6]) for one in pool.hosts)
         ],
-    }  # fmt: skip
+    }

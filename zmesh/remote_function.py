@@ -1,4 +1,4 @@
-"""`@zmesh.remote` on a function: `.remote()` submits a call, `.options()` sets its options."""
+"""Remote functions: `@zmesh.remote` on a function, whose `.remote()` submits a task."""
 
 import functools
 import inspect
@@ -6,20 +6,21 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, overload
 
-from zmesh._tracebacks import SHOWN, shorten
+from zmesh._api.registration import register_function
+from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
+from zmesh._options import actors as actor_options
+from zmesh._options import arguments as signatures
+from zmesh._options import tasks as opts
+from zmesh._options.limits import STREAMING
+from zmesh._options.tasks import TaskOptions
+from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
-from zmesh.object_ref import ObjectRef
-from zmesh.options import actors as actor_options
-from zmesh.options import arguments as signatures
-from zmesh.options import tasks as opts
-from zmesh.options.limits import STREAMING
-from zmesh.options.tasks import TaskOptions
-from zmesh.wire.constraints import ENVIRONMENT
 
 if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+    from zmesh._types import Decorator
     from zmesh.actor import ActorClass
-    from zmesh.face_types import Decorator
-    from zmesh.runtime.session.session import Session
+    from zmesh.dag import FunctionNode
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -27,7 +28,9 @@ C = TypeVar("C")
 
 
 class RemoteFunction(Generic[P, T]):
-    """A function whose calls run in workers. Any thread.
+    """A function whose calls run as tasks in worker processes. Thread-safe.
+
+    Submit a task with `.remote()`. Calling the function directly raises TypeError.
 
     Example:
         >>> @zmesh.remote
@@ -44,35 +47,36 @@ class RemoteFunction(Generic[P, T]):
         self._returns = _number_of_returns(function, options)
         self._session: Session | None = None  # the session that _spec is registered with
         self._spec: Any = None
-        self._captured: list[ObjectRef[Any]] = []  # refs that the function refers to: kept as long as it may be called
+        self._captured_refs: list[ObjectRef[Any]] = []  # refs used by the function, kept alive while it can be called
         self._group: Any = None  # the placement group in which _spec was registered
-        self._excerpt: Any = None  # the globals of the program that were pickled with _spec
-        self._kept: Any = None  # with memo=: (session, Memo of the function, RemoteFunction that calls it)
+        self._captured_globals: Any = None  # the program's globals that were pickled with _spec
+        self._memoized: Any = None  # with memo=: (session, the function's Memo, the RemoteFunction that calls it)
 
     def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Refuse: a remote function runs in a worker."""
+        """Raise TypeError: remote functions are called with `.remote()`."""
         name = self._function.__name__
         raise TypeError(
             f"remote function {name} cannot be called directly: use {name}.remote(...) to run it in a worker, or "
-            f"{name}.function(...) to run it here"
+            f"{name}.function(...) to run it in this process"
         )
 
     @property
     def function(self) -> Callable[P, T]:
-        """The plain function: calling it runs it in this process."""
+        """The undecorated function, which runs in this process when called."""
         return self._function
 
     def options(self, **given: Any) -> "RemoteFunction[P, T]":
-        """Return a copy of this function with other options; see zmesh.options.tasks.TaskOptions.
+        """Return a copy of this function with different options: any of those of `zmesh.remote` except `max_calls`.
 
         Raises:
-            ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
+            ConfigError: An option is unknown or has an invalid value, or the task does not fit in the placement group
+                bundle that `scheduling_strategy` selects.
         """
         if "max_calls" in given:
             raise ConfigError("max_calls can only be set in the decorator: @zmesh.remote(max_calls=...)")
         return RemoteFunction(self._function, opts.parse(given, self._options))
 
-    # An argument may be a ref to a value of its type. Type checkers can be told so of the first three only.
+    # Any argument may be a ref to a value of its type. The overloads express this for the first three.
     @overload
     def remote(self, *args: P.args, **kwargs: P.kwargs) -> ObjectRef[T]: ...
     @overload
@@ -82,121 +86,99 @@ class RemoteFunction(Generic[P, T]):
     @overload
     def remote(self, one: Any, two: Any, third: ObjectRef[Any], /, *others: Any, **named: Any) -> ObjectRef[T]: ...
     def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Submit a call of the function to the workers, and return at once.
+        """Submit a task that calls the function. Does not block.
 
-        An ObjectRef among the arguments arrives as its value, and the call starts when that is ready; one inside a list
-        or object arrives as a ref. Arguments above 64 KiB travel through shared memory.
+        An ObjectRef passed as an argument is replaced by its value, and the task starts once that is ready. If the ref
+        holds an error, the task does not run and fails with the same error. A ref nested in a list or object is passed
+        as a ref.
+
+        Arguments larger than 64 KiB in total are passed through shared memory. A `tempfile.NamedTemporaryFile` is
+        reopened by its path in the task, which does not delete it.
 
         Returns:
-            An ObjectRef; a list of n refs for num_returns=n; None for 0; an ObjectRefGenerator for a generator.
+            An ObjectRef; a list of n refs if `num_returns` is n > 1; None if it is 0; or an ObjectRefGenerator if the
+            function is a generator.
 
         Raises:
-            SerializationError: the function or an argument cannot be pickled; the text names what prevents it.
-            StoreFullError: large arguments do not fit into shared memory.
+            SerializationError: The function or an argument cannot be pickled. The message names the part responsible.
+            StoreFullError: Large arguments do not fit in the object store.
             TaskUnschedulableError: `scheduling_strategy` names a node that is not in the mesh.
-            TypeError: the function does not take these arguments.
+            TypeError: The arguments do not match the function's signature.
         """
         try:
-            takes = self._takes
-            if kwargs or not takes.least <= len(args) <= takes.most:
-                takes.check(getattr(self._function, "__qualname__", repr(self._function)), args, kwargs)
+            signature = self._call_signature
+            if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
+                signature.check(getattr(self._function, "__qualname__", repr(self._function)), args, kwargs)
             session = self._session
-            known = self._excerpt
+            captured = self._captured_globals
             if (
                 session is None
                 or session.closed
                 or session.group is not self._group
-                or (known is not None and known.since.over and known.outdated())
+                or (captured is not None and captured.since.over and captured.outdated())
             ):
-                from zmesh import api
+                from zmesh._api import functions as api
 
                 session = api.auto_init()
                 if self._options.memo:  # then `_session` is never set
-                    return self._keep(session, args, kwargs)
+                    return self._call_memoized(session, args, kwargs)
                 self._register(session)
             return session.tasks.submit(self._spec, args, kwargs)
-        except SHOWN as error:
+        except USER_FACING_ERRORS as error:
             shorten(error)
             raise
 
+    def bind(self, *args: Any, **kwargs: Any) -> "FunctionNode":
+        """Return a node of a graph that calls the function when it is executed. See `zmesh.dag`."""
+        from zmesh.dag import FunctionNode
+
+        return FunctionNode(self, args, kwargs)
+
     @functools.cached_property
-    def _takes(self) -> signatures.Takes:
+    def _call_signature(self) -> signatures.CallSignature:
         return signatures.of_function(self._function)
 
-    def _keep(self, session: "Session", args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectRef[Any]:
-        """Return the kept result of an equal call, or submit a call whose result is kept."""
-        if self._kept is None or self._kept[0] is not session:
+    def _call_memoized(self, session: "Session", args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectRef[Any]:
+        """Return the cached result of an equal call, or submit a task whose result will be cached."""
+        if self._memoized is None or self._memoized[0] is not session:
             memo = self.memo()
-            self._kept = session, memo, RemoteFunction(memo, replace(self._options, memo=None))
-        _, memo, runner = self._kept
+            self._memoized = session, memo, RemoteFunction(memo, replace(self._options, memo=None))
+        _, memo, runner = self._memoized
         ref: ObjectRef[Any] = memo.call(session, args, kwargs, runner.remote)
         return ref
 
     def memo(self) -> Any:
-        """Return what finds and keeps the results of the function, if it has the option `memo`; else None.
+        """Return the object that caches this function's results, or None if the `memo` option is not set.
 
         Raises:
-            ConfigError: the folder cannot be used, or is not known; or the function is a generator.
+            ConfigError: The cache folder is unusable or not configured, or the function is a generator.
         """
         if not self._options.memo:
             return None
-        from zmesh.memo.calls import Memo
+        from zmesh._memo.calls import Memo
 
         if self._returns != 1:
-            raise ConfigError(f"memo= keeps one result, and {self._function.__qualname__} yields many: return a list")
-        return Memo(self._function, opts.folder_of(self._options), self._options.memo_version)
+            raise ConfigError(
+                f"memo= caches a single result, but {self._function.__qualname__} is a generator: return a list instead"
+            )
+        return Memo(self._function, opts.memo_folder_of(self._options), self._options.memo_version)
 
     def _register(self, session: "Session") -> None:
-        options = self._options
-        captured = session.group
-        shapes = opts.placed(options, captured)
-        environment = session.environments.of_task(options.runtime_env)
-        name = options.name or getattr(self._function, "__qualname__", repr(self._function))
-        retry = options.retry_exceptions
-        sent: dict[str, Any] = {}  # the options that concern the worker
-        if options.generator_backpressure and options.generator_backpressure > 0:
-            sent["backpressure"] = options.generator_backpressure
-        if options.max_calls:
-            sent["max_calls"] = options.max_calls
-        if retry:
-            sent["retry"] = True
-        group = opts.group_of(options, captured)
-        if group is not None:
-            sent["group"] = group
-        if not options.max_retries or not options.oom_retries:
-            sent["once"] = True
-        if environment is not None:
-            sent["env"] = environment
-            constraint = {f"{ENVIRONMENT}{environment['id']}": 1}  # a worker serves one environment only
-            shapes = [shape | constraint for shape in shapes]
-        self._spec, self._excerpt = session.tasks.register(
-            self._function,
-            name,
-            shapes[0],
-            self._returns,
-            {
-                "fallbacks": shapes[1:],
-                "options": sent,
-                "max_retries": options.max_retries,
-                "oom_retries": options.oom_retries,
-                "timeout_s": options.timeout,
-                "priority": options.priority,
-                "retry_classes": () if isinstance(retry, bool) else tuple(retry),
-            },
-            (opts.key(options), captured and captured["id"], environment and environment["id"]),
-            self._excerpt,
+        group = session.group
+        self._spec, self._captured_globals = register_function(
+            session, self._function, self._options, self._returns, group, self._captured_globals
         )
-        self._captured = session.tasks.captured(self._spec)
+        self._captured_refs = session.tasks.captured(self._spec)
         self._session = session
-        self._group = captured
+        self._group = group
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = self._options
         if options.memo:
-            options = replace(options, memo=opts.folder_of(options))
+            options = replace(options, memo=opts.memo_folder_of(options))
         if options.runtime_env:
-            # Its paths exist on this machine only, so the files themselves must travel.
-            from zmesh import api
+            # Its paths exist only on this machine, so the files themselves must be sent.
+            from zmesh._api import functions as api
 
             options = replace(options, runtime_env=api.auto_init().environments.packed(options.runtime_env))
         return RemoteFunction, (self._function, options)
@@ -225,13 +207,72 @@ def remote(*, num_returns: Any, **given: Any) -> Callable[[Callable[P, Any]], Re
 @overload
 def remote(**given: Any) -> "Decorator": ...
 def remote(*args: Any, **given: Any) -> Any:
-    """Turn a function into a RemoteFunction, or a class into an ActorClass: `@remote`, `@remote(num_cpus=2)`.
+    """Turn a function into a RemoteFunction, or a class into an ActorClass.
 
-    docs/api.md lists the options.
+    Use it as `@zmesh.remote`, as `@zmesh.remote(num_cpus=2)`, or as a plain function. The options of tasks are listed
+    below, and those of actors under `ActorClass.options`. Passing None selects an option's default.
+
+    A remote function has these members. Calling it directly raises TypeError.
+
+    - `.remote(*args, **kwargs)` submits a task and returns its ObjectRef without blocking.
+    - `.options(**options)` returns a copy with different options.
+    - `.function` is the undecorated function.
+
+    A function defined in the program's script is sent to the workers together with the global variables that it uses,
+    and each task sees the values that they had when it was submitted. See docs/script-variables.md.
+
+    Type checkers infer the result of a call and check its arguments, of which the first three may also be refs. To type
+    an actor, decorate its methods with `@zmesh.method` and annotate the handle: `adder: zmesh.actor.ActorProxy[Adder] =
+    RemoteAdder.remote()`. mypy ignores class decorators, so write `RemoteAdder = zmesh.remote(Adder)` for it.
+
+    If no node in the mesh can satisfy a task's requirements, the task fails with TaskUnschedulableError after one
+    second. When a worker dies, only the task that was running uses up an attempt, not those queued in the same worker.
+    Tasks with `max_retries=0` or a `timeout` are sent to a worker one at a time, so each costs a round trip.
+
+    Keyword Args:
+        num_returns: Number of ObjectRefs that `.remote()` returns: None is returned for 0, a ref for 1, a list of refs
+            for more, and an ObjectRefGenerator for "streaming". For a number n other than 1, the function must return n
+            values. Default: "streaming" for a generator function, otherwise 1.
+        num_cpus: Number of CPUs that the task reserves while it runs, in steps of 1/10,000. Default: 1.
+        num_gpus: Number of GPUs that it reserves; `CUDA_VISIBLE_DEVICES` in the worker lists them. Values above 1 must
+            be integers. Default: 0.
+        memory: Bytes of memory that it reserves. When memory runs out, tasks that use more than they reserved are
+            killed first. Default: 0.
+        resources: Custom resources that it reserves, as `{name: amount}`. "CPU", "GPU" and "memory" have their own
+            options. A name must not contain "@" or start with "env:".
+        max_retries: Number of times to retry the task if its worker dies or its result is lost with a node, or -1 for
+            no limit. Default: 3.
+        oom_retries: Number of times to retry it if it is killed because memory ran out, or -1 for no limit. These
+            retries do not count towards `max_retries`, but `max_retries=0` disables them. Default: 1.
+        retry_exceptions: True, or a list or tuple of exception classes, to also retry the task if it raises any
+            exception, or one of those classes. These retries count towards `max_retries`. Default: False.
+        max_calls: Number of calls of this function after which the worker exits. Can be set only in the decorator.
+            Default: 0, for no limit.
+        name: The task's name in logs and errors. Default: the function's qualified name.
+        scheduling_strategy: Where the task runs: "DEFAULT", "SPREAD" (across as many nodes as possible), or a strategy
+            from `zmesh.util.scheduling_strategies`. None means "DEFAULT", or the placement group of the submitting task
+            if that captures child tasks.
+        label_selector: Conditions on the node's labels, as `{label: condition}`. A condition has the form "a", "!a",
+            "in(a,b)" or "!in(a,b)". A node without the label satisfies the conditions that start with "!".
+        fallback_strategy: Alternative selectors, as `[{"label_selector": {...}}, ...]`. Each is tried in turn once no
+            node has satisfied the previous one for a second.
+        accelerator_type: A GPU model that the node must have, such as "A100". The task reserves 0.001 of the resource
+            `accelerator_type:A100`.
+        timeout: Maximum number of seconds that the task may take once it has been sent to a worker, greater than 0. The
+            worker is then killed, which counts as a worker death: the task **is retried** unless `max_retries=0`.
+            Default: no limit.
+        priority: An integer. Tasks with a higher priority start first. Default: 0.
+        generator_backpressure: Maximum number of values, at least 1, by which a generator may run ahead of its
+            consumer. None (the default) and -1 mean no limit. Ray's `_generator_backpressure_num_objects` is an alias.
+        runtime_env: Environment variables, files and packages for the task, in addition to the program's. See
+            docs/runtime-env.md.
+        memo: A folder or URL in which results are cached, so that an equal call returns the cached result, even in a
+            later run of the program. True selects the folder passed to `init(memo=...)`. See docs/caching.md.
+        memo_version: A string or integer that is part of the cache key. Change it to recompute the function's results.
 
     Raises:
-        ConfigError: an option is unknown or has an invalid value; the text names the valid ones.
-        TypeError: the target is neither a function nor a class.
+        ConfigError: An option is unknown or has an invalid value.
+        TypeError: The target is neither a function nor a class.
 
     Example:
         >>> @zmesh.remote(num_cpus=0.5)
@@ -243,13 +284,14 @@ def remote(*args: Any, **given: Any) -> Any:
     if len(args) == 1 and not given:
         return _make(args[0], {})
     if args:
-        raise TypeError("@zmesh.remote takes keyword options only, e.g. @zmesh.remote(num_cpus=2)")
+        raise TypeError("@zmesh.remote takes only keyword arguments, for example @zmesh.remote(num_cpus=2)")
+    given = opts.translate_ray_options(given)
     options = _check_names(given)
     return lambda target: _make(target, given, options)
 
 
 def _check_names(given: dict[str, Any]) -> TaskOptions | None:
-    """Refuse options that neither functions nor classes have, before the target is known. Return those of a task."""
+    """Reject options that neither functions nor classes have. Return TaskOptions if all of them apply to tasks."""
     for name in given:
         if name not in (*opts.VALID, *opts.ALIASES, *actor_options.VALID):
             classes = "and for a class: " + ", ".join(actor_options.VALID)
@@ -262,14 +304,14 @@ def _make(target: Any, given: dict[str, Any], options: TaskOptions | None = None
         from zmesh import actor
 
         return actor.make(target, given)
-    if isinstance(target, RemoteFunction) or hasattr(target, "remote"):  # a class that is an ActorClass already
-        raise TypeError(f"{target!r} is remote already: call its .options() to change its options")
+    if isinstance(target, RemoteFunction) or hasattr(target, "remote"):  # also an ActorClass
+        raise TypeError(f"{target!r} is already remote: use its .options() method to change its options")
     if not callable(target):
-        raise TypeError(f"@zmesh.remote needs a function or a class, not {target!r}")
+        raise TypeError(f"@zmesh.remote takes a function or a class; got {target!r}")
     if inspect.iscoroutinefunction(target):
         name = target.__qualname__
         raise ConfigError(
-            f"{name} is an async function, and tasks run plain functions: make it a plain function that calls "
-            "asyncio.run(), or a method of an actor class"
+            f"{name} is an async function, which cannot run as a task: wrap it in a regular function that calls "
+            "asyncio.run(), or make it a method of an actor class"
         )
     return RemoteFunction(target, options or opts.parse(given))

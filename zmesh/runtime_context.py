@@ -1,23 +1,24 @@
-"""`get_runtime_context`: the running task, its worker and its node."""
+"""`get_runtime_context`: information about the current task, its worker and its node."""
 
 import os
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh import api, cluster
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._runtime.host import gpus
+from zmesh._wire.constraints import UNIT, is_constraint
 from zmesh.exceptions import LocalProtocolError
-from zmesh.runtime.host import gpus
-from zmesh.wire.constraints import UNIT, is_constraint
 
 if TYPE_CHECKING:
+    from zmesh._core.tasks.execution import Running
+    from zmesh._runtime.session.session import Session
+    from zmesh._runtime.worker.main import Worker
     from zmesh.actor import ActorHandle
-    from zmesh.core.tasks.execution import Running
-    from zmesh.runtime.session.session import Session
-    from zmesh.runtime.worker.main import Worker
 
 
 class RuntimeContext:
-    """Facts about the running task and its process. Each method tells what holds when it is called. Any thread."""
+    """Information about the current task and its process, as of each method call. Thread-safe."""
 
     def __init__(self, session: "Session") -> None:
         self._session = session
@@ -32,7 +33,7 @@ class RuntimeContext:
         return node
 
     def get_job_id(self) -> str:
-        """Return the ID of the program that this task works for, 32 hexadecimal digits."""
+        """Return the ID of the program that the current task belongs to, 32 hexadecimal digits."""
         job: bytes = self._session.job
         return job.hex()
 
@@ -42,22 +43,22 @@ class RuntimeContext:
         return me.hex()
 
     def get_task_id(self) -> str | None:
-        """Return the ID of the running task, or None in a driver. It stays the same when the task is retried."""
+        """Return the current task's ID, 48 hexadecimal digits, or None in a driver. Retries have the same ID."""
         running = self._running()
         return None if running is None else (running.victim + running.seq.to_bytes(8, "big")).hex()
 
     def get_task_name(self) -> str | None:
-        """Return the name of the running task's function, or None in a driver."""
+        """Return the current task's name, or None in a driver."""
         running = self._running()
         return None if running is None else running.spec.name
 
     def get_attempt_number(self) -> int:
-        """Return how often the running task was started before: 0 for the first attempt, and in a driver."""
+        """Return the number of earlier attempts of the current task: 0 for the first attempt, and in a driver."""
         running = self._running()
         return 0 if running is None else running.attempt
 
     def get_assigned_resources(self) -> dict[str, float]:
-        """Return {resource: amount} that the running task has booked; {} in a driver."""
+        """Return the resources reserved by the current task as `{name: amount}`, or `{}` in a driver."""
         worker = self._worker()
         if worker is None:
             return {}
@@ -67,83 +68,85 @@ class RuntimeContext:
         return booked
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
-        """Return {"GPU": [ID, ...]}, the GPUs that the running task has booked, as strings."""
+        """Return the GPUs reserved by the current task as `{"GPU": [ID, ...]}`, where the IDs are strings."""
         return {"GPU": [str(gpu) for gpu in get_gpu_ids()]}
 
     def get_placement_group_id(self) -> str | None:
-        """Return the ID of the running task's placement group, or None."""
+        """Return the ID of the current task's placement group, 32 hexadecimal digits, or None if it has none."""
         group = current_group()
         return None if group is None else group["id"]
 
     def get_actor_id(self) -> str | None:
-        """Return the ID of the actor whose method runs, or None."""
+        """Return the current actor's ID, 56 hexadecimal digits, or None outside an actor."""
         actor = self._session.in_actor()
         return None if actor is None else actor.id.hex()
 
     def get_actor_name(self) -> str | None:
-        """Return the name of the actor whose method runs, "" if it has none; None outside an actor."""
+        """Return the current actor's name, "" if it is unnamed, or None outside an actor."""
         actor = self._session.in_actor()
         return None if actor is None else actor.called
 
     @property
     def namespace(self) -> str:
-        """The namespace in which this program looks for names of actors."""
+        """The namespace in which this program looks up named actors."""
         text: str = self._session.actors.namespace
         return text
 
     @property
     def was_current_actor_reconstructed(self) -> bool:
-        """Whether the actor whose method runs was restarted after its process died."""
+        """Whether the current actor was restarted after its process died."""
         actor = self._session.in_actor()
         return actor is not None and actor.restarts > 0
 
     @property
     def current_actor(self) -> "ActorHandle":
-        """A handle of the actor whose method runs, e.g. to give to other actors. It keeps the actor alive.
+        """A handle to the current actor, for example to pass to other actors. The handle keeps the actor alive.
 
         Raises:
-            LocalProtocolError: the caller is not a method of an actor.
+            LocalProtocolError: The caller is not an actor method.
         """
         from zmesh.actor import ActorHandle
 
         actor = self._session.in_actor()
         if actor is None:
             raise LocalProtocolError(
-                "current_actor must be read by a method of an actor; no actor runs in this process"
+                "current_actor is available only in an actor method, but this process is not an actor"
             )
         return ActorHandle(self._session.own_handle(), self._session, actor.description)
 
     @property
     def runtime_env(self) -> dict[str, Any]:
-        """The runtime environment of the running task, with the paths on its host; in a driver, that of `init`."""
+        """The current task's runtime environment, with the paths on its host. In a driver, the one given to `init`."""
         return dict(self._session.environments.here)
 
     def get_node_labels(self) -> dict[str, str]:
-        """Return {label: value} of the node."""
+        """Return the node's labels as `{label: value}`."""
         labels: dict[str, str] = cluster.nodes()[0]["Labels"]
         return labels
 
     def is_canceled(self) -> bool:
-        """Return whether the running call of the actor was cancelled.
+        """Return whether the current actor call has been cancelled.
 
-        A plain method that takes long should ask now and then, and return: `zmesh.cancel` does not interrupt it.
+        `zmesh.cancel` does not interrupt a synchronous actor method, so one that runs for long should poll this and
+        return early.
         """
         running = self._running()
         return running is not None and running.cancelled
 
     def work_in_this_thread(self) -> None:
-        """Say that this thread does the work of the running task, which waits for it.
+        """Declare that the calling thread does the work of the current task, which is waiting for it.
 
-        Then the CPU of the task is lent while this thread waits for results, as it is while the task itself does.
+        The task's CPU is then released while this thread blocks on results, as it is when the task itself blocks.
         """
         if self._worker() is not None:
             self._session.in_task_thread()
 
     def leaving_in(self) -> float | None:
-        """Return in how many seconds this host leaves the mesh at the latest; None if it stays, as far as is known.
+        """Return the maximum number of seconds until this host leaves the mesh, or None if no departure is known.
 
-        It leaves after `zmesh down`, a SIGTERM to its node, or when `zmesh up --leave-when` says so. A task that runs
-        has so much time to end or to save what it has; then it starts anew on another host.
+        A host leaves after `zmesh down`, after its node receives SIGTERM, or when the condition of `zmesh up
+        --leave-when` is met. A running task has this much time to finish or save its state, and is then restarted on
+        another host.
         """
         leaves_s: float | None = self._session.core.leaves_s
         return None if leaves_s is None else max(0.0, leaves_s - monotonic())
@@ -158,7 +161,7 @@ class RuntimeContext:
 
 
 def get_runtime_context() -> RuntimeContext:
-    """Return the context of the running task, or of the driver. Starts zmesh if it does not run.
+    """Return the `RuntimeContext` of the current task, or of the driver. Starts zmesh if it is not running.
 
     Example:
         >>> len(zmesh.get_runtime_context().get_node_id())
@@ -168,20 +171,28 @@ def get_runtime_context() -> RuntimeContext:
 
 
 def get_gpu_ids() -> list[int | str]:
-    """Return the GPUs that the running task has booked: indexes as integers, UUIDs and MIG names as strings.
+    """Return the GPUs reserved by the current task: indexes as integers, UUIDs and MIG names as strings.
+
+    Outside of tasks and actors, these are the GPUs that the environment variables of this process name.
 
     Example:
         >>> zmesh.get(zmesh.remote(zmesh.get_gpu_ids).remote())
         []
     """
-    devices = gpus.visible() if gpus.variable() else []
+    from zmesh._runtime.session.session import get_current
+
+    worker: Worker | None = getattr(get_current(), "worker", None)
+    if worker is not None and not worker.has_terminal:  # else tasks run in the program's own process
+        devices = worker.gpus.devices
+    else:
+        devices = gpus.visible() if gpus.variable() else []
     return [int(name) if name.isdecimal() else name for name in devices]
 
 
 def current_group() -> dict[str, Any] | None:
-    """Return {"id", "bundles", "capture"} of the running task's placement group, or None."""
+    """Return the current task's placement group as {"id", "bundles", "capture"}, or None."""
     worker = getattr(api.require_running(), "worker", None)
     if worker is None:
         return None
-    running = worker.running if worker.actor is None else worker.actor.creation  # calls are where their actor is
+    running = worker.running if worker.actor is None else worker.actor.creation  # a call is in its actor's group
     return None if running is None else running.spec.options.get("group")

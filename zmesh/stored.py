@@ -11,6 +11,7 @@ import contextlib
 import functools
 import importlib
 import io
+import marshal
 import operator
 import pickle
 import re
@@ -19,35 +20,37 @@ import types
 from collections.abc import Iterable
 from typing import Any
 
-from zmesh._formats import check_format
+from zmesh._base.formats import check_format
+from zmesh._moved import current_path
+from zmesh._runtime.values import by_value, serialization, task_errors
 from zmesh._version import __version__
-from zmesh.exceptions import RemoteTraceback, SerializationError, TaskError
-from zmesh.runtime.values import by_value, serialization, task_errors
+from zmesh.exceptions import ConfigError, RemoteTraceback, SerializationError, TaskError
 
 FORMAT = 2
 # PROTO 5, a string of 11 bytes, POP. Its 16 bytes keep the buffers that follow aligned.
 HEADER = b"\x80\x05\x8c\x0bzmesh v%04d0" % FORMAT
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _ANY_HEADER = re.compile(rb"\x80\x05\x8c\x0bzmesh v(\d{4})0")
 
-# {alias: the modules that hold or held its names, newest first}. When code moves, add the new module at the front.
-# Never remove an entry: format 1 names the old paths, and later formats name the aliases.
+# {alias: the modules that hold or held its names, newest first}. When names move to another module, add it at the
+# front. Never remove an alias: stored pickles name it. Format 1 names module paths instead; see `zmesh._moved`.
 MODULES = {
-    "code": ("zmesh.runtime.values.by_value",),
-    "code-classes": ("zmesh.runtime.values.classes",),
-    "code-reducers": ("zmesh.runtime.values.reducers",),
-    "code-registrations": ("zmesh.runtime.values.registrations",),
-    "code-edits": ("zmesh.runtime.values.edits",),
-    "code-main": ("zmesh.runtime.values.main_module",),
-    "code-modules": ("zmesh.runtime.values.modules",),
-    "errors": ("zmesh.runtime.values.errors",),
-    "task-errors": ("zmesh.runtime.values.task_errors",),
-    "folder": ("zmesh.memo.folder",),
-    "memo": ("zmesh.memo.calls",),
-    "job": ("zmesh.jobs.record",),
-    "checkpoint": ("zmesh.runs.checkpoints",),
-    "run-result": ("zmesh.runs.results",),
-    "run-settings": ("zmesh.runs.settings",),
-    "storage": ("zmesh.runs.storage",),
+    "code": ("zmesh._runtime.values.by_value",),
+    "code-classes": ("zmesh._runtime.values.classes",),
+    "code-reducers": ("zmesh._runtime.values.reducers",),
+    "code-registrations": ("zmesh._runtime.values.registrations",),
+    "code-edits": ("zmesh._runtime.values.change_detection",),
+    "code-main": ("zmesh._runtime.values.main_module",),
+    "code-modules": ("zmesh._runtime.values.modules",),
+    "errors": ("zmesh._runtime.values.errors",),
+    "task-errors": ("zmesh._runtime.values.task_errors",),
+    "folder": ("zmesh._memo.folder",),
+    "memo": ("zmesh._memo.calls",),
+    "job": ("zmesh._jobs.record",),
+    "checkpoint": ("zmesh._runs.checkpoints",),
+    "run-result": ("zmesh._runs.results",),
+    "run-settings": ("zmesh._runs.settings",),
+    "storage": ("zmesh._runs.storage",),
     "tuner": ("zmesh.tune.tuner",),
     "search-space": ("zmesh.tune.search.sample",),
     "searcher": ("zmesh.tune.search.searcher",),
@@ -103,7 +106,7 @@ def pack(value: Any, what: str) -> serialization.Packed:
             "cannot be kept in a file: use the values of the refs",
             what,
         )
-    if b"zmesh." not in packed.data:
+    if b"zmesh." not in packed.data and b"cloudpickle" not in packed.data:  # the latter rebuilds bytecode
         return packed
     found: list[pickle.PickleBuffer] = []
     data = by_value.dumps(value, found.append, known, reducer=_reduce)
@@ -130,8 +133,10 @@ def _with_stable_names(base: type[pickle.Pickler]) -> Any:
 
 
 def _reduce(value: Any) -> Any:
-    """Return how to store a class or function of zmesh, or the error of a task; NotImplemented for anything else."""
+    """Return how to store bytecode, a class or function of zmesh, or the error of a task; else NotImplemented."""
     cls = type(value)
+    if cls is types.CodeType:
+        return code, (_PYTHON, marshal.dumps(value))
     if cls is types.FunctionType or issubclass(cls, type):
         name = stable_name(value)
         return NotImplemented if name is None else (find, (name,))
@@ -166,7 +171,7 @@ def _attribute(module: types.ModuleType | None, name: str) -> Any:
         return None
 
 
-# Reading. Stored pickles call `find` and `task_error`, so their signatures are fixed.
+# Reading. Stored pickles call `find`, `code` and `task_error`, so their signatures are fixed.
 
 
 def find(stable: str) -> Any:
@@ -186,6 +191,21 @@ def find(stable: str) -> Any:
             if found is not None:
                 return found
     raise AttributeError(f"the stored value needs {stable}, which zmesh {__version__} does not have: upgrade zmesh")
+
+
+def code(python: str, marshalled: bytes) -> types.CodeType:
+    """Rebuild the bytecode of a function that was stored by value.
+
+    Raises:
+        ConfigError: Another minor version of Python compiled it. Running it would crash the interpreter.
+    """
+    if python != _PYTHON:
+        raise ConfigError(
+            f"the stored value contains a function that Python {python} compiled, which Python {_PYTHON} cannot run: "
+            f"open it with Python {python}"
+        )
+    found: types.CodeType = marshal.loads(marshalled)
+    return found
 
 
 def task_error(
@@ -223,6 +243,7 @@ def unpack(content: memoryview) -> Any:
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         """Follow the internal paths of format 1 to where their names are today."""
+        module = current_path(module)
         if module in _ALIASES:
             return find(f"{_ALIASES[module]}:{name}")
         return super().find_class(module, name)

@@ -1,25 +1,25 @@
-"""A mesh for tests of programs that use zmesh: it runs in the thread of the test and starts in milliseconds."""
+"""An in-process mesh for testing programs that use zmesh. It runs in the test's thread and starts in milliseconds."""
 
 import contextlib
 import functools
 import inspect
 from typing import Any
 
-from zmesh import api
+from zmesh._api import functions as api
 from zmesh.exceptions import LocalProtocolError
 
 
 class mesh(contextlib.ContextDecorator):
-    """Run all tasks and actors of this block in the calling thread, in a mesh that ends with the block.
+    """Run all tasks and actors of a block in the calling thread, in a mesh that is shut down when the block exits.
 
-    Inside the block `zmesh.init` and `zmesh.shutdown` do nothing, so the tested program may call them.
-    As a decorator, `@zmesh.testing.mesh()` above a test, plain or `async def`, does the same for that test.
+    Inside the block `zmesh.init` and `zmesh.shutdown` do nothing, so the program under test may call them. It can also
+    decorate a regular or `async def` test, as `@zmesh.testing.mesh()`.
 
     Args:
-        settings: those of `zmesh.init`, such as `num_cpus`, `namespace` and `runtime_env`.
+        settings: Arguments for `zmesh.init`, such as `num_cpus`, `namespace` and `runtime_env`.
 
     Raises:
-        LocalProtocolError: zmesh runs in this process already; the text says where it was started.
+        LocalProtocolError: zmesh is already running in this process. The message says where it was started.
 
     Example:
         >>> with zmesh.testing.mesh():
@@ -33,9 +33,9 @@ class mesh(contextlib.ContextDecorator):
 
     def __enter__(self) -> api.Context:
         if api.is_initialized():
-            place = api.started_at()
-            began = f"it was started at {place}; call zmesh.shutdown() first" if place else "this is a task"
-            raise LocalProtocolError(f"mesh() cannot start, as zmesh runs in this process already: {began}")
+            started_at = api.started_at()
+            began = f"it was started at {started_at}; call zmesh.shutdown() first" if started_at else "this is a task"
+            raise LocalProtocolError(f"mesh() cannot start because zmesh is already running in this process: {began}")
         context = self._opened.enter_context(api.init(local=True, **self._settings))
         self._opened.enter_context(api.keep())
         return context
@@ -44,7 +44,7 @@ class mesh(contextlib.ContextDecorator):
         self._opened.__exit__(*error)
 
     def __call__(self, test: Any) -> Any:
-        """Return a test that has a mesh of its own while it runs."""
+        """Wrap a test so that it runs in its own mesh."""
         if not inspect.iscoroutinefunction(test):
             return super().__call__(test)
 

@@ -1,1 +1,1 @@
-"""The command `zmesh map`: jobs of the shell on all hosts of the mesh, with the flags of GNU parallel."""
+"""`zmesh map`: runs shell commands on all hosts of the mesh, with the flags of GNU parallel."""

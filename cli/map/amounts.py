@@ -1,69 +1,66 @@
-"""What flags mean that are amounts: jobs at once, times, loads, sizes."""
+"""Parses the flags whose values are quantities: job slots, durations, loads and sizes."""
 
 import os
 import re
 
 from zmesh.exceptions import ConfigError
 
-AS_MANY = 250  # jobs, where "as many as possible" is asked for
+from ..units import parse_duration, parse_size
+
+DEFAULT_MAX_SLOTS = 250  # the number of jobs for -j0 ("as many as possible")
 SLOTS_MAX = 1_000_000
-_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
-def slots_of(text: str | None, cpus: float) -> int:
-    """Return how many jobs run at once."""
+def parse_slots(text: str | None, cpus: float) -> int:
+    """Return the number of jobs to run concurrently."""
     if text is None:
         return max(1, int(cpus))
     if text == "0":
-        return max(AS_MANY, int(cpus))
+        return max(DEFAULT_MAX_SLOTS, int(cpus))
     found = re.fullmatch(r"([+-]?)(\d+)(%?)", text)
     if found is None:
-        raise ConfigError(f"--jobs {text} is none of: 8, 50%, +2, -1, 0")
+        raise ConfigError(f"--jobs must be a value such as 8, 50%, +2, -1 or 0; got {text}")
     sign, number, percent = found.groups()
     amount = cpus * int(number) / 100 if percent else int(number)
     if amount > SLOTS_MAX:
-        raise ConfigError(f"--jobs {text} is more than {SLOTS_MAX:,}; -j0 runs many")
+        raise ConfigError(f"--jobs {text} exceeds the limit of {SLOTS_MAX:,}; use -j0 to run many jobs at once")
     return max(1, int(cpus + amount if sign == "+" else cpus - amount if sign == "-" else amount))
 
 
-def share_of(slots: int, cpus: float) -> float:
-    """Return the CPUs that each of so many jobs at once books."""
-    # Rounded down to what the mesh counts in, or the last of the jobs would not fit.
+def cpus_per_job(slots: int, cpus: float) -> float:
+    """Return the number of CPUs that each job reserves when `slots` jobs run concurrently."""
+    # Rounded down to the resolution of resource amounts; otherwise the last job would not fit.
     return min(1.0, cpus) if slots <= cpus else int(cpus / slots * 10_000) / 10_000
 
 
-def load_of(text: str) -> float:
-    """Return the load that N or N% of all CPUs of this host stand for."""
+def parse_load(text: str) -> float:
+    """Parse a load limit: a number, or a percentage of this host's CPUs."""
     try:
         return float(text[:-1]) / 100 * (os.cpu_count() or 1) if text.endswith("%") else float(text)
     except ValueError:
-        raise ConfigError(f"--load {text} is neither a number nor a share such as 80%") from None
+        raise ConfigError(f"--load must be a number or a percentage such as 80%; got {text}") from None
 
 
-def seconds_of(flag: str, text: str) -> float:
-    """Return the seconds of 10, 1.5m, 1h30m or 1d."""
-    part = r"(\d*\.?\d+)([smhd]|\Z)"
-    if not re.fullmatch(f"(?:{part})+", text):
-        raise ConfigError(f"{flag} {text} is no time: use e.g. 10, 1.5m, 1h30m, 1d")
-    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(part, text))
+def parse_seconds(flag: str, text: str) -> float:
+    """Parse a duration such as 10, 1.5m, 1h30m or 1d into seconds."""
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise ConfigError(f"{flag}: {error}") from None
 
 
-def timeout_of(text: str | None) -> tuple[float | None, float | None]:
-    """Return the seconds, or the share of the median, after which a job is ended."""
+def parse_timeout(text: str | None) -> tuple[float | None, float | None]:
+    """Parse --timeout into (seconds, multiple of the median run time). At most one of them is set."""
     if text is None:
         return None, None
     if text.endswith("%"):
-        return None, seconds_of("--timeout", text[:-1]) / 100
-    return seconds_of("--timeout", text) or None, None  # 0: without limit
+        return None, parse_seconds("--timeout", text[:-1]) / 100
+    return parse_seconds("--timeout", text) or None, None  # 0 means no limit
 
 
-def size_of(text: str) -> int:
-    """Return the bytes of 1M, 64k, 2GiB: powers of 1024; of 1000 with a small letter, as GNU parallel has it."""
-    factors = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
-    number = text.rstrip("Bb")
-    number = number[:-1].upper() if number.endswith("i") else number
-    factor = factors.get(number[-1:], 1)
+def parse_bytes(text: str) -> int:
+    """Parse a size such as 1M, 64k or 2GiB. As in GNU parallel, lowercase prefixes are powers of 1000."""
     try:
-        return int(float(number[:-1] if factor > 1 else number) * factor)
-    except ValueError:
-        raise ConfigError(f"{text!r} is no size: use e.g. 500k, 10M, 2G") from None
+        return parse_size(text, lowercase_is_decimal=True)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None

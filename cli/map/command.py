@@ -1,30 +1,30 @@
-"""The command `zmesh map`."""
+"""The `zmesh map` command and its help layout."""
 
 import sys
 from typing import Any
 
 import click
 
-from .offers import files
+from .completion import files
 from .run import run
 from .settings import Settings, options, topics
 
 EXAMPLES = """\
-  ls *.gz | zmesh map 'zcat {} | wc -l'            a job a file
+  ls *.gz | zmesh map 'zcat {} | wc -l'            one job per file
   zmesh map convert {} {.}.png ::: *.jpg           arguments after :::
   zmesh map -k echo {1} {2} ::: a b ::: 1 2        all combinations, in order
-  find . -type f -print0 | zmesh map -0 -X md5sum  many files a job
+  find . -type f -print0 | zmesh map -0 -X md5sum  many files per job
 
-  {} the argument, {.} without its ending, {/} its name, {//} its directory, {/.} its name without ending,
-  {1} {2.} {-1} by position, {#} number of the job, {%} number of the place it runs in. Without any, it is appended.
+  Placeholders: {} argument, {.} without extension, {/} basename, {//} directory, {/.} basename without extension,
+  {1} {2.} {-1} by position, {#} job number, {%} slot number. Without a placeholder, the argument is appended.
 """
 
 
 class MapCommand(click.Command):
-    """Help that begins with examples, and shows flags by topic."""
+    """A command whose help starts with examples and groups the flags by topic."""
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write it."""
+        """Write the help text."""
         self.format_usage(ctx, formatter)
         self.format_help_text(ctx, formatter)
         formatter.write(f"\n{EXAMPLES}")
@@ -38,7 +38,7 @@ class MapCommand(click.Command):
     "map",
     cls=MapCommand,
     context_settings={"allow_interspersed_args": False, "max_content_width": 118},
-    short_help="Run a command for each line of input.",
+    short_help="Run a command for each line of input, in parallel.",
 )
 @options
 @click.argument("words", metavar="[COMMAND] [::: ARGUMENTS]", nargs=-1, type=click.UNPROCESSED, shell_complete=files)

@@ -1,82 +1,94 @@
-"""Commands of the shell on the mesh: what the flags of `zmesh map` and `zmesh exec` mean for a run."""
+"""Connects the planner, submitter and runner that execute the shell commands of `zmesh map` and `zmesh exec`."""
 
 import os
 import sys
 from collections.abc import Sequence
 
-from .amounts import seconds_of, slots_of, timeout_of
+from .amounts import parse_seconds, parse_slots, parse_timeout
 from .arguments.template import SLOT
-from .halt import Halt
-from .jobs.task import Ended, Task
+from .halt import HaltPolicy
+from .jobs.task import BatchJournal, Task
 from .plan import Plan
-from .runner import Job, Manner, Runner
+from .reporting.joblog import JobLog, MemoryJobLog
+from .runner import Job, Runner, RunOptions
 from .settings import Settings
-from .shown.joblog import Ends, JobLog
-from .submit import Place, choose, job_function, names_of, pinned, surroundings
+from .submit import Submitter, capture_environment, display_names, job_function, pinned, select_nodes
 
 
-def show(words: Sequence[str], given: Settings) -> int:
-    """Print the commands of --dry-run; returns the exit code."""
-    for one in Plan(words, given, slots_of(given.jobs, os.cpu_count() or 1)).jobs():
+def show(words: Sequence[str], settings: Settings) -> int:
+    """Print the commands for --dry-run, and return the exit code."""
+    for one in Plan(words, settings, parse_slots(settings.jobs, os.cpu_count() or 1)).jobs():
         sys.stdout.buffer.write(os.fsencode((one.tag + one.task.command).replace(SLOT, "1")) + b"\n")
     return 0
 
 
-def run_commands(words: Sequence[str], given: Settings, place: Place) -> int:
-    """Run all jobs; returns the exit code."""
+def run_commands(words: Sequence[str], settings: Settings, submitter: Submitter) -> int:
+    """Run all jobs, and return the exit code."""
     runner: Runner | None = None
-    plan = Plan(words, given, place.slots, lambda: runner is not None and runner.meanwhile())
-    timeout, share_of_median = timeout_of(given.timeout)
-    one_by_one = given.delay or given.timeout or given.load or given.memfree or given.pipe or given.pipe_part
-    manner = Manner(
-        slots=place.slots,
-        ahead=not (plan.template.needs_slot or given.delay or given.jobs or given.halt != "never"),
-        # If another host dies, nothing tells which jobs of a batch have begun there.
-        batches=given.halt == "never" and not one_by_one and not place.live and place.at_home,
-        keep_order=given.keep_order,
-        live=place.live,
-        whole_lines=not given.ungroup,
-        tries=given.retries,
-        delay=seconds_of("--delay", given.delay) if given.delay else 0.0,
-        verbose=given.verbose,
+    plan = Plan(words, settings, submitter.slots, lambda: runner is not None and runner.on_idle())
+    timeout, share_of_median = parse_timeout(settings.timeout)
+    one_by_one = (
+        settings.delay or settings.timeout or settings.load or settings.memfree or settings.pipe or settings.pipe_part
+    )
+    options = RunOptions(
+        slots=submitter.slots,
+        ahead=not (plan.template.needs_slot or settings.delay or settings.jobs or settings.halt != "never"),
+        # If a remote host dies, there is no way to know which jobs of a batch had started.
+        batches=settings.halt == "never" and not one_by_one and not submitter.live and submitter.on_origin,
+        keep_order=settings.keep_order,
+        live=submitter.live,
+        whole_lines=not settings.ungroup,
+        tries=settings.retries,
+        delay=parse_seconds("--delay", settings.delay) if settings.delay else 0.0,
+        verbose=settings.verbose,
         timeout=timeout,
         timeout_share=share_of_median,
     )
-    more = given.resume or given.resume_failed or given.retry_failed
-    log = JobLog(given.joblog, more=more) if given.joblog else None
+    more = settings.resume or settings.resume_failed or settings.retry_failed
+    log = JobLog(settings.joblog, more=more) if settings.joblog else None
     jobs, results, progress = plan.jobs(), None, None
-    if given.results:
-        from .results import results_of
+    if settings.results:
+        from .results import open_results
 
-        results = results_of(given.results, plan.names, marker=given.replace, more=more)
-    if given.bar or given.progress:
-        from .shown.progress import Progress
+        results = open_results(settings.results, plan.names, marker=settings.replace, more=more)
+    if settings.bar or settings.progress:
+        from .reporting.progress import Progress
 
-        listed = list(jobs) if given.bar else None
+        listed = list(jobs) if settings.bar else None
         jobs, progress = jobs if listed is None else iter(listed), Progress(None if listed is None else len(listed))
     runner = Runner(
-        jobs, manner, Halt(given.halt), place.submit, place.ended, log, results, progress, place.leave_out_dead
+        jobs,
+        options,
+        HaltPolicy(settings.halt),
+        submitter.submit,
+        submitter.ended,
+        log,
+        results,
+        progress,
+        submitter.exclude_dead_nodes,
     )
-    place.tell_unrest()
-    place.wait()
+    submitter.warn_if_overloaded()
+    submitter.wait()
     return runner.run()
 
 
 def run_once(command: str, on: Sequence[str]) -> int:
-    """Run a command once on the member named, or on all; returns its exit code, or on how many it failed."""
-    nodes = choose(on)
-    function = job_function(surroundings(holds_cpu=False), command, live=True).options(num_cpus=0)
+    """Run a command once on the named member or on all. Returns its exit code, or the number of failures."""
+    nodes = select_nodes(on)
+    function = job_function(capture_environment(holds_cpu=False), command, live=True).options(num_cpus=0)
     there = iter([pinned(function, node["NodeID"]) for node in nodes])
-    names = names_of(nodes)
+    names = display_names(nodes)
     jobs = (Job(at, [], Task(command), tag="" if on else f"{name}\t") for at, name in enumerate(names, 1))
-    manner = Manner(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, again=False)
-    ends = Ends()
-    failed = Runner(jobs, manner, Halt("never"), lambda tasks: next(there).remote(tasks), Ended(), ends).run()
+    options = RunOptions(slots=len(nodes), live=True, whole_lines=not on, close_lines=not on, again=False)
+    ends = MemoryJobLog()
+    failed = Runner(
+        jobs, options, HaltPolicy("never"), lambda tasks: next(there).remote(tasks), BatchJournal(), ends
+    ).run()
     last = ends.entries[-1]
     if on:
         return last.code or (128 + last.signal if last.signal else 0)
     for name, entry in zip(names, sorted(ends.entries), strict=True):
         if entry.failed:
-            how = f"by signal {entry.signal}" if entry.signal else f"with exit code {entry.code}"
-            print(f"zmesh: {name}: the command ended {how}", file=sys.stderr)
+            how = f"was killed by signal {entry.signal}" if entry.signal else f"failed with exit code {entry.code}"
+            print(f"zmesh: {name}: the command {how}", file=sys.stderr)
     return failed

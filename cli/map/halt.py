@@ -1,4 +1,4 @@
-"""When a run ends early, and with which exit code: --halt, as GNU parallel has it."""
+"""--halt: decides when a run stops early and with which exit code, as GNU parallel does."""
 
 import re
 
@@ -8,21 +8,21 @@ FAILED_MAX = 101  # exit codes above 125 mean other things to shells
 _FORM = r"(now|soon),(fail|success|done)=(\d+)(%?)"
 _WORDS = {"fail": "failed", "success": "succeeded", "done": "finished"}
 _SHORT = {"0": "never", "1": "soon,fail=1", "2": "now,fail=1"}
-PERCENT_FROM = 3  # jobs; a share of fewer says nothing
+PERCENT_MIN_JOBS = 3  # jobs; a percentage of fewer is not meaningful
 
 
-class Halt:
-    """Counts how jobs end, and says whether others may start.
+class HaltPolicy:
+    """Counts job results and decides whether more jobs may start.
 
     Args:
-        when: never, now,fail=1, soon,success=3, now,fail=10%, soon,done=5, ...
+        when: The value of --halt, such as never, now,fail=1, soon,success=3, now,fail=10% or soon,done=5.
     """
 
     def __init__(self, when: str) -> None:
         when = _SHORT.get(when, when)
         found = None if when == "never" else re.fullmatch(_FORM, when)
         if found is None and when != "never":
-            raise ConfigError(f"--halt {when} is none of: never, now|soon,fail|success|done=N or N%")
+            raise ConfigError(f"--halt must be never, or now|soon,fail|success|done=N or N%; got {when}")
         self._how, self._what, many, self._percent = found.groups() if found else ("", "", "0", "")
         self._many = int(many)
         self.done = self.failed = 0
@@ -35,20 +35,20 @@ class Halt:
 
     @property
     def now(self) -> bool:
-        """Whether those that run are to be ended too."""
+        """Whether running jobs must be killed too."""
         return self._code is not None and self._how == "now"
 
     def ended(self, code: int) -> str | None:
-        """Note the exit code of a job; returns what is to be said of it."""
+        """Record a job's exit code, and return the message to print about it, if any."""
         self.done += 1
         self.failed += code != 0
         counted = {"fail": self.failed, "success": self.done - self.failed, "done": self.done}.get(self._what, 0)
         if not self._what or not (self._what == "done" or (code != 0) == (self._what == "fail")):
             return None
-        if self.soon:  # those that still ran change nothing
+        if self.soon:  # jobs that were still running do not change the exit code
             return f"this job {_WORDS[self._what]}"
         if self._percent:
-            if self.done >= PERCENT_FROM and counted * 100 >= self._many * self.done:
+            if self.done >= PERCENT_MIN_JOBS and counted * 100 >= self._many * self.done:
                 self._code = counted * 100 // self.done
         elif counted >= self._many:
             self._code = self.failed if self._what == "done" or (self._what == "fail" and self._many > 1) else code
@@ -56,5 +56,5 @@ class Halt:
 
     @property
     def exit_code(self) -> int:
-        """Return it: how many jobs failed, or that of the job for which the run ended."""
+        """The number of failed jobs, or the exit code of the job that halted the run."""
         return min(FAILED_MAX, self.failed) if self._code is None else self._code

@@ -1,4 +1,4 @@
-"""Which jobs a command line of `zmesh map` asks for."""
+"""Turns a `zmesh map` command line into a sequence of jobs."""
 
 import itertools
 import os
@@ -11,107 +11,125 @@ from typing import BinaryIO, TypeVar
 import zmesh
 from zmesh.exceptions import ConfigError
 
-from .amounts import AS_MANY, size_of
+from .amounts import DEFAULT_MAX_SLOTS, parse_bytes
 from .arguments import blocks
 from .arguments.grouping import LINE_MAX, Command, Grouping, group
-from .arguments.inputs import Inputs, Reading, Source, read, split_command_line
+from .arguments.inputs import Inputs, ReadOptions, Source, read, split_command_line
 from .arguments.template import SLOT, Template
 from .jobs.files import copy_of
-from .jobs.task import INLINE_BYTES, Data, Part, Task
+from .jobs.task import INLINE_BYTES, Data, FileRange, Task
+from .reporting import joblog
 from .runner import Job
 from .settings import Settings
-from .shown import joblog
 
 T = TypeVar("T")
 
-_NOTHING = [""]  # stands where an argument would, in the command of a block
+_NOTHING = [""]  # the argument list for the command of a block
 _ESCAPES = {"n": "\n", "t": "\t", "0": "\0", "r": "\r", "\\": "\\"}
 
 
 class Plan:
-    """All jobs of a command line, made as they are asked for.
+    """Generates the jobs of a command line lazily.
 
     Args:
-        slots: how many jobs run at once.
-        meanwhile: called, as long as it returns True, while there is no input to read.
+        words: The command and its argument sources.
+        settings: The flags.
+        slots: The number of jobs that run concurrently.
+        on_idle: Called repeatedly while no input is ready, until it returns False.
     """
 
     def __init__(
-        self, words: Sequence[str], given: Settings, slots: int, meanwhile: Callable[[], bool] = lambda: False
+        self, words: Sequence[str], settings: Settings, slots: int, on_idle: Callable[[], bool] = lambda: False
     ) -> None:
-        self._given, self._slots = given, slots
+        self._settings, self._slots = settings, slots
         self.names: list[str] = []  # of the arguments
         self._done = None
-        if given.resume or given.resume_failed or given.retry_failed:
-            if not given.joblog:
-                raise ConfigError("what was done stands in a log: name it with --joblog FILE")
-            if given.retry_failed and not os.path.exists(given.joblog.removeprefix("+")):
-                raise ConfigError(f"--retry-failed: there is no log {given.joblog}")
-            if given.retry_failed and (given.results or given.transferfile or given.returned or given.trc):
-                raise ConfigError("files need the arguments, which no log has: give them again, with --resume-failed")
-            self._done = joblog.Done(joblog.read(given.joblog), failed_again=not given.resume)
+        if settings.resume or settings.resume_failed or settings.retry_failed:
+            if not settings.joblog:
+                raise ConfigError("--resume, --resume-failed and --retry-failed require a job log: add --joblog FILE")
+            if settings.retry_failed and not os.path.exists(settings.joblog.removeprefix("+")):
+                raise ConfigError(f"--retry-failed: the job log {settings.joblog} does not exist")
+            if settings.retry_failed and (
+                settings.results or settings.transferfile or settings.returned or settings.trc
+            ):
+                raise ConfigError(
+                    "--retry-failed cannot be used with --results or file transfers, because the job log does not "
+                    "record arguments: give the arguments again and use --resume-failed"
+                )
+            self._done = joblog.CompletedJobs(joblog.read(settings.joblog), failed_again=not settings.resume)
         command, sources = split_command_line(words)
-        self._files = [*given.arg_file, *(one.file for one in sources if one.file is not None)]
-        if not given.replace:
-            raise ConfigError("-I needs a text that stands for the argument, e.g. -I @")
-        if any("{%}" in name for name in (given.results or "", *given.transferfile, *given.returned, *given.trc)):
-            raise ConfigError("{%} cannot name the files of a job: many jobs have the same slot. {#} is its number")
-        pipe = given.pipe or given.pipe_part
+        self._files = [*settings.arg_file, *(one.file for one in sources if one.file is not None)]
+        if not settings.replace:
+            raise ConfigError("-I requires a non-empty placeholder, e.g. -I @")
+        if any(
+            "{%}" in name
+            for name in (settings.results or "", *settings.transferfile, *settings.returned, *settings.trc)
+        ):
+            raise ConfigError(
+                "{%} cannot be used in the names of a job's files, because many jobs share a slot: use the job "
+                "number {#}"
+            )
+        pipe = settings.pipe or settings.pipe_part
         if pipe and not command:
             raise ConfigError("--pipe needs a command that reads its standard input, e.g. zmesh map --pipe wc -l")
-        if (pipe and any(one.words for one in sources)) or (given.pipe and not given.pipe_part and self._files):
+        if (pipe and any(one.words for one in sources)) or (settings.pipe and not settings.pipe_part and self._files):
             raise ConfigError(
-                "jobs get blocks, not arguments: --pipe cuts up standard input, --pipepart -a FILE a file"
+                "--pipe and --pipepart pass blocks to jobs, not arguments: --pipe splits standard input, and "
+                "--pipepart -a FILE splits a file"
             )
-        self._commands = iter(()) if pipe or given.retry_failed else self._read(sources, meanwhile)
-        repeat = given.context or given.max_replace_args is not None or given.max_lines is not None
+        self._commands = iter(()) if pipe or settings.retry_failed else self._read(sources, on_idle)
+        repeat = settings.context or settings.max_replace_args is not None or settings.max_lines is not None
         self.template = Template(
             command,
-            marker=given.replace,
+            marker=settings.replace,
             names=self.names,
-            quoting="words" if given.quote else "arguments",
-            repeat=repeat and not given.several,
+            quoting="words" if settings.quote else "arguments",
+            repeat=repeat and not settings.several,
             append=not pipe,
         )
-        tag = _printed(given.tagstring) if given.tagstring else "{}" if given.tag else None
+        tag = _printed(settings.tagstring) if settings.tagstring else "{}" if settings.tag else None
         self._tag = None if tag is None else self._plain(tag)
-        self._needed = [self._plain(name) for name in (*given.transferfile, *([given.replace] if given.trc else []))]
-        self._made = [self._plain(name) for name in (*given.returned, *given.trc)]
+        self._needed = [
+            self._plain(name) for name in (*settings.transferfile, *([settings.replace] if settings.trc else []))
+        ]
+        self._made = [self._plain(name) for name in (*settings.returned, *settings.trc)]
 
     def jobs(self) -> Iterator[Job]:
-        """Yield them."""
-        given = self._given
-        if given.retry_failed:
-            assert given.joblog is not None
-            return (Job(one.number, [], Task(one.command)) for one in joblog.failed(joblog.read(given.joblog)))
-        if given.pipe_part:
+        """Return an iterator over the jobs."""
+        settings = self._settings
+        if settings.retry_failed:
+            assert settings.joblog is not None
+            return (Job(one.number, [], Task(one.command)) for one in joblog.failed(joblog.read(settings.joblog)))
+        if settings.pipe_part:
             return self._parts()
-        if given.pipe:
+        if settings.pipe:
             return self._blocks(sys.stdin.buffer if sys.stdin is not None else open(os.devnull, "rb"))
         return self._each()
 
     def _plain(self, text: str) -> Template:
-        return Template([text], marker=self._given.replace, names=self.names, quoting="nothing", append=False)
+        return Template([text], marker=self._settings.replace, names=self.names, quoting="nothing", append=False)
 
-    def _read(self, sources: Sequence[Source], meanwhile: Callable[[], bool]) -> Iterator[Command]:
+    def _read(self, sources: Sequence[Source], on_idle: Callable[[], bool]) -> Iterator[Command]:
         """Return the arguments of each job."""
-        given = self._given
-        found = read_inputs(sources, given, meanwhile)
+        settings = self._settings
+        found = read_inputs(sources, settings, on_idle)
         self.names = found.names
-        most = next((n for n in (given.max_args, given.max_replace_args, given.max_lines) if n is not None), None)
-        shared = given.context or given.several
+        most = next(
+            (n for n in (settings.max_args, settings.max_replace_args, settings.max_lines) if n is not None), None
+        )
+        shared = settings.context or settings.several
         grouping = Grouping(
             most=most,
-            fill=shared or given.xargs or bool(most and (given.max_chars or (given.max_args or 0) > 1)),
+            fill=shared or settings.xargs or bool(most and (settings.max_chars or (settings.max_args or 0) > 1)),
             spread=self._slots if shared else 1,
-            length_max=given.max_chars or LINE_MAX,
+            length_max=settings.max_chars or LINE_MAX,
         )
         return group(found.records, grouping, lambda: self.template)
 
     def _each(self) -> Iterator[Job]:
         """Yield a job for each group of arguments."""
         commands, warned = self._commands, False
-        if self._given.shuf:
+        if self._settings.shuf:
             commands = iter(shuffled(commands))
         for number, arguments in commands:
             text = self.template.fill(arguments, number)
@@ -119,7 +137,8 @@ class Plan:
                 if not warned:
                     warned = True
                     print(
-                        "zmesh: a zero byte can be in no command: it became \\0. -0 reads what ends with one",
+                        "zmesh: a command cannot contain a NUL byte, so it was replaced by \\0; use -0 for "
+                        "NUL-delimited input",
                         file=sys.stderr,
                     )
                 arguments = [one.replace("\0", "\\0") for one in arguments]
@@ -133,128 +152,128 @@ class Plan:
         return "" if self._tag is None else self._tag.fill(arguments, number) + "\t"
 
     def _with_files(self, task: Task, arguments: Sequence[str], number: int) -> Task:
-        """Return a task with the files that it needs, and the names of those that it makes."""
+        """Return the task with its input files and the names of its output files."""
         if not (self._needed or self._made):
             return task
         names = _names(self._needed, arguments, number)
         files = {name: copy_of(name) for name in names if os.path.isfile(name)}
         for name in names:
             if name not in files:
-                print(f"zmesh: job {number} runs without {name}, which is no file here", file=sys.stderr)
+                print(f"zmesh: job {number} runs without {name}, which is not a file on this host", file=sys.stderr)
         made = _names(self._made, arguments, number)
         folders = tuple(filter(os.path.isdir, {*map(os.path.dirname, made)}))
-        cleanup = self._given.cleanup or bool(self._given.trc)
+        cleanup = self._settings.cleanup or bool(self._settings.trc)
         return task._replace(files=files, made=made, cleanup=cleanup, folders=folders)
 
     # Blocks of standard input, or of a file.
 
     @property
-    def _records(self) -> blocks.Records:
-        given = self._given
-        start = os.fsencode(_unescape(given.recstart or ""))
-        end = os.fsencode(_unescape(given.recend)) if given.recend is not None else b"" if start else b"\n"
-        return blocks.Records(end=end, start=start, lines=given.max_lines or 1)
+    def _records(self) -> blocks.RecordFormat:
+        settings = self._settings
+        start = os.fsencode(_unescape(settings.recstart or ""))
+        end = os.fsencode(_unescape(settings.recend)) if settings.recend is not None else b"" if start else b"\n"
+        return blocks.RecordFormat(end=end, start=start, lines=settings.max_lines or 1)
 
     def _take_header(self, file: BinaryIO) -> tuple[bytes, BinaryIO]:
-        """Read what each block begins with; returns also the file that has the rest."""
-        header = "1" if self._given.header == ":" else self._given.header or "0"
+        """Read the header that is prepended to each block. Returns it and a stream of the remaining data."""
+        header = "1" if self._settings.header == ":" else self._settings.header or "0"
         if header.isdigit():
             return b"".join(file.readline() for _ in range(int(header))), file
         try:
             return blocks.take_header(file, re.compile(os.fsencode(header)))
         except re.error as error:
-            raise ConfigError(f"--header {header} is no regular expression: {error}") from None
+            raise ConfigError(f"--header {header} is not a valid regular expression: {error}") from None
 
     def _blocks(self, file: BinaryIO) -> Iterator[Job]:
         records = self._records
         header, file = self._take_header(file)
-        count = self._given.max_replace_args or self._given.max_args
+        count = self._settings.max_replace_args or self._settings.max_args
         found: Iterator[bytes | memoryview]
         if count:
             if not records.end + records.start:
-                raise ConfigError("-N counts records, and --recend '' has none: use --block")
+                raise ConfigError("-N counts records, but with --recend '' the input has none: use --block instead")
             found = blocks.by_count(file, count, records)
         else:
-            size = size_of(self._given.block)
+            size = parse_bytes(self._settings.block)
             if size < 1:
-                raise ConfigError(f"--pipe --block {self._given.block}: a block has 1 byte at least")
+                raise ConfigError(f"--pipe --block {self._settings.block}: the block size must be at least 1 byte")
             if size > os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"):
-                raise ConfigError(f"--pipe --block {self._given.block}: a block has to fit into memory; see --pipepart")
+                raise ConfigError(f"--pipe --block {self._settings.block}: a block must fit in memory; see --pipepart")
             found = blocks.by_size(file, size, records)
         numbered: Iterator[tuple[int, bytes | memoryview]] = enumerate(found, 1)
         for number, block in numbered:
             if self._was_done(number):
                 continue
-            if self._given.remove_rec_sep or header:
-                block = header + (records.bare(bytes(block)) if self._given.remove_rec_sep else bytes(block))
+            if self._settings.remove_rec_sep or header:
+                block = header + (records.bare(bytes(block)) if self._settings.remove_rec_sep else bytes(block))
             # A buffer, other than bytes, is written to the store and read there without a copy between.
             small = len(block) <= INLINE_BYTES
             data: Data = bytes(block) if small else [zmesh.put(pickle.PickleBuffer(block))]
             yield self._block_job(number, data, len(block))
 
     def _parts(self) -> Iterator[Job]:
-        if self._given.max_replace_args or self._given.max_args or self._given.max_lines:
-            raise ConfigError("--pipepart cuts by size, not by -N records or -L lines: use --block, or --pipe")
+        if self._settings.max_replace_args or self._settings.max_args or self._settings.max_lines:
+            raise ConfigError("--pipepart splits by size, not by -N records or -L lines: use --block or --pipe")
         if not self._files:
-            raise ConfigError("--pipepart cuts up a file: name it with -a FILE")
+            raise ConfigError("--pipepart requires a file to split: name it with -a FILE")
         each = [self._parts_of(os.path.abspath(name)) for name in self._files]
         for number, part in enumerate(itertools.chain(*each), 1):
             if not self._was_done(number):
                 yield self._block_job(number, part, len(part.header) + part.length)
 
-    def _parts_of(self, path: str) -> Iterator[Part]:
+    def _parts_of(self, path: str) -> Iterator[FileRange]:
         try:
             found = os.stat(path)
         except OSError as error:
             raise ConfigError(f"--pipepart {path}: {error.strerror}") from None
         if not os.path.isfile(path):
-            raise ConfigError(f"--pipepart {path}: that is no regular file; --pipe reads anything, as standard input")
-        size = size_of(self._given.block)
-        if size < 0:
-            size = found.st_size // (-size * self._slots) + 1
+            raise ConfigError(f"--pipepart {path}: not a regular file; use --pipe to read it from standard input")
+        size = parse_bytes(self._settings.block.removeprefix("-"))
+        if size and self._settings.block.startswith("-"):  # a number of blocks for each job slot
+            size = found.st_size // (size * self._slots) + 1
         with open(path, "rb") as file:
             header, _ = self._take_header(file)
         places = blocks.parts(path, size, self._records, begin=len(header))
-        return (Part(path, begin, length, found.st_size, found.st_mtime_ns, header) for begin, length in places)
+        return (FileRange(path, begin, length, found.st_size, found.st_mtime_ns, header) for begin, length in places)
 
     def _was_done(self, number: int) -> bool:
-        """Return whether a block was done before: the commands of all are alike, so its number counts."""
+        """Return whether a block is already done. Blocks share one command, so they are identified by number."""
         done = self._done
         return done is not None and any(
             done.has(number, one) for one in self._as_logged(self.template.fill(_NOTHING, number))
         )
 
     def _as_logged(self, command: str) -> Iterable[str]:
-        """Return what a log may have for a command: `{%}` is a number there, of a run that may have had another -j."""
+        """Return the forms that a command may have in a job log, where `{%}` is a slot number of an earlier run."""
         if SLOT not in command:
             return (command,)
-        return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, AS_MANY) + 1))
+        return (command.replace(SLOT, str(slot)) for slot in range(1, max(self._slots, DEFAULT_MAX_SLOTS) + 1))
 
-    def _block_job(self, number: int, given: Data | Part, sent: int) -> Job:
+    def _block_job(self, number: int, given: Data | FileRange, sent: int) -> Job:
         task = self._with_files(Task(self.template.fill(_NOTHING, number), given=given), _NOTHING, number)
         return Job(number, [], task, sent=sent, tag=self._tag_of(_NOTHING, number))
 
 
-def read_inputs(sources: Sequence[Source], given: Settings, meanwhile: Callable[[], bool] = lambda: False) -> Inputs:
-    """Return the arguments, as the flags say that they are to be read."""
-    delimiter = "\0" if given.null else _printed(given.delimiter) if given.delimiter else "\n"
-    columns = "\t" if given.colsep is None and given.header is not None else given.colsep
-    is_python = given.py is not None or given.call is not None
-    how = Reading(
+def read_inputs(sources: Sequence[Source], settings: Settings, on_idle: Callable[[], bool] = lambda: False) -> Inputs:
+    """Read the arguments as the flags specify."""
+    delimiter = "\0" if settings.null else _printed(settings.delimiter) if settings.delimiter else "\n"
+    columns = "\t" if settings.colsep is None and settings.header is not None else settings.colsep
+    is_python = settings.py is not None or settings.call is not None
+    how = ReadOptions(
         delimiter=os.fsencode(delimiter),
         columns=columns,
-        trim=given.trim or ("n" if given.colsep is None else "lr"),
-        header=given.header is not None,
-        linked=given.link,
-        skip_empty=given.no_run_if_empty or (is_python and (given.json or given.header is not None)),
+        trim=settings.trim or ("n" if settings.colsep is None else "lr"),
+        header=settings.header is not None,
+        linked=settings.link,
+        skip_empty=settings.no_run_if_empty or (is_python and (settings.json or settings.header is not None)),
         decoded=is_python,
-        meanwhile=meanwhile,
+        on_idle=on_idle,
     )
-    return read([*(Source(file=name) for name in given.arg_file), *sources], how)
+    return read([*(Source(file=name) for name in settings.arg_file), *sources], how)
 
 
 def _names(templates: Sequence[Template], arguments: Sequence[str], number: int) -> tuple[str, ...]:
-    """Return the files of a job: where `{}` stands for several arguments, one for each."""
+    """Expand file name templates for a job. If `{}` stands for several arguments, each gives one name."""
     names: list[str] = []
     for one in templates:
         each = [arguments] if one.has_positions or not arguments else [[argument] for argument in arguments]
@@ -263,7 +282,7 @@ def _names(templates: Sequence[Template], arguments: Sequence[str], number: int)
 
 
 def shuffled(items: Iterable[T]) -> list[T]:
-    """Return all, in random order."""
+    """Return the items in random order."""
     import random
 
     kept = list(items)
@@ -272,7 +291,7 @@ def shuffled(items: Iterable[T]) -> list[T]:
 
 
 def _printed(text: str) -> str:
-    """Return what a text for --delimiter or --tagstring means: a tab for `\\t`, and a byte for its octal digits."""
+    """Expand the escapes in --delimiter or --tagstring, such as `\\t` and octal byte values."""
     text = re.sub(r"\\([ntr])", lambda found: _ESCAPES[found[1]], text)
     return re.sub(r"\\([0-7]{3}|[0-7])", lambda found: os.fsdecode(bytes([int(found[1], 8) & 255])), text)
 

@@ -1,4 +1,9 @@
-"""--py and --call: Python for each line, in workers that stay warm."""
+"""--py and --call: evaluates Python for each input line, in long-lived workers.
+
+Input is decoded as text, with any line endings and without its byte order mark, whereas shell commands get the bytes
+unchanged. File names keep their bytes with -0, or if the file exists. --json and --header skip empty lines, and a line
+with more fields than the header causes a warning.
+"""
 
 import ast
 import builtins
@@ -13,29 +18,29 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import zmesh
+from zmesh._options.archives import files_of
+from zmesh._options.ignore_files import Exclusions
 from zmesh.exceptions import ConfigError
-from zmesh.options.environments import files_of
-from zmesh.options.ignore_files import Exclusions
 
-from .amounts import share_of, slots_of
+from .amounts import cpus_per_job, parse_slots
 from .arguments.inputs import Inputs, Record, split_command_line
 from .halt import FAILED_MAX
-from .jobs.lines import NAMES, Expression, each
+from .jobs.lines import NAMES, Expression, wrap_function
 from .plan import read_inputs, shuffled
+from .reporting.output import streams
 from .settings import FLAGS, WITH_PYTHON, Settings, changed
-from .shown.output import streams
 
 
 def expression(text: str) -> Callable[[Any], Any]:
-    """Return the function of --py: `x` is its argument, and modules need no import.
+    """Return the function for --py. Its argument is `x`, and the modules that it uses are imported automatically.
 
     Raises:
-        ConfigError: it is no expression, or a module that it names cannot be imported.
+        ConfigError: The text is not an expression, or a module that it uses fails to import.
     """
     try:
         tree = ast.parse(text.strip(), "--py", "eval")
     except SyntaxError as error:
-        hint = "; it is one expression, and modules need no import" if re.match(r"\s*(import|from) ", text) else ""
+        hint = "; use one expression: modules need no import" if re.match(r"\s*(import|from) ", text) else ""
         raise ConfigError(f"--py {text}: {error.msg}, at character {error.offset or len(text)}{hint}") from None
     bound = {node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
     bound |= {node.arg for node in ast.walk(tree) if isinstance(node, ast.arg)} | {*NAMES, *vars(builtins)}
@@ -45,7 +50,7 @@ def expression(text: str) -> Callable[[Any], Any]:
 
 
 def _is_module(path: str) -> bool:
-    """Return whether dotted names are those of a module. Else they are an attribute, or the first line tells more."""
+    """Return whether a dotted name is a module. If not, it is an attribute, or evaluation will report it."""
     try:
         _imported(path, "--py")
     except ModuleNotFoundError:
@@ -54,31 +59,33 @@ def _is_module(path: str) -> bool:
 
 
 def _imported(name: str, flag: str) -> types.ModuleType:
-    """Return a module.
+    """Import a module for a flag.
 
     Raises:
-        ModuleNotFoundError: there is none of that name.
-        ConfigError: its code has failed.
+        ModuleNotFoundError: The module does not exist.
+        ConfigError: The module raised an exception or exited.
     """
     try:
         return importlib.import_module(name)
     except SystemExit:
-        raise ConfigError(f'{flag}: importing {name} exits: put that under `if __name__ == "__main__":`') from None
+        raise ConfigError(
+            f'{flag}: {name} exits when it is imported: move that code under `if __name__ == "__main__":`'
+        ) from None
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
             raise
         raise ConfigError(f"{flag}: importing {name} failed with {type(error).__name__}: {error}") from None
 
 
-def named(text: str) -> Callable[[Any], Any]:
-    """Return the function MODULE:FUNCTION of --call.
+def import_function(text: str) -> Callable[[Any], Any]:
+    """Import the function that --call names as MODULE:FUNCTION.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: The function does not exist or is not callable.
     """
     module, _, name = text.partition(":")
     if not module or not name:
-        raise ConfigError(f"--call {text}: say MODULE:FUNCTION, e.g. os.path:getsize")
+        raise ConfigError(f"--call must have the form MODULE:FUNCTION, e.g. os.path:getsize; got {text}")
     if module.endswith(".py") and os.path.isfile(module):
         raise ConfigError(f"--call {text}: name the module, not its file: {module[:-3].replace('/', '.')}:{name}")
     try:
@@ -86,18 +93,21 @@ def named(text: str) -> Callable[[Any], Any]:
     except (ImportError, AttributeError) as error:
         raise ConfigError(f"--call {text}: {error}") from None
     if not callable(found):
-        raise ConfigError(f"--call {text}: that is no function")
+        raise ConfigError(f"--call {text}: the object is not callable")
     function: Callable[[Any], Any] = found
     return function
 
 
 def run(out: Any, function: Any, found: Inputs, *, keep_order: bool, batch: int | None, at_once: int | None) -> int:
-    """Do it for all inputs; returns how many failed, 101 at most.
+    """Apply the function to all inputs, and return the number of failures, up to 101.
 
     Args:
-        out: to which results are written, as bytes.
-        function: what `each` returned, as a remote function.
-        at_once: so many tasks; as many as there are CPUs, and some ahead, by default.
+        out: The binary stream for the results.
+        function: The result of `wrap_function`, as a remote function.
+        found: The inputs.
+        keep_order: Write the results in input order.
+        batch: The number of inputs per call, or None to pass them one by one.
+        at_once: The number of concurrent tasks. None means one per CPU, plus some queued ones.
     """
     each_one: Iterator[Any] = (_value(one, found.names) for one in _checked(found))
     inputs = iter(lambda: list(itertools.islice(each_one, batch)), []) if batch else each_one
@@ -118,18 +128,18 @@ def run(out: Any, function: Any, found: Inputs, *, keep_order: bool, batch: int 
 def _bytes(text: str) -> bytes:
     try:
         return text.encode(errors="surrogateescape")
-    except UnicodeEncodeError:  # JSON may hold half a character
+    except UnicodeEncodeError:  # JSON may contain a lone surrogate
         return text.encode(errors="surrogatepass")
 
 
 def _checked(found: Inputs) -> Iterator[Record]:
-    """Yield the records, and warn of the first with values that the header has no name for."""
+    """Yield the records, with a warning for the first one that has more fields than the header."""
     for record in found.records:
         is_too_long = found.names and any(record[len(found.names) :])
         if is_too_long:
             print(
-                f"zmesh: {record!r} has more fields than the header; the surplus of such lines is dropped. --colsep "
-                "also splits inside quotes: read quoted CSV with zmesh.data.read_csv",
+                f"zmesh: {record!r} has more fields than the header; extra fields are dropped. --colsep also splits "
+                "inside quotes: read quoted CSV with zmesh.data.read_csv",
                 file=sys.stderr,
             )
         yield record
@@ -139,7 +149,7 @@ def _checked(found: Inputs) -> Iterator[Record]:
 
 
 def _value(record: Record, names: list[str]) -> Any:
-    """Return what an expression calls x: the line, its columns, or with --header {name: column}."""
+    """Return the value of `x`: the line, a list of its columns, or {name: column} with --header."""
     if names:
         return dict(zip(names, record, strict=False))
     return record[0] if len(record) == 1 else record
@@ -151,43 +161,45 @@ def _local_modules() -> list[str]:
     Those with a file that its ignore files exclude are left out: they travel, without that file, in its copy.
     """
     here = os.getcwd()
-    files = (getattr(module, "__file__", None) or "" for name, module in list(sys.modules.items()) if "." not in name)
+    files = (getattr(module, "__file__", None) or "" for name, module in sys.modules.copy().items() if "." not in name)
     paths = (path.removesuffix("/__init__.py") for path in files if path.endswith(".py"))
     local, excluded = [path for path in paths if os.path.dirname(path) == here], Exclusions(here).excludes
     return [path for path in local if not any(excluded(file.name) for file in files_of(path, module=True))]
 
 
-def run_lines(words: Sequence[str], given: Settings) -> int:
+def run_lines(words: Sequence[str], settings: Settings) -> int:
     """Run --py or --call."""
     out, sys.stdout = streams()[0], sys.stderr  # what modules and workers print is no result
     command, sources = split_command_line(words)
     if command:
-        raise ConfigError(f"--py and --call run no command: {' '.join(command)!r} is one. Arguments follow :::")
-    if others := [name for name in changed(given) if name not in WITH_PYTHON]:
+        raise ConfigError(
+            f"--py and --call cannot be used with a command; got {' '.join(command)!r}. Put arguments after :::"
+        )
+    if others := [name for name in changed(settings) if name not in WITH_PYTHON]:
         flags = ", ".join("/".join(FLAGS[name].names[:2]) for name in others)
-        raise ConfigError(f"--py and --call know no {flags}: these are for commands")
-    if given.py is not None and given.call is not None:
+        raise ConfigError(f"--py and --call cannot be used with flags that apply only to commands: {flags}")
+    if settings.py is not None and settings.call is not None:
         raise ConfigError("give --py or --call, not both; an expression may call a function: --py 'module.f(x)'")
     sys.path.insert(0, "")  # modules of this directory count, as with python -m; other hosts get a copy of it
-    do = expression(given.py) if given.py is not None else named(given.call or "")
-    function = each(do, as_json=given.json, many=given.batch is not None)
-    found = read_inputs(sources, given)
-    if given.shuf:
+    do = expression(settings.py) if settings.py is not None else import_function(settings.call or "")
+    function = wrap_function(do, as_json=settings.json, many=settings.batch is not None)
+    found = read_inputs(sources, settings)
+    if settings.shuf:
         found.records = iter(shuffled(found.records))
     # Another host may have a directory of this name, as for the files of earlier jobs, but not the modules.
     modules = _local_modules() if len(zmesh.nodes()) > 1 else []
     cpus = zmesh.cluster_resources().get("CPU", 0)
-    slots = slots_of(given.jobs, cpus)
+    slots = parse_slots(settings.jobs, cpus)
     return run(
         out,
         zmesh.remote(function).options(
-            num_cpus=share_of(slots, cpus),
+            num_cpus=cpus_per_job(slots, cpus),
             name="Python",
             max_retries=1,
             runtime_env={"py_modules": modules} if modules else None,
         ),
         found,
-        keep_order=given.keep_order,
-        batch=given.batch,
-        at_once=slots if given.jobs else None,
+        keep_order=settings.keep_order,
+        batch=settings.batch,
+        at_once=slots if settings.jobs else None,
     )

@@ -1,4 +1,4 @@
-"""--results: the output of each job in files of its own, or as a row of a table."""
+"""--results: saves the output of each job in separate files, or as a row of a table."""
 
 import itertools
 import json
@@ -9,15 +9,15 @@ from pathlib import Path
 
 from .arguments.template import Template
 from .jobs.task import Data, parts
-from .shown.joblog import HEADER, Entry, naming, writing
+from .reporting.joblog import HEADER, Entry, naming, writing
 
 NAME_BYTES_MAX = 255
 _SPACE = re.compile(r"\s")
 _IN_NAMES = str.maketrans({"/": "\\_", "\\": "\\\\", "\t": "\\t", "\0": "\\0"})
 
 
-class Folders:
-    """--results DIR: a folder for each job, with the files stdout, stderr and seq."""
+class DirectoryResults:
+    """--results DIR: one directory per job, containing the files stdout, stderr and seq."""
 
     def __init__(self, directory: str, names: Sequence[str]) -> None:
         self._directory, self._names = directory, names
@@ -35,14 +35,14 @@ def _escaped(text: str) -> str:
 
 
 def _cut(name: str) -> str:
-    """Return as much of a name as a file system takes."""
+    """Truncate a name to the file system's length limit."""
     return os.fsdecode(os.fsencode(name)[:NAME_BYTES_MAX])
 
 
-class Files:
-    """--results 'out_{1}': a file for each job; what it wrote on standard error beside it, as .err.
+class TemplateResults:
+    """--results 'out_{1}': one file per job, with its standard error next to it in a .err file.
 
-    A name that ends in / is that of a folder, as with Folders.
+    A name that ends in / is a directory, laid out as by `DirectoryResults`.
     """
 
     def __init__(self, template: Template) -> None:
@@ -71,8 +71,8 @@ def _write_files(entry: Entry, files: dict[str, Data], seq: Path, folder: Path) 
     seq.write_text(str(entry.number))
 
 
-class Table:
-    """--results FILE.csv or .tsv: a row for each job."""
+class TableResults:
+    """--results FILE.csv or FILE.tsv: one row per job."""
 
     def __init__(self, path: str, names: Sequence[str], mode: str) -> None:
         self._file = open(path, mode, newline="", errors="surrogateescape")  # noqa: SIM115  # for the run
@@ -93,7 +93,7 @@ class Table:
             self._file.flush()
 
     def _write(self, fields: Sequence[str]) -> None:
-        """Write a row. What holds a space is quoted too, as GNU parallel does."""
+        """Write a row. Fields that contain whitespace are quoted too, as GNU parallel does."""
         shown = (
             '"' + text.replace('"', '""') + '"' if self._between in text or '"' in text or _SPACE.search(text) else text
             for text in fields
@@ -101,8 +101,8 @@ class Table:
         self._file.write(self._between.join(shown) + "\n")
 
 
-class JsonLines:
-    """--results FILE.json: a line for each job, with the columns of a Table; "V" has the arguments."""
+class JsonResults:
+    """--results FILE.json: one JSON line per job, with the columns of `TableResults`. "V" holds the arguments."""
 
     def __init__(self, path: str, mode: str) -> None:
         self._file = open(path, mode)  # noqa: SIM115  # as long as we run
@@ -118,14 +118,16 @@ def _texts(*written: Data) -> list[str]:
     return [b"".join(parts(data)).decode(errors="surrogateescape") for data in written]
 
 
-Results = Folders | Files | Table | JsonLines
+Results = DirectoryResults | TemplateResults | TableResults | JsonResults
 
 
-def results_of(where: str, names: Sequence[str], *, marker: str, more: bool) -> Results:
-    """Return what --results asks for; with `more` a table goes on."""
+def open_results(where: str, names: Sequence[str], *, marker: str, more: bool) -> Results:
+    """Return the writer that the value of --results selects. With `more`, an existing table is appended to."""
     mode = "a" if more else "w"
     if where.endswith((".csv", ".tsv")):
-        return Table(where, names, mode)
+        return TableResults(where, names, mode)
     if "{" in where or marker in where:
-        return Files(Template([where], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped))
-    return JsonLines(where, mode) if where.endswith(".json") else Folders(where, names)
+        return TemplateResults(
+            Template([where], marker=marker, names=names, quoting="nothing", append=False, escape=_escaped)
+        )
+    return JsonResults(where, mode) if where.endswith(".json") else DirectoryResults(where, names)

@@ -1,4 +1,4 @@
-"""Do on the mesh what a command line of `zmesh map` or `zmesh exec` asks for."""
+"""The entry points of `zmesh map` and `zmesh exec`: connect to the mesh, and handle signals and closed pipes."""
 
 import contextlib
 import gc
@@ -12,53 +12,52 @@ from zmesh.exceptions import ConfigError, NodeDiedError
 from .jobs.task import INSIDE
 from .settings import Settings
 
-# What the error says to programs whose node died, and what helps in a shell.
+# Replaces the advice in NodeDiedError, which is meant for Python programs, with advice for the shell.
 _ADVICE = (
     "call zmesh.init() and submit them again",
-    "run the command again. `zmesh map` with --joblog FILE and --resume leaves out what was done",
+    "run the command again. With --joblog FILE and --resume, `zmesh map` skips the jobs that have finished",
 )
 
 
-def run(words: Sequence[str], given: Settings) -> int:
-    """Do what `zmesh map` asks for; returns the exit code."""
-    if given.dry_run:
+def run(words: Sequence[str], settings: Settings) -> int:
+    """Run `zmesh map`, and return the exit code."""
+    if settings.dry_run:
         from .commands import show
 
-        return show(words, given)
+        return show(words, settings)
     signal.signal(signal.SIGTERM, _interrupt)
-    # The job of another run holds a CPU of the mesh while it waits for this one, which must not need the same.
-    inside = INSIDE in os.environb and not given.on
+    # A job of an outer run holds a CPU while it waits for this run, so this run must not need the same CPU.
+    inside = INSIDE in os.environb and not settings.on
     # A private node would have no members to choose from.
-    return _connected(lambda: _run(words, given), "local" if inside else "auto" if given.on else None)
+    return _connected(lambda: _run(words, settings), "local" if inside else "auto" if settings.on else None)
 
 
 def once(command: str, on: Sequence[str]) -> int:
-    """Run a command once on the member named, or on all; returns its exit code, or on how many it failed."""
+    """Run a command once on the named member or on all. Returns its exit code, or the number of failures."""
     from .commands import run_once
 
     return _connected(lambda: run_once(command, on), "auto")
 
 
-def _run(words: Sequence[str], given: Settings) -> int:
-    if given.py is not None or given.call is not None:
+def _run(words: Sequence[str], settings: Settings) -> int:
+    if settings.py is not None or settings.call is not None:
         from .python import run_lines
 
-        return run_lines(words, given)
-    if given.json or given.batch:
-        raise ConfigError("--json and --batch belong to --py and --call")
-    from .submit import Place
+        return run_lines(words, settings)
+    if settings.json or settings.batch:
+        raise ConfigError("--json and --batch require --py or --call")
+    from .submit import Submitter
 
-    place = Place(words, given)
+    submitter = Submitter(words, settings)
     from .commands import run_commands  # a worker starts meanwhile
 
-    return run_commands(words, given, place)
+    return run_commands(words, settings, submitter)
 
 
 def _connected(do: Callable[[], int], address: str | None = None) -> int:
-    """Return the exit code of what is done on the mesh, also if it is interrupted, or its output closed."""
+    """Call `do` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
     zmesh.init(address)
     gc.freeze()
-    gc.enable()  # cli/__init__.py did without it so far
     try:
         with _blocking(0), _blocking(1), _blocking(2):
             return do()
@@ -71,12 +70,12 @@ def _connected(do: Callable[[], int], address: str | None = None) -> int:
     except NodeDiedError as error:
         raise NodeDiedError(str(error).replace(*_ADVICE)) from None
     finally:
-        zmesh.shutdown()  # ends what still runs
+        zmesh.shutdown()  # stops any jobs that are still running
 
 
 @contextlib.contextmanager
 def _blocking(descriptor: int) -> Iterator[None]:
-    """Have reads and writes wait. Otherwise Python takes a pause of the input for its end, and may drop output."""
+    """Make a descriptor blocking. Otherwise Python mistakes a pause in the input for EOF, and may drop output."""
     try:
         was_blocking = os.get_blocking(descriptor)
     except OSError:  # it is closed

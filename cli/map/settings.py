@@ -1,29 +1,32 @@
-"""The flags of `zmesh map`: GNU parallel's names and meanings, where it has them. Each is declared once, here."""
+"""Declares the flags of `zmesh map`. Where GNU parallel has the same flag, its name and meaning are kept."""
 
 from typing import Any, NamedTuple
 
 import click
 
-from .offers import files, functions, members
+from .completion import files, functions, members
 
-INPUT, COMMAND, RUNNING, OUTPUT, RECORD, PIPE, HOSTS, PYTHON = (
-    *("Where arguments come from", "How the command is made", "How jobs run", "What you see"),
-    *("What is kept of a run", "Parts of standard input", "On which hosts, with which files"),
-    "Python instead of a command",
-)
+INPUT = "Input"
+COMMAND = "Command construction"
+RUNNING = "Job control"
+OUTPUT = "Output"
+RECORD = "Job log and results"
+PIPE = "Splitting input into blocks"
+HOSTS = "Hosts and file transfer"
+PYTHON = "Python instead of a command"
 
 
 class Flag(NamedTuple):
-    """How a flag is declared."""
+    """The declaration of one flag."""
 
     topic: str
     names: tuple[str, ...]
     default: Any
-    more: dict[str, Any]  # of click
+    more: dict[str, Any]  # keyword arguments for click.option
 
 
 def flag(topic: str, *names: str, help: str, default: Any = None, **more: Any) -> Any:  # noqa: A002
-    """Return a Flag; without a `metavar` it takes no value."""
+    """Declare a flag. Without a `metavar` or a `type`, it takes no value."""
     if more.get("metavar") in ("FILE", "DIR", "WHERE"):
         more["shell_complete"] = files
     if "metavar" not in more and "type" not in more:
@@ -37,46 +40,65 @@ COUNT = click.IntRange(min=0)
 
 
 class Settings:
-    """What the user asked for.
+    """The values of all flags.
 
-    It is no dataclass: with half a hundred fields that would take as long to make as all else here together.
+    This is not a dataclass, because creating one with about 50 fields would double this module's import time.
     """
 
-    def __init__(self, **given: Any) -> None:
-        vars(self).update({name: one.default for name, one in FLAGS.items()}, **given)
+    def __init__(self, **settings: Any) -> None:
+        vars(self).update({name: one.default for name, one in FLAGS.items()}, **settings)
 
     arg_file: tuple[str, ...] = flag(
-        INPUT, "-a", "--arg-file", metavar="FILE", multiple=True, help="Read arguments from FILE, as after ::::."
+        INPUT,
+        "-a",
+        "--arg-file",
+        metavar="FILE",
+        multiple=True,
+        help="Read arguments from FILE, like :::: FILE. Repeatable.",
     )
-    null: bool = flag(INPUT, "-0", "--null", help="A zero byte ends each argument, as from find -print0.")
-    delimiter: str | None = flag(INPUT, "-d", "--delimiter", metavar="TEXT", help="What ends each argument, e.g. ','.")
+    null: bool = flag(INPUT, "-0", "--null", help="Split input at NUL bytes, as written by find -print0.")
+    delimiter: str | None = flag(
+        INPUT, "-d", "--delimiter", metavar="TEXT", help="Split input at TEXT, e.g. ','. Default: newline."
+    )
     colsep: str | None = flag(
-        INPUT, "-C", "--colsep", metavar="REGEX", help="Cut each line into columns {1} {2} ..., e.g. '\\t'."
+        INPUT,
+        "-C",
+        "--colsep",
+        metavar="REGEX",
+        help="Split each line at REGEX into the columns {1}, {2} and so on, e.g. '\\t'.",
     )
     trim: str | None = flag(
         INPUT,
         "--trim",
         type=click.Choice(["n", "l", "r", "lr", "rl"]),
-        help="Leave out blanks left or right of arguments; lr with -C, else n.",
+        help="Trim whitespace from the left or right of arguments, or neither (n). Default: lr with -C, otherwise n.",
     )
     header: str | None = flag(
         INPUT,
         "--header",
         metavar=":",
-        help="The first line names the columns, for {name}; with --pipe all parts get it, or N lines, or a REGEX.",
+        help="Use the first line as column names, for {name}. With --pipe, repeat the header in every block; it can "
+        "also be N lines or a REGEX.",
     )
-    link: bool = flag(INPUT, "--link", "--xapply", help="Take one argument of each source, not all combinations.")
-    no_run_if_empty: bool = flag(INPUT, "-r", "--no-run-if-empty", help="Leave out empty arguments.")
+    link: bool = flag(
+        INPUT, "--link", "--xapply", help="Pair up the arguments of the sources instead of forming all combinations."
+    )
+    no_run_if_empty: bool = flag(INPUT, "-r", "--no-run-if-empty", help="Skip empty arguments.")
     shuf: bool = flag(INPUT, "--shuf", help="Run the jobs in random order.")
 
     replace: str = flag(
-        COMMAND, "-I", metavar="TEXT", default="{}", help="What stands for the argument, instead of {}."
+        COMMAND, "-I", metavar="TEXT", default="{}", help="Use TEXT as the placeholder for the argument. Default: {}."
     )
     quote: bool = flag(
-        COMMAND, "-q", "--quote", help="Hand each word to the command as it is, without a shell's changes."
+        COMMAND, "-q", "--quote", help="Quote each word of the command, so that the shell does not interpret it."
     )
     max_args: int | None = flag(
-        COMMAND, "-n", "--max-args", metavar="N", type=COUNT, help="So many arguments in one command; 0: none of them."
+        COMMAND,
+        "-n",
+        "--max-args",
+        metavar="N",
+        type=COUNT,
+        help="Pass up to N arguments per job. 0 reads one argument but does not insert it.",
     )
     max_replace_args: int | None = flag(
         COMMAND,
@@ -84,19 +106,24 @@ class Settings:
         "--max-replace-args",
         metavar="N",
         type=COUNT,
-        help="As -n, as {1} {2} ...; with --pipe: records.",
+        help="Like -n, with the arguments as {1}, {2} and so on. With --pipe, pass N records per job.",
     )
     max_lines: int | None = flag(
-        COMMAND, "-L", "-l", "--max-lines", metavar="N", type=COUNT, help="As -N: so many lines."
+        COMMAND, "-L", "-l", "--max-lines", metavar="N", type=COUNT, help="Like -N, but count input lines."
     )
-    context: bool = flag(COMMAND, "-X", help="As many arguments as fit; the word around {} is repeated for each.")
-    several: bool = flag(COMMAND, "-m", help="As many arguments as fit, in place of {}.")
-    xargs: bool = flag(COMMAND, "--xargs", help="As -m, filling each line before the next job begins.")
+    context: bool = flag(COMMAND, "-X", help="Pass as many arguments as fit, repeating the word around {} for each.")
+    several: bool = flag(COMMAND, "-m", help="Pass as many arguments as fit, in place of {}.")
+    xargs: bool = flag(COMMAND, "--xargs", help="Like -m, but fill each command line before starting the next job.")
     max_chars: int | None = flag(
-        COMMAND, "-s", "--max-chars", metavar="N", type=COUNT, help="Length of a command at most, with -n, -X and -m."
+        COMMAND,
+        "-s",
+        "--max-chars",
+        metavar="N",
+        type=COUNT,
+        help="Limit each command to N characters, with -n, -X and -m. Default: 131071.",
     )
-    dry_run: bool = flag(COMMAND, "--dry-run", "--dryrun", help="Print the commands, and run none.")
-    verbose: bool = flag(COMMAND, "-t", "--verbose", help="Print each command on standard error as it starts.")
+    dry_run: bool = flag(COMMAND, "--dry-run", "--dryrun", help="Print the commands without running them.")
+    verbose: bool = flag(COMMAND, "-t", "--verbose", help="Print each command to standard error as it starts.")
 
     jobs: str | None = flag(
         RUNNING,
@@ -105,11 +132,17 @@ class Settings:
         "--jobs",
         "--max-procs",
         metavar="N",
-        help="Jobs at once on the whole mesh: 8, 50%, +2, -1; 0: many.",
+        help="Number of concurrent jobs on the whole mesh: 8, or relative to the CPUs: 50%, +2, -1. 0 runs at least "
+        "250. Default: one per CPU.",
     )
-    delay: str | None = flag(RUNNING, "--delay", metavar="TIME", help="Wait so long after each start, e.g. 0.5 or 2m.")
+    delay: str | None = flag(
+        RUNNING, "--delay", metavar="TIME", help="Wait for TIME after starting each job, e.g. 0.5 or 2m."
+    )
     timeout: str | None = flag(
-        RUNNING, "--timeout", metavar="TIME|N%", help="End a job after that time, or N% of the median of all jobs."
+        RUNNING,
+        "--timeout",
+        metavar="TIME|N%",
+        help="Kill a job after TIME, or after N% of the median run time. Default: no limit.",
     )
     retries: int = flag(
         RUNNING,
@@ -117,7 +150,7 @@ class Settings:
         metavar="N",
         type=COUNT,
         default=1,
-        help="Run a job that fails up to N times; 0: until it works.",
+        help="Run a failing job up to N times in total. 0 retries until it succeeds. Default: 1.",
     )
     halt: str = flag(
         RUNNING,
@@ -125,45 +158,74 @@ class Settings:
         "--halt-on-error",
         metavar="WHEN",
         default="never",
-        help="End early: now,fail=1 soon,fail=10% now,success=1 ...",
+        help="Stop early, e.g. now,fail=1 or soon,fail=10% or now,success=1. Default: never.",
     )
     nice: int | None = flag(
-        RUNNING, "--nice", metavar="N", type=click.IntRange(-20, 19), help="Run jobs at this niceness."
+        RUNNING, "--nice", metavar="N", type=click.IntRange(-20, 19), help="Run jobs with niceness N."
     )
     load: str | None = flag(
-        RUNNING, "--load", metavar="N", help="Start no job on a host while its load is higher: 8 or 80%."
+        RUNNING,
+        "--load",
+        metavar="N",
+        help="Do not start jobs on a host while its load average exceeds N, e.g. 8 or 80%.",
     )
-    memfree: str | None = flag(RUNNING, "--memfree", metavar="SIZE", help="Nor while it has less free memory, e.g. 2G.")
-    plain: bool = flag(RUNNING, "--plain", "--gnu", "--will-cite", help="Nothing: for command lines of GNU parallel.")
+    memfree: str | None = flag(
+        RUNNING,
+        "--memfree",
+        metavar="SIZE",
+        help="Do not start jobs on a host while it has less than SIZE of free memory, e.g. 2G.",
+    )
+    plain: bool = flag(
+        RUNNING, "--plain", "--gnu", "--will-cite", help="Ignored. Accepted for compatibility with GNU parallel."
+    )
 
-    keep_order: bool = flag(OUTPUT, "-k", "--keep-order", help="Output in the order of the input.")
-    tag: bool = flag(OUTPUT, "--tag", help="Begin each line with the argument and a tab.")
+    keep_order: bool = flag(OUTPUT, "-k", "--keep-order", help="Print output in the order of the input.")
+    tag: bool = flag(OUTPUT, "--tag", help="Prefix each output line with the argument and a tab.")
     tagstring: str | None = flag(
-        OUTPUT, "--tagstring", metavar="TEXT", help="As --tag, with TEXT; {} and its like work."
+        OUTPUT,
+        "--tagstring",
+        metavar="TEXT",
+        help="Like --tag, but prefix lines with TEXT, which may contain placeholders.",
     )
-    line_buffer: bool = flag(OUTPUT, "--line-buffer", "--lb", help="Show each line as it comes; lines of jobs may mix.")
-    ungroup: bool = flag(OUTPUT, "-u", "--ungroup", help="Show output as it comes, also parts of lines.")
+    line_buffer: bool = flag(
+        OUTPUT,
+        "--line-buffer",
+        "--lb",
+        help="Print each line as soon as it is complete. Lines of different jobs may interleave.",
+    )
+    ungroup: bool = flag(OUTPUT, "-u", "--ungroup", help="Print output immediately, including incomplete lines.")
     bar: bool = flag(
-        OUTPUT, "--bar", "--eta", help="Show how far it is, and how long it may take. Reads all input first."
+        OUTPUT, "--bar", "--eta", help="Show a progress bar and the estimated time remaining. Reads all input first."
     )
-    progress: bool = flag(OUTPUT, "--progress", help="Show how many jobs have ended.")
+    progress: bool = flag(OUTPUT, "--progress", help="Show the number of finished jobs.")
 
-    joblog: str | None = flag(RECORD, "--joblog", metavar="FILE", help="Note how each job ended; +FILE adds to a log.")
-    resume: bool = flag(RECORD, "--resume", help="Run only what the log does not have.")
-    resume_failed: bool = flag(RECORD, "--resume-failed", help="And what failed, as the log has it.")
+    joblog: str | None = flag(
+        RECORD, "--joblog", metavar="FILE", help="Log the result of each job to FILE. +FILE appends to an existing log."
+    )
+    resume: bool = flag(RECORD, "--resume", help="Skip the jobs that are in the job log.")
+    resume_failed: bool = flag(RECORD, "--resume-failed", help="Like --resume, but also rerun the jobs that failed.")
     results: str | None = flag(
         RECORD,
         "--results",
         metavar="WHERE",
-        help="Write output to a folder a job, to files as 'out_{1}', or a row a job to a .csv, .tsv, .json.",
+        help="Save output in one directory per job, in files named by a template such as 'out_{1}', or as one row "
+        "per job in a .csv, .tsv or .json file.",
     )
-    retry_failed: bool = flag(RECORD, "--retry-failed", help="Run the commands again that failed, as the log has them.")
+    retry_failed: bool = flag(
+        RECORD, "--retry-failed", help="Rerun the failed commands exactly as the job log records them."
+    )
 
     pipe: bool = flag(
-        PIPE, "--pipe", "--spreadstdin", help="Cut standard input into blocks; each is the input of a job."
+        PIPE,
+        "--pipe",
+        "--spreadstdin",
+        help="Split standard input into blocks, and pass each to a job as its standard input.",
     )
     pipe_part: bool = flag(
-        PIPE, "--pipepart", "--pipe-part", help="The same with the files of -a, read by the jobs: faster."
+        PIPE,
+        "--pipepart",
+        "--pipe-part",
+        help="Like --pipe, but faster: jobs read their blocks directly from the files given by -a.",
     )
     block: str = flag(
         PIPE,
@@ -171,11 +233,13 @@ class Settings:
         "--block-size",
         metavar="SIZE",
         default="1M",
-        help="Size of a block; with --pipepart -N: N blocks a job slot.",
+        help="Block size. With --pipepart, -N creates N blocks per job slot. Default: 1M.",
     )
-    recend: str | None = flag(PIPE, "--recend", metavar="TEXT", help="What ends a record; a line end by default.")
-    recstart: str | None = flag(PIPE, "--recstart", metavar="TEXT", help="What begins one, e.g. '>' of FASTA.")
-    remove_rec_sep: bool = flag(PIPE, "--rrs", "--remove-rec-sep", help="Leave out what separates records.")
+    recend: str | None = flag(PIPE, "--recend", metavar="TEXT", help="String that ends a record. Default: newline.")
+    recstart: str | None = flag(
+        PIPE, "--recstart", metavar="TEXT", help="String that starts a record, e.g. '>' for FASTA."
+    )
+    remove_rec_sep: bool = flag(PIPE, "--rrs", "--remove-rec-sep", help="Remove the record separators from each block.")
 
     on: tuple[str, ...] = flag(
         HOSTS,
@@ -183,17 +247,17 @@ class Settings:
         metavar="NODE,...",
         shell_complete=members,
         multiple=True,
-        help="Only on these members: by name, address or ID, as in zmesh status.",
+        help="Run only on these members, given by name, address or ID as in `zmesh status`. Default: all.",
     )
     workdir: str | None = flag(
-        HOSTS, "--wd", "--workdir", metavar="DIR", help="Directory of the jobs; this one by default."
+        HOSTS, "--wd", "--workdir", metavar="DIR", help="Working directory of the jobs. Default: the current directory."
     )
     env: tuple[str, ...] = flag(
         HOSTS,
         "--env",
         metavar="NAME,...",
         multiple=True,
-        help="Variables that jobs on other hosts get; _: all. Those here have all.",
+        help="Pass these environment variables to jobs on other hosts; _ passes all. Jobs on this host always get all.",
     )
     transferfile: tuple[str, ...] = flag(
         HOSTS,
@@ -201,59 +265,80 @@ class Settings:
         "--tf",
         metavar="FILE",
         multiple=True,
-        help="File a job needs, e.g. {}: copied to its host.",
+        help="Copy FILE, e.g. {}, to the job's host before it starts. Repeatable.",
     )
     returned: tuple[str, ...] = flag(
-        HOSTS, "--return", metavar="FILE", multiple=True, help="File a job makes, e.g. {.}.png: copied back."
+        HOSTS,
+        "--return",
+        metavar="FILE",
+        multiple=True,
+        help="Copy FILE, e.g. {.}.png, back from the job's host when it finishes. Repeatable.",
     )
-    cleanup: bool = flag(HOSTS, "--cleanup", help="Delete those copies on other hosts.")
+    cleanup: bool = flag(HOSTS, "--cleanup", help="Delete transferred and returned files from other hosts afterwards.")
     trc: tuple[str, ...] = flag(
         HOSTS, "--trc", metavar="FILE", multiple=True, help="Short for --transferfile {} --return FILE --cleanup."
     )
 
     py: str | None = flag(
-        PYTHON, "--py", metavar="EXPR", help="Print EXPR for each line x, e.g. 'len(x)'; None prints nothing."
+        PYTHON,
+        "--py",
+        metavar="EXPR",
+        help="Print the value of EXPR for each line x, e.g. 'len(x)'. None prints nothing.",
     )
     call: str | None = flag(
         PYTHON,
         "--call",
         metavar="MODULE:FUNCTION",
         shell_complete=functions,
-        help="Print what a function returns for each line.",
+        help="Call the function with each line, and print its result.",
     )
-    json: bool = flag(PYTHON, "--json", help="Each line is JSON, before and after.")
+    json: bool = flag(PYTHON, "--json", help="Parse each input line as JSON, and print results as JSON.")
     batch: int | None = flag(
         PYTHON,
         "--batch",
         metavar="N",
         type=click.IntRange(min=1),
-        help="x is a list of N lines; a list of results is a line each.",
+        help="Pass lists of N lines as x. A list result is printed as one line per item.",
     )
 
 
 FLAGS: dict[str, Flag] = {name: one for name, one in vars(Settings).items() if isinstance(one, Flag)}
 
-# What --py and --call know besides flags of their own.
+# The flags that can be used with --py and --call.
 WITH_PYTHON = (
-    *("arg_file", "null", "delimiter", "colsep", "trim", "header", "link", "no_run_if_empty", "jobs", "keep_order"),
-    *("py", "call", "json", "batch", "plain", "shuf"),
+    "arg_file",
+    "null",
+    "delimiter",
+    "colsep",
+    "trim",
+    "header",
+    "link",
+    "no_run_if_empty",
+    "jobs",
+    "keep_order",
+    "py",
+    "call",
+    "json",
+    "batch",
+    "plain",
+    "shuf",
 )
 
 
-def changed(given: Settings) -> list[str]:
-    """Return the fields that are not as they are without flags."""
-    return [name for name, one in FLAGS.items() if getattr(given, name) != one.default]
+def changed(settings: Settings) -> list[str]:
+    """Return the names of the settings that differ from their defaults."""
+    return [name for name, one in FLAGS.items() if getattr(settings, name) != one.default]
 
 
 def options(function: Any) -> Any:
-    """Give a command all flags; it gets them by the names of the fields."""
+    """Add all flags to a click command, which receives them under the names of the settings."""
     for name, one in reversed(FLAGS.items()):
         function = click.option(*one.names, name, **one.more)(function)
     return function
 
 
 def topics() -> dict[str, list[str]]:
-    """Return the fields of each topic, as help shows them."""
+    """Return the names of the settings under each help topic."""
     found: dict[str, list[str]] = {}
     for name, one in FLAGS.items():
         found.setdefault(one.topic, []).append(name)

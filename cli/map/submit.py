@@ -1,9 +1,11 @@
-"""Where jobs run: on which members, how many at once, in which surroundings.
+"""Submits jobs: selects the members, the number of slots and the environment in which they run.
 
-Little is imported here: a worker starts while the program that asks for jobs still imports the rest of what it needs.
+Keep imports light here, so that a worker can start while this process imports the rest of what it needs.
+
+A `zmesh map` inside a job runs its jobs on that job's host. With --on they run on the named members and reserve no
+CPUs, because the waiting job already holds one.
 """
 
-import contextlib
 import functools
 import itertools
 import os
@@ -12,59 +14,59 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import zmesh
-from zmesh import cluster
+from zmesh import _system
+from zmesh._api import cluster
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.host.processes import program_pid
 
-from .amounts import load_of, share_of, size_of, slots_of
+from .amounts import cpus_per_job, parse_bytes, parse_load, parse_slots
 from .arguments.inputs import split_command_line
 from .jobs import process, worker
-from .jobs.inherited import Inherited
-from .jobs.task import INLINE_BYTES, INSIDE, Ended, Surroundings, Task
+from .jobs.inherited import InheritedState
+from .jobs.task import INLINE_BYTES, INSIDE, BatchJournal, JobEnvironment, Task
 from .settings import Settings
 
 SHELLS = ("ash", "bash", "csh", "dash", "fish", "ksh", "ksh93", "mksh", "rbash", "sh", "tcsh", "yash", "zsh")
 
-AHEAD_MAX = 64  # pieces of live output that are not read yet; then the job waits, and others may have its CPU
+AHEAD_MAX = 64  # unread chunks of live output; beyond this the job blocks, and others may use its CPU
 NAME_MAX = 40  # characters
 
-Submit = Callable[[Sequence[Task]], Any]  # starts jobs, and returns the generator of what becomes of them
+Submit = Callable[[Sequence[Task]], Any]  # starts a batch, and returns the generator of its results
 
 
-class Place:
-    """The members on which jobs run, and what starts jobs there."""
+class Submitter:
+    """Selects the members on which jobs run, and submits batches to them."""
 
-    def __init__(self, words: Sequence[str], given: Settings) -> None:
-        self._given = given
-        # Live output is not kept; and with -k nothing is heard of a job before its turn, not even that it has failed.
-        is_kept = given.results or (given.keep_order and given.halt != "never")
-        self.live = (given.line_buffer or given.ungroup) and not is_kept
-        self.ended = Ended()
+    def __init__(self, words: Sequence[str], settings: Settings) -> None:
+        self._settings = settings
+        # Live output is not stored. With -k, it would also hide a job's failure until that job's turn.
+        is_kept = settings.results or (settings.keep_order and settings.halt != "never")
+        self.live = (settings.line_buffer or settings.ungroup) and not is_kept
+        self.ended = BatchJournal()
         self._dead: set[str] = set()  # IDs of members
-        is_held_back = self.live and not given.keep_order  # with -k a job would wait until all before it have ended
-        carried = {name for names in given.env for name in names.split(",")}
+        is_held_back = self.live and not settings.keep_order  # with -k a job would wait until all before it have ended
+        carried = {name for names in settings.env for name in names.split(",")}
         carried |= {f"BASH_FUNC_{name}%%" for name in carried}  # by `export -f`
-        self._around = surroundings(
-            given.workdir,
+        self._job_env = capture_environment(
+            settings.workdir,
             carried=frozenset(os.environb if "_" in carried else map(os.fsencode, carried)),
-            nice=given.nice,
-            load=load_of(given.load) if given.load else None,
-            memory_free=size_of(given.memfree) if given.memfree else 0,
+            nice=settings.nice,
+            load=parse_load(settings.load) if settings.load else None,
+            memory_free=parse_bytes(settings.memfree) if settings.memfree else 0,
             ended=self.ended.path,
             piece_bytes=INLINE_BYTES - 1024 if is_held_back else INLINE_BYTES,
         )
         command, sources = split_command_line(words)
-        if self._around.inherited.openings(" ".join(itertools.chain(command, *(one.words for one in sources)))):
-            given.on = given.on or (self._around.node,)  # other hosts do not have what `<(...)` names
-        self._function = job_function(self._around, " ".join(command), live=self.live)
+        if self._job_env.inherited.openings(" ".join(itertools.chain(command, *(one.words for one in sources)))):
+            settings.on = settings.on or (self._job_env.node,)  # other hosts cannot open the descriptors of `<(...)`
+        self._function = job_function(self._job_env, " ".join(command), live=self.live)
         if is_held_back:
             self._function = self._function.options(generator_backpressure=AHEAD_MAX)
-        # Nothing to do: a worker starts while this program imports what it needs next, and asks for the members.
-        self._first = None if given.jobs or given.on else self._function.remote([])
+        # An empty batch starts a worker while this process continues importing and lists the members.
+        self._first = None if settings.jobs or settings.on else self._function.remote([])
 
     @functools.cached_property
     def _nodes(self) -> list[dict[str, Any]]:
-        return choose(self._given.on)
+        return select_nodes(self._settings.on)
 
     @functools.cached_property
     def _cpus(self) -> float:
@@ -72,46 +74,46 @@ class Place:
 
     @functools.cached_property
     def slots(self) -> int:
-        """How many jobs run at once."""
-        return slots_of(self._given.jobs, self._cpus)
+        """The number of jobs that run concurrently."""
+        return parse_slots(self._settings.jobs, self._cpus)
 
     @functools.cached_property
     def submit(self) -> Submit:
-        """What starts jobs."""
-        # With --on within a job: that one holds a CPU, maybe the last one there, and waits for these.
-        inside = self._given.on and INSIDE in os.environb
-        function, share = self._function, 0 if inside else share_of(self.slots, self._cpus)
+        """The function that submits a batch."""
+        # With --on inside another job: that job holds a CPU, possibly the last one there, while it waits for these.
+        inside = self._settings.on and INSIDE in os.environb
+        function, share = self._function, 0 if inside else cpus_per_job(self.slots, self._cpus)
         if share != 1:
             function = function.options(num_cpus=share)
-        if not self._given.on:
+        if not self._settings.on:
             return lambda tasks: function.remote(tasks)
         there = itertools.cycle([(node["NodeID"], pinned(function, node["NodeID"])) for node in self._nodes])
         return lambda tasks: next(one for node, one in there if node not in self._dead).remote(tasks)
 
-    def leave_out_dead(self) -> bool:
-        """Give no more jobs to those of --on that are gone. Returns whether some are, and others are left."""
-        chosen = {node["NodeID"] for node in self._nodes} if self._given.on else set()
-        living = {node["NodeID"] for node in choose(()) if node["Resources"].get("CPU")}
+    def exclude_dead_nodes(self) -> bool:
+        """Stop using the --on members that have died. Returns whether some have died and others remain."""
+        chosen = {node["NodeID"] for node in self._nodes} if self._settings.on else set()
+        living = {node["NodeID"] for node in select_nodes(()) if node["Resources"].get("CPU")}
         self._dead = chosen - living if chosen & living else set()
         return bool(self._dead)
 
     def wait(self) -> None:
-        """Wait until the worker has started: for a job that is submitted before, a second one would start beside it."""
+        """Wait until the first worker has started. A job submitted earlier would start a second worker."""
         if self._first is not None:
             zmesh.wait([self._first])
 
-    def tell_unrest(self) -> None:
-        """Say if the jobs have to wait for --load or --memfree. GNU parallel never says so."""
-        if (self.at_home or not self._given.on) and (why := process.unrest(self._around)):
-            print(f"zmesh: no job starts {why}", file=sys.stderr)
+    def warn_if_overloaded(self) -> None:
+        """Warn if jobs have to wait because of --load or --memfree. GNU parallel waits silently."""
+        if (self.on_origin or not self._settings.on) and (why := process.overload_reason(self._job_env)):
+            print(f"zmesh: no job will start {why}", file=sys.stderr)
 
     @property
-    def at_home(self) -> bool:
-        """Whether jobs run on the host of this program alone."""
+    def on_origin(self) -> bool:
+        """Whether jobs run only on the origin node."""
         return [node["NodeID"] for node in self._nodes] == [zmesh.get_runtime_context().get_node_id()]
 
 
-def choose(on: Sequence[str]) -> list[dict[str, Any]]:
+def select_nodes(on: Sequence[str]) -> list[dict[str, Any]]:
     """Return the members that jobs may run on."""
     usable = cluster.compatible_node_ids()
     nodes = [node for node in zmesh.nodes() if node["NodeID"] in usable]
@@ -119,22 +121,22 @@ def choose(on: Sequence[str]) -> list[dict[str, Any]]:
     if not on:
         return nodes
     if not names:
-        raise ConfigError("the name of a member is empty; `zmesh status` lists them")
+        raise ConfigError("the member name is empty; `zmesh status` lists the members")
     found = []
     for name in names:
         fitting = [node for node in nodes if name in (*_names(node), node["NodeID"])]
         if not fitting:
-            there = ", ".join(names_of(nodes))
-            raise ConfigError(f"no living member that can run this has the name or address {name}; there are {there}")
+            there = ", ".join(display_names(nodes))
+            raise ConfigError(f"no live, compatible member has the name or address {name}; choose from: {there}")
         found += fitting
     return found
 
 
-def names_of(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Return what to call each of these members; `choose` takes it."""
-    from zmesh.watch.ids import told_apart
+def display_names(nodes: Sequence[dict[str, Any]]) -> list[str]:
+    """Return an unambiguous name for each member, which `select_nodes` accepts."""
+    from zmesh.watch._ids import unique_names
 
-    return told_apart([_names(node) for node in nodes])
+    return unique_names([_names(node) for node in nodes])
 
 
 def _names(node: dict[str, Any]) -> tuple[str, ...]:
@@ -142,50 +144,53 @@ def _names(node: dict[str, Any]) -> tuple[str, ...]:
     return node["NodeName"], address, f"{address}:{node['NodeManagerPort']}"
 
 
-def surroundings(directory: str | None = None, **more: Any) -> Surroundings:
-    """Return what this program has, for its jobs."""
+def capture_environment(directory: str | None = None, **more: Any) -> JobEnvironment:
+    """Capture this process's environment for its jobs."""
     if directory == "...":
-        raise ConfigError("--wd ... makes no directories here: let the command begin with `cd $(mktemp -d)`")
+        raise ConfigError(
+            "--wd ... is not supported: to use a temporary directory, start the command with `cd $(mktemp -d)`"
+        )
     if directory and "{" in directory and not os.path.isdir(directory):
         raise ConfigError(
-            f"--wd {directory}: all jobs have one directory; let the command begin with `cd {directory} &&`"
+            f"--wd {directory}: placeholders are not supported; start the command with `cd {directory} &&`"
         )
     try:
         directory = os.path.abspath(directory) if directory else os.getcwd()
     except FileNotFoundError:
-        raise ConfigError("jobs run in this directory, and it was deleted") from None
-    return Surroundings(
+        raise ConfigError(
+            "the current directory has been deleted, so jobs cannot run in it: change to another directory"
+        ) from None
+    return JobEnvironment(
         node=zmesh.get_runtime_context().get_node_id(),
         directory=directory,
-        environment={name: value for name, value in os.environb.items() if name},  # `env =x` makes one without
-        inherited=Inherited.of_this_process(),
+        environment={name: value for name, value in os.environb.items() if name},  # `env =x` sets an unnamed one
+        inherited=InheritedState.of_this_process(),
         shell=os.environ.get("PARALLEL_SHELL") or _calling_shell() or os.environ.get("SHELL") or "/bin/sh",
         **more,
     )
 
 
 def _calling_shell() -> str:
-    """Return the shell that started this program, maybe by way of others; "" if none did."""
-    process = program_pid()
-    with contextlib.suppress(OSError):  # it has ended, or is another user's
-        while process > 1:
-            path = os.readlink(f"/proc/{process}/exe")
-            if os.path.basename(path) in SHELLS:
-                return path
-            with open(f"/proc/{process}/stat") as file:
-                process = int(file.read().rpartition(")")[2].split()[1])
+    """Return the path of the nearest ancestor process that is a shell, or "" if there is none."""
+    process = os.getpid()
+    while process > 1 and (path := _system.executable_of(process)):
+        if os.path.basename(path) in SHELLS:
+            return path
+        process = _system.parent_of(process)
     return ""
 
 
-def job_function(around: Surroundings, command: str, *, live: bool) -> Any:
-    """Return the remote function that runs jobs. `around` travels with it, once to each worker.
+def job_function(job_env: JobEnvironment, command: str, *, live: bool) -> Any:
+    """Return the remote function that runs jobs. The environment is sent with it, once per worker.
 
     Args:
-        command: by which `zmesh top` and its like call it.
+        job_env: The environment of the jobs.
+        command: The name under which `zmesh top` and similar commands show the function.
+        live: Stream output as it is written.
     """
 
-    # Workers import it by its name: to pickle a function of this place would take 10 ms longer.
-    work = functools.partial(worker.stream if live else worker.run, around)
+    # Workers import these functions by name. Pickling a local function would take 10 ms longer.
+    work = functools.partial(worker.stream if live else worker.run, job_env)
     name = os.fsencode(command).decode(errors="replace").replace("\n", " ")
     name = name if len(name) <= NAME_MAX else f"{name[:NAME_MAX]}..."
     return zmesh.remote(work).options(max_retries=0, name=name or "job")

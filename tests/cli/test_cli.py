@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 from cli.map.arguments.template import Template
-from cli.map.halt import Halt
-from cli.map.jobs.task import Ended, Outcome, Task
-from cli.map.runner import Job, Manner, Runner
+from cli.map.halt import HaltPolicy
+from cli.map.jobs.task import BatchJournal, Outcome, Task
+from cli.map.runner import Job, Runner, RunOptions
 from tests.until import HANGS_S, until
 from zmesh.exceptions import ObjectLostError
 
@@ -51,7 +51,7 @@ def runtime_of_a_node() -> Iterator[str]:
 
 @pytest.fixture
 def node(runtime_of_a_node: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that runs already: `zmesh map` need not start one of its own."""
+    """A node that is already running: `zmesh map` need not start one of its own."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", runtime_of_a_node)
 
 
@@ -98,9 +98,9 @@ def test_map_counts_a_job_whose_output_is_lost_among_those_that_failed(capfd: py
         def __iter__(self) -> Iterator[Any]:
             raise ObjectLostError("it lay on a host that is gone")
 
-    halt, job = Halt("never"), Job(1, ["a"], Task("true"))
+    halt, job = HaltPolicy("never"), Job(1, ["a"], Task("true"))
     job.outcome = Outcome(0, 0, ":", 0.0, 0.0, out=Lost())
-    Runner(iter(()), Manner(1), halt, lambda tasks: None, Ended())._show(job)
+    Runner(iter(()), RunOptions(1), halt, lambda tasks: None, BatchJournal())._show(job)
     assert halt.exit_code == 1
     assert "the rest of its output is lost" in capfd.readouterr().err
 
@@ -118,7 +118,7 @@ def test_a_key_file_that_is_not_there_is_an_error_that_says_how_to_make_it(tmp_p
     path = tmp_path / "a typo.json"
     up = zmesh("up", "--key-file", str(path))
     assert up.returncode == 2
-    assert f"`zmesh key create --key-file '{path}'` makes one" in up.stderr
+    assert f"`zmesh key create --key-file '{path}'` creates one" in up.stderr
     assert not path.exists()
     assert zmesh("key", "create", "--key-file", str(path)).returncode == 0
     assert zmesh("up", "--key-file", str(path)).returncode == 0
@@ -161,7 +161,7 @@ def test_a_node_whose_directory_was_removed_ends_and_leaves_the_next_of_its_name
         shutil.rmtree(runtime / "zmesh")
         assert zmesh("up").returncode == 0
         until(lambda: not pathlib.Path(f"/proc/{first}").exists())
-        assert "was deleted, so programs cannot find this node, and it ends" in log.read()
+        assert "was deleted, so programs cannot find this node, and it is stopping" in log.read()
     assert json.loads(zmesh("status", "--json").stdout)["pid"] != first
     assert zmesh("down").stdout == "node default is down\n"
 
@@ -176,7 +176,7 @@ def test_a_node_that_does_not_answer_is_said_to_do_so() -> None:
         with ThreadPoolExecutor() as pool:  # as each waits for 10 s
             for told in pool.map(zmesh, ("status", "up")):
                 assert told.returncode == 1
-                assert f"(pid {pid}) did not answer within 10 s" in told.stderr
+                assert f"(pid {pid}) did not respond within 10 s" in told.stderr
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -197,7 +197,7 @@ def test_settings_of_up_that_make_no_sense_say_what_would(words: list[str], text
 def test_the_list_of_commands_fits_into_80_columns() -> None:
     for words in (["--help"], ["key", "--help"]):
         told = zmesh(*words).stdout
-        assert "..." not in told.partition("Commands:")[2]
+        assert "..." not in told.partition("Options:")[2]
         assert max(map(len, told.splitlines())) <= 80
 
 
@@ -245,10 +245,12 @@ def test_up_status_and_down_are_a_nodes_life() -> None:
     for words in ([], ["--num-cpus", "3"], ["--resources", '{"disk": 2}', "--host", "127.0.0.1"]):
         again = zmesh("up", *words)
         assert (again.returncode, again.stderr) == (0, ""), "a script that wants a node has one"
-        assert "node default runs already: id " in again.stdout
+        assert "node default is already running: id " in again.stdout
     other = zmesh("up", "--num-cpus", "4", "--label", "a=b")
     assert other.returncode == 3, "which is no mistake of the command line"
-    assert "with other settings: labels is {}, not {'a': 'b'}; num_cpus is 3.0, not 4.0. Stop it first" in other.stderr
+    assert (
+        "with different settings: labels is {}, not {'a': 'b'}; num_cpus is 3.0, not 4.0. Stop it first" in other.stderr
+    )
     assert zmesh("up", "--foreground").returncode == 3
     told = json.loads(zmesh("status", "--json").stdout)
     assert told["resources"]["total"]["CPU"] == 3
@@ -316,17 +318,17 @@ def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() 
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        (["up", "--resources", "{oops"], 2, "not JSON"),
+        (["up", "--resources", "{oops"], 2, "not valid JSON"),
         (["up", "--resources", "[1]"], 2, "JSON object"),
         (["up", "--resources", '{"CPU": 1}'], 2, "use the option num_cpus"),
-        (["up", "--store-memory", "lots"], 2, "no size"),
+        (["up", "--store-memory", "lots"], 2, "not a valid size"),
         (["up", "--store-memory", "1K"], 2, "at least"),
         (["up", "--store-memory", "999T"], 2, "this machine has"),
         (["up", "--resources", '{"disk": true}'], 2, "disk must be a number"),
         (["up", "--port", "70000"], 2, "range"),
         (["up", "--host", "203.0.113.7"], 2, "this machine does not have this address"),
         (["up", "--host", "no such host"], 2, "must be an address of this machine"),
-        (["up", "--host", "0.0.0" + ".0"], 2, "also give --advertise"),
+        (["up", "--host", "0.0.0" + ".0"], 2, "also pass --advertise"),
         (["up", "--advertise", "300.1.1.1"], 2, "is not an address: use HOST:PORT"),
         (["up", "--join", "a:b:c"], 2, "is not an address: use HOST:PORT"),
         (["up", "--label", "zone"], 2, "KEY=VALUE"),
@@ -336,20 +338,20 @@ def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() 
         (["down", "--node", "127.0.0.1:27700"], 2, "log in to that host"),
         (["status", "--node", "nobody"], 1, "no node named"),
         (["doctor", "--node", "nobody"], 1, "no node named"),
-        (["status", "--node", "127.0.0.1:9"], 1, "no program listens"),
+        (["status", "--node", "127.0.0.1:9"], 1, "nothing is listening"),
         (["status", "--node", "no-such-host.invalid:9"], 1, "the host name"),
         (["map", "--keep-ordr", "echo"], 2, "--keep-order"),
-        (["map", "-j", "many", "echo", ":::", "1"], 2, "none of: 8, 50%"),
-        (["map", "--halt", "often", "echo", ":::", "1"], 2, "never, now|soon"),
-        (["map", "--timeout", "soon", "echo", ":::", "1"], 2, "no time"),
+        (["map", "-j", "many", "echo", ":::", "1"], 2, "must be a value such as 8, 50%"),
+        (["map", "--halt", "often", "echo", ":::", "1"], 2, "never, or now|soon"),
+        (["map", "--timeout", "soon", "echo", ":::", "1"], 2, "not a valid duration"),
         (["map", "--resume", "echo", ":::", "1"], 2, "--joblog FILE"),
         (["map", "--pipe"], 2, "--pipe needs a command"),
         (["map", "--pipepart", "wc"], 2, "name it with -a"),
         (["map", "echo", "{= s/a/b/ =}", ":::", "1"], 2, "Perl"),
         (["map", "-a", "nosuchfile", "echo"], 2, "nosuchfile: No such file"),
-        (["map", "--on", "nobody", "echo", ":::", "1"], 2, "no living member"),
+        (["map", "--on", "nobody", "echo", ":::", "1"], 2, "no live, compatible member"),
         (["map", "--py", "x +", ":::", "1"], 2, "invalid syntax"),
-        (["map", "--results", "r{%}", "echo", ":::", "1"], 2, "{#} is its number"),
+        (["map", "--results", "r{%}", "echo", ":::", "1"], 2, "use the job number {#}"),
         (["map", "--py", "import re; x", ":::", "1"], 2, "modules need no import"),
         (["map", "--call", "os:nothing", ":::", "1"], 2, "no attribute"),
         (["frobnicate"], 2, "No such command"),
@@ -441,7 +443,7 @@ def test_a_directory_that_was_deleted_is_no_hindrance(tmp_path: pathlib.Path) ->
     assert done.stderr.splitlines() == [
         "zmesh: the relative path 'mesh.json' cannot be used, as the working directory of this program was deleted: "
         "give an absolute path",
-        "zmesh: jobs run in this directory, and it was deleted",
+        "zmesh: the current directory has been deleted, so jobs cannot run in it: change to another directory",
     ]
 
 
@@ -511,7 +513,7 @@ def test_map_takes_names_that_are_no_text(node: None, monkeypatch: pytest.Monkey
 
 
 def test_stack_says_that_there_is_no_node() -> None:
-    assert zmesh("stack").stdout == "no node of this user runs here\n"
+    assert zmesh("stack").stdout == "you have no running nodes on this host\n"
     done = zmesh("stack", "--node", "x")
     assert done.returncode == 1
     assert "no node" in done.stderr
@@ -522,7 +524,7 @@ def test_of_several_starts_at_once_one_makes_the_node_and_all_succeed() -> None:
     starts = [subprocess.Popen([*ZMESH, "up"], stdout=subprocess.PIPE, text=True) for _ in range(4)]
     told = [start.communicate(timeout=60)[0] for start in starts]
     assert [start.returncode for start in starts] == [0] * 4
-    assert sorted("runs already" in text for text in told) == [False, True, True, True]
+    assert sorted("is already running" in text for text in told) == [False, True, True, True]
 
 
 @pytest.mark.slow

@@ -66,9 +66,32 @@ def test_help_tells_the_whole_of_each_command() -> None:
     groups = [name for name in names if isinstance(main.get_command(click.Context(main), name), click.Group)]
     for words in ([], *([name] for name in groups)):
         shown = CliRunner().invoke(main, [*words, "--help"], terminal_width=80).output
-        assert not re.search(r"\.\.\.$", shown.partition("Commands:")[2], re.MULTILINE), words
+        assert not re.search(r"\.\.\.$", shown.partition("Options:")[2], re.MULTILINE), words
 
     assert "job" in groups
+
+
+def test_help_groups_the_commands() -> None:
+    shown = CliRunner().invoke(main, ["--help"], terminal_width=80).output
+    sections = {
+        title: re.findall(r"^  (\w[\w-]*)", body, re.MULTILINE)
+        for title, body in re.findall(r"^(\w+):\n((?:  .*\n)+)", shown, re.MULTILINE)
+    }
+    assert list(sections) == ["Options", "Cluster", "Run", "Monitor", "Data"]
+    for title, name in (("Cluster", "up"), ("Run", "map"), ("Monitor", "dashboard"), ("Data", "put")):
+        assert name in sections[title]
+    assert sorted(name for names in sections.values() for name in names) == main.list_commands(click.Context(main))
+
+
+def test_every_command_and_flag_has_help() -> None:
+    commands = [main]
+    for command in commands:
+        assert command.help, command.name
+        for option in command.params:
+            assert not isinstance(option, click.Option) or option.help, (command.name, option.name)
+        if isinstance(command, click.Group):
+            context = click.Context(command)
+            commands += [command.get_command(context, name) for name in command.list_commands(context)]
 
 
 def test_help_imports_no_session() -> None:

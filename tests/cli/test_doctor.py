@@ -17,9 +17,10 @@ from click.testing import CliRunner
 
 from tests.until import until
 from zmesh import lifecycle
-from zmesh.runtime.host import cgroups, gpus, machine, rundir
-from zmesh.runtime.network.keyring import Keyring, keyring_path
-from zmesh.runtime.node import start
+from zmesh._runtime.host import gpus, machine, rundir
+from zmesh._runtime.network.keyring import Keyring, keyring_path
+from zmesh._runtime.node import start
+from zmesh._system import cgroups
 from zmesh_cli import doctor
 from zmesh_cli.main import main
 
@@ -69,7 +70,8 @@ def test_a_key_that_others_can_read_is_a_problem():
 def test_tight_limits_are_warnings_with_advice(monkeypatch):
     monkeypatch.setattr(cgroups, "cpu_limit", lambda: 0.5)
     monkeypatch.setattr(cgroups, "memory_limits", lambda: {"/absent": 1 << 29})
-    monkeypatch.setattr(resource, "getrlimit", lambda kind: (1024, 1024))
+    real = resource.getrlimit
+    monkeypatch.setattr(resource, "getrlimit", lambda of: (1024, 1024) if of == resource.RLIMIT_NOFILE else real(of))
     monkeypatch.setattr(gpus, "installed", lambda: ["A100"])
     monkeypatch.setenv(gpus.CUDA, "-1")
     _, checks = run()
@@ -164,3 +166,13 @@ def test_a_failed_start_command_of_a_pool_is_a_warning():
     assert not doctor._check_pool({"name": "spot", "why": "", "members": [host]})
     (check,) = doctor._check_pool({"name": "spot", "why": "", "members": [host | {"said": "quota exceeded\n"}]})
     assert (check["status"], check["found"]) == ("warning", "spot-1 (ordered): quota exceeded")
+
+
+@pytest.mark.parametrize(("limit", "status"), [(1 << 30, "warning"), (1 << 16, "problem")])
+def test_a_limit_on_file_sizes_is_reported(monkeypatch, limit, status):
+    assert "file size" not in run()[1]
+    real = resource.getrlimit
+    monkeypatch.setattr(resource, "getrlimit", lambda of: (limit, limit) if of == resource.RLIMIT_FSIZE else real(of))
+    check = run()[1]["file size"]
+    assert check["status"] == status
+    assert "ulimit -f" in check["advice"]

@@ -33,7 +33,7 @@ def test_create_path_export_and_import_carry_a_key_to_another_host(run: Run) -> 
     exported = run("export")
     assert exported.returncode == 0
     assert exported.stdout.startswith("zmesh-key-1:")
-    assert "shell on every node" in exported.stderr
+    assert "shell access to every node" in exported.stderr
     for _ in range(2):
         imported = run("import", home="b", given=exported.stdout)
         assert imported.returncode == 0, imported.stderr
@@ -46,7 +46,7 @@ def test_what_goes_wrong_is_one_line_and_exit_code_2(run: Run) -> None:
     run("create", home="b")
     other = run("export", home="b").stdout
     for result, words in (
-        (run("create"), "there is a key already"),
+        (run("create"), "a key already exists"),
         (run("export", home="none"), "there is no key"),
         (run("rotate", home="none"), "there is no key"),
         (run("import", given="rubbish"), "this is not a key"),

@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from cli.map.arguments.blocks import Records, by_count, by_size, parts
+from cli.map.arguments.blocks import RecordFormat, by_count, by_size, parts
 from cli.map.arguments.template import Template
-from cli.map.halt import Halt
-from cli.map.jobs.inherited import Inherited
+from cli.map.halt import HaltPolicy
+from cli.map.jobs.inherited import InheritedState
 from cli.map.jobs.process import Process
-from cli.map.jobs.task import PART_BYTES, TIMED_OUT, Ended, Outcome, Surroundings, Task
-from cli.map.runner import HELD_BYTES, Job, Manner, Runner
-from cli.map.shown.progress import describe
+from cli.map.jobs.task import PART_BYTES, TIMED_OUT, BatchJournal, JobEnvironment, Outcome, Task
+from cli.map.reporting.progress import describe
+from cli.map.runner import HELD_BYTES, Job, Runner, RunOptions
 from tests.until import until
 from zmesh import put, remote
 from zmesh.exceptions import ObjectLostError
@@ -118,23 +118,23 @@ def test_each_part_of_a_file_begins_with_its_header(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "text", "said"),
     [
-        (["--py", "x", "--timeout", "1", "--tag"], "", "know no --timeout, --tag"),
-        (["--py", "x", "-N2"], "", "know no -N"),
+        (["--py", "x", "--timeout", "1", "--tag"], "", "only to commands: --timeout, --tag"),
+        (["--py", "x", "-N2"], "", "only to commands: -N"),
         (["--py", "x", "--call", "os:stat"], "", "not both"),
-        (["--timeout", "1h30x", "echo"], "", "is no time"),
-        (["--json", "cat"], "", "belong to --py"),
-        (["--colsep", "(", "echo"], "a\n", "--colsep ( is no regular expression"),
-        (["--pipe", "--block", "0", "cat"], "", "a block has 1 byte at least"),
-        (["--pipe", "--block", "100000G", "cat"], "", "has to fit into memory"),
-        (["-I", "", "echo"], "a\n", "-I needs a text"),
-        (["--pipepart", "-a", "/etc/passwd", "-N3", "wc"], "", "--pipepart cuts by size"),
-        (["--pipepart", "-a", "/etc/passwd", "-L4", "wc"], "", "--pipepart cuts by size"),
-        (["--pipepart", "-a", "/dev/stdin", "wc"], "a\n", "no regular file"),
-        (["--pipe", "grep {}", ":::", "a"], "a\n", "blocks, not arguments"),
-        (["--pipe", "-a", "/etc/passwd", "wc"], "", "blocks, not arguments"),
+        (["--timeout", "1h30x", "echo"], "", "is not a valid duration"),
+        (["--json", "cat"], "", "require --py"),
+        (["--colsep", "(", "echo"], "a\n", "--colsep ( is not a valid regular expression"),
+        (["--pipe", "--block", "0", "cat"], "", "must be at least 1 byte"),
+        (["--pipe", "--block", "100000G", "cat"], "", "must fit in memory"),
+        (["-I", "", "echo"], "a\n", "-I requires a non-empty placeholder"),
+        (["--pipepart", "-a", "/etc/passwd", "-N3", "wc"], "", "--pipepart splits by size"),
+        (["--pipepart", "-a", "/etc/passwd", "-L4", "wc"], "", "--pipepart splits by size"),
+        (["--pipepart", "-a", "/dev/stdin", "wc"], "a\n", "not a regular file"),
+        (["--pipe", "grep {}", ":::", "a"], "a\n", "blocks to jobs, not arguments"),
+        (["--pipe", "-a", "/etc/passwd", "wc"], "", "blocks to jobs, not arguments"),
         (["--pipe", "--recend", "", "-N2", "wc"], "a\n", "-N counts records"),
-        (["--wd", "/proc/{//}", "pwd"], "a/b\n", "all jobs have one directory"),
-        (["-C", "[[:space:]]", "echo"], "a b\n", "have no [:classes:]"),
+        (["--wd", "/proc/{//}", "pwd"], "a/b\n", "placeholders are not supported"),
+        (["-C", "[[:space:]]", "echo"], "a b\n", "do not support [:classes:]"),
     ],
 )
 def test_what_cannot_be_is_refused(words: list[str], text: str, said: str) -> None:
@@ -145,11 +145,11 @@ def test_what_cannot_be_is_refused(words: list[str], text: str, said: str) -> No
 
 def test_a_job_that_takes_too_long_is_named() -> None:
     done = zmesh("map", "--timeout", "0.2", "sleep {}", ":::", "99")
-    assert (done.returncode, done.stderr) == (1, "zmesh: this job was ended, as it took too long:\nsleep 99\n")
+    assert (done.returncode, done.stderr) == (1, "zmesh: this job was killed because it timed out:\nsleep 99\n")
 
 
 def test_a_job_that_always_has_output_is_ended_in_time() -> None:
-    around = Surroundings(at_home=True, environment=dict(os.environb), inherited=Inherited.of_this_process())
+    around = JobEnvironment(on_origin=True, environment=dict(os.environb), inherited=InheritedState.of_this_process())
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb"), Process(Task("yes", timeout=0.05), around, writer, writer) as process:
         give_up = time.monotonic() + 5
@@ -306,7 +306,7 @@ def test_a_line_that_ends_its_worker_is_named() -> None:
     lines = [f"{number}\n" for number in range(1000)]
     done = zmesh("map", "-k", "--py", "x if x != '500' else os._exit(1)", text="".join(lines))
     assert (done.returncode, done.stdout) == (1, "".join(lines[:500]))
-    assert "exit code 1" in done.stderr
+    assert "exited with code 1" in done.stderr
     assert "item 500 of the input: '500'" in done.stderr
 
 
@@ -387,7 +387,7 @@ def test_files_come_back_by_patterns_with_their_mode_and_missing_ones_are_named(
     }
     words = ["--on", "other", "--wd", str(tmp_path / "there"), *wanted, "make", ":::", "x"]
     done = zmesh("map", *words, cwd=tmp_path, env=os.environ | make)
-    assert done.stderr.startswith("zmesh: job 1 has made no absent on ")
+    assert done.stderr.startswith("zmesh: job 1 did not create absent on ")
     assert ((tmp_path / "x.sh").stat().st_mode & 0o777, os.listdir(tmp_path / "folder")) == (0o700, ["a"])
 
 
@@ -457,7 +457,7 @@ def test_a_job_runs_again_if_its_lines_wait_for_their_turn_on_a_host_that_dies(o
     words = ["--on", "default,other", "-k", "--line-buffer", ":::", first, "seq 300000; touch done"]
     done = zmesh("map", *words, cwd=tmp_path)
     assert (done.stdout.split()[-300000:], done.returncode) == ([str(n) for n in range(1, 300001)], 0)
-    assert "job 2 runs again" in done.stderr
+    assert "rerunning job 2" in done.stderr
 
 
 @pytest.mark.usefixtures("other")
@@ -491,7 +491,10 @@ def test_retries_end_when_no_member_of_on_is_left(other: int, tmp_path: Path) ->
 
 def test_a_file_to_transfer_that_is_missing_is_named(tmp_path: Path) -> None:
     done = zmesh("map", "--transferfile", "{}", "echo", ":::", "absent", cwd=tmp_path)
-    assert (done.stdout, done.stderr) == ("absent\n", "zmesh: job 1 runs without absent, which is no file here\n")
+    assert (done.stdout, done.stderr) == (
+        "absent\n",
+        "zmesh: job 1 runs without absent, which is not a file on this host\n",
+    )
 
 
 def test_a_job_knows_its_place_and_no_two_have_the_same() -> None:
@@ -567,7 +570,7 @@ def test_output_that_did_not_fit_makes_a_job_fail(tmp_path: Path) -> None:
         done = zmesh("map", "head -c 300000 /dev/zero; true", ":::", "1", env=os.environ | {"TMPDIR": str(tmp_path)})
         # The node's workers have the TMPDIR of the run.
         assert (done.returncode, done.stdout) == (1, "")
-        assert f"its output is incomplete, as {tmp_path} of the host" in done.stderr
+        assert f"its output is incomplete because {tmp_path} on host" in done.stderr
     finally:
         subprocess.run(["umount", "-l", tmp_path], check=True)
 
@@ -624,7 +627,7 @@ def test_a_terminal_shows_how_far_it_is() -> None:
     shown = os.read(leader, 10_000).decode()
     os.close(leader)
     assert done.returncode == 1
-    assert "100% 2/2, 1 failed" in shown.split("\r")[-2]
+    assert "100% 2/2, 1 failed" in shown.rstrip().split("\r")[-1]
 
 
 def test_output_on_the_terminal_has_lines_of_its_own() -> None:
@@ -634,7 +637,7 @@ def test_output_on_the_terminal_has_lines_of_its_own() -> None:
     os.close(follower)
     shown = os.read(leader, 10_000).decode()
     os.close(leader)
-    assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", shown) == ["out-0", "out-1"]
+    assert re.findall(r"(?:^|[\r\n])(out-.)\r\n", shown.replace("\x1b[K", "")) == ["out-0", "out-1"]
 
 
 def test_a_terminal_shows_a_result_of_python_before_the_run_ends(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -657,7 +660,7 @@ def test_a_terminal_is_told_for_what_jobs_wait() -> None:
     run.terminate()
     assert run.wait(60) == 130
     os.close(leader)
-    assert shown.startswith("zmesh: no job starts until this host has 9,437,184,000 MiB of free memory; it has ")
+    assert shown.startswith("zmesh: no job will start until this host has 9,437,184,000 MiB of free memory; it has ")
 
 
 @pytest.mark.slow
@@ -691,7 +694,7 @@ def test_data_stays_in_the_mesh_until_it_is_dropped(tmp_path: Path) -> None:
     assert zmesh("get", name, "-o", "copy", cwd=tmp_path).returncode == 0
     assert (tmp_path / "copy").read_text() == "some\ntext\n"
     assert zmesh("drop", name).returncode == 0
-    assert f"nothing named {name}" in zmesh("cat", name).stderr
+    assert f"no stored file is named {name}" in zmesh("cat", name).stderr
 
 
 @pytest.mark.slow
@@ -715,7 +718,7 @@ def test_a_command_runs_once_on_each_host() -> None:
     assert zmesh("exec", "default", "echo", "a  b", "it's", "*").stdout == "a  b it's *\n"
     done = zmesh("exec", "--all", "--", "printf 'a\\nb'; exit 3")
     assert (done.stdout, done.returncode) == ("default\ta\ndefault\tb\n", 1)
-    assert done.stderr == "zmesh: default: the command ended with exit code 3\n"
+    assert done.stderr == "zmesh: default: the command failed with exit code 3\n"
 
 
 @pytest.mark.slow
@@ -745,8 +748,10 @@ def test_the_length_of_a_command_is_known_before_it_is_made(words: list[str], qu
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 9, 100])
-@pytest.mark.parametrize("records", [Records(), Records(start=b"3", end=b""), Records(lines=3), Records(end=b"\n1")])
-def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, records: Records) -> None:
+@pytest.mark.parametrize(
+    "records", [RecordFormat(), RecordFormat(start=b"3", end=b""), RecordFormat(lines=3), RecordFormat(end=b"\n1")]
+)
+def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, records: RecordFormat) -> None:
     text = b"".join(b"%d\n" % number for number in range(40)) + b"end"
     path = tmp_path / "text"
     path.write_bytes(text)
@@ -774,7 +779,7 @@ def test_blocks_hold_whole_records_and_lose_nothing(tmp_path: Path, size: int, r
     ],
 )
 def test_when_a_run_ends_early(when: str, codes: list[int], soon: bool, now: bool, code: int) -> None:
-    halt = Halt(when)
+    halt = HaltPolicy(when)
     for one in codes:
         halt.ended(one)
     assert (halt.soon, halt.now, halt.exit_code) == (soon, now, code)
@@ -802,10 +807,10 @@ def test_a_job_whose_output_died_with_its_host_runs_again(capfdbinary: pytest.Ca
     submitted: list[str] = []
     with mesh():
         jobs = (Job(number, [], Task(command)) for number, command in enumerate(("short", "long", "last"), 1))
-        assert Runner(jobs, Manner(slots=1), Halt("never"), submit, Ended()).run() == 1
+        assert Runner(jobs, RunOptions(slots=1), HaltPolicy("never"), submit, BatchJournal()).run() == 1
     out, err = capfdbinary.readouterr()
     assert (submitted, out) == (["short", "short", "long", "last"], b"short whole\nbegun\nlast whole\n")
-    assert b"job 1 runs again: its output is lost: its host died" in err
+    assert b"rerunning job 1: its output is lost: its host died" in err
     assert b"job 2: the rest of its output is lost" in err
 
 

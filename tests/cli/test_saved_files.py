@@ -14,10 +14,10 @@ from zmesh import hosts, keys, pools
 from zmesh.exceptions import ConfigError
 from zmesh_cli import keys as key_commands
 from zmesh_cli import pools as pool_commands
-from zmesh_cli import serving
+from zmesh_cli import serve
 from zmesh_cli.dashboard import _token
 from zmesh_cli.map import python
-from zmesh_cli.map.arguments.inputs import Inputs, Reading, Source, read
+from zmesh_cli.map.arguments.inputs import Inputs, ReadOptions, Source, read
 from zmesh_cli.map.jobs import lines
 from zmesh_cli.map.python import _local_modules
 
@@ -61,15 +61,15 @@ def test_serve_files(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
     found = []
-    monkeypatch.setattr(serving, "_described", lambda path, http: found.append(serving._parsed(path)) or [])
+    monkeypatch.setattr(serve, "_load_config", lambda path, http: found.append(serve._parsed(path)) or [])
     monkeypatch.setattr("zmesh.serve.run_many", lambda described: None)
-    serving._start(saved(encode(text), name), (), {}, name="default", prefix="/", replicas=None)
+    serve._start(saved(encode(text), name), (), {}, name="default", prefix="/", replicas=None)
     assert found == [{"name": "Büro", "n": 1}]
 
 
 def test_a_broken_serve_file_is_named(saved):
     with pytest.raises(ConfigError, match=r"s\.json is not valid JSON"):
-        serving._parsed(saved(b"{", "s.json"))
+        serve._parsed(saved(b"{", "s.json"))
 
 
 @saved_in_every_way
@@ -88,7 +88,7 @@ def test_dashboard_tokens(saved, encode):
 
 
 def arguments(path, **how):
-    return [text for (text,) in read([Source(file=path)], Reading(**how)).records]
+    return [text for (text,) in read([Source(file=path)], ReadOptions(**how)).records]
 
 
 @saved_in_every_way
@@ -136,7 +136,7 @@ def test_python_refuses_compressed_input(saved):
 
 
 def test_json_lines_may_have_byte_order_marks_and_lone_surrogates():
-    same = lines.each(lambda value: value, as_json=True, many=False)
+    same = lines.wrap_function(lambda value: value, as_json=True, many=False)
     assert same('\ufeff{"a":"é\\ud83d"}') == ('{"a": "é\\ud83d"}\n', "")
 
 

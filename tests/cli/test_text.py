@@ -10,10 +10,10 @@ from typing import Any, Self
 import pytest
 from click.testing import CliRunner
 
-from zmesh.watch.first_screen import first_screen
-from zmesh_cli.watch.debug import debug
-from zmesh_cli.watch.text import cut, error_line, table
-from zmesh_cli.watch.top import _Screen
+from zmesh.watch._overview import overview
+from zmesh_cli.formatting import cut, error_line, table
+from zmesh_cli.monitoring.debug import debug
+from zmesh_cli.monitoring.top import _Screen
 
 for imported in [name for name in sys.modules if name.partition(".")[0] == "zmesh_cli"]:
     del sys.modules[imported]  # a process that has them is taken for the command, whose files never travel
@@ -75,7 +75,7 @@ def test_top_leaves_the_last_corner_free_as_a_sign_there_would_scroll_the_screen
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(os, "get_terminal_size", lambda: os.terminal_size((80, 24)))
-    _Screen(None)._draw(first_screen([], [], [], version="1", now=100.0, since=70.0))
+    _Screen(None)._draw(overview([], [], [], version="1", now=100.0, since=70.0))
     assert len(capsys.readouterr().out.rpartition("\x1b[24;1H")[2]) == 79
 
 

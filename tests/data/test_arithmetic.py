@@ -17,7 +17,10 @@ pa = pytest.importorskip("pyarrow")
 duckdb = pytest.importorskip("duckdb")
 
 from zmesh.data import aggregate, expressions  # noqa: E402
-from zmesh.data.engine import blocks, kernels  # noqa: E402
+from zmesh.data._engine import kernels  # noqa: E402
+from zmesh.data._engine.expression_parser import parse_expression  # noqa: E402
+from zmesh.data._engine.grouping import aggregate_block, aggregate_groups, merge_aggregates  # noqa: E402
+from zmesh.data._engine.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col, lit  # noqa: E402
 
 INTEGERS = [pa.type_for_alias(f"{sign}int{bits}") for sign in ("", "u") for bits in (8, 16, 32, 64)]
@@ -189,7 +192,7 @@ def test_functions_agree_with_duckdb(database, kind, seed):
 
 def aggregated(parts, keys, *wanted):
     """Aggregate tables as a dataset does its blocks."""
-    return kernels.merged(blocks.unite([kernels.partial(part, keys, wanted) for part in parts]), keys, wanted)
+    return merge_aggregates(concat_tables([aggregate_block(part, keys, wanted) for part in parts]), keys, wanted)
 
 
 @pytest.mark.parametrize("keys", [[], ["k"]], ids=["whole", "grouped"])
@@ -263,7 +266,7 @@ WIDE = pa.decimal128(38, 2)
         (col("a").fill_null(HOUR / 7200), pa.array([None], "duration[s]"), [HOUR / 7200], "duration[us]"),
         (col("a").cast("float64"), [Decimal("879.93")], [879.93], "double"),
         (col("a").is_in([0]), [-0.0], [True], "bool"),
-        (expressions.of_text("-a // 2"), [3], [-2], "int64"),
+        (parse_expression("-a // 2"), [3], [-2], "int64"),
     ],
     ids=without_address,
 )
@@ -345,7 +348,7 @@ def test_an_aggregate_of_several_blocks_is_exact(function, parts, wanted, keys):
 def test_an_aggregate_function_cannot_return_an_integer_that_no_column_holds():
     huge = aggregate.AggregateFn(lambda key: 0, name="huge", accumulate_row=lambda state, row: 2**200)
     with pytest.raises(OverflowError, match="overflow: huge"):
-        kernels.whole(pa.table({"a": [1]}), [], [huge])
+        aggregate_groups(pa.table({"a": [1]}), [], [huge])
 
 
 @pytest.mark.usefixtures("two_cpus")

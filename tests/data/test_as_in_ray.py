@@ -35,7 +35,7 @@ def test_a_row_at_a_boundary_is_with_the_greater_ones() -> None:
 def test_no_proportion_is_empty() -> None:
     assert [part.count() for part in data.range(10).split_proportionately([0.7, 0.1])] == [7, 1, 2]
     assert [part.count() for part in data.range(10).split_proportionately([0.5, 0.01])] == [4, 1, 5]
-    with pytest.raises(ValueError, match="leaves nothing of 10 rows"):
+    with pytest.raises(ValueError, match="would leave one part empty; the dataset has 10 rows"):
         data.range(10).split_proportionately([0.01, 0.01])
 
 

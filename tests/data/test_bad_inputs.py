@@ -18,8 +18,8 @@ np = pytest.importorskip("numpy", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
 from zmesh import data  # noqa: E402
-from zmesh.data.engine import kernels  # noqa: E402
-from zmesh.data.engine.formats import sinks  # noqa: E402
+from zmesh.data._engine import kernels  # noqa: E402
+from zmesh.data._write import write_files  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
 NEAREST = "no column 'prize'.*did you mean 'price'"
@@ -80,7 +80,7 @@ def test_the_schema_has_the_type_that_later_rows_give_a_column_of_nulls(blocks: 
 
 
 def test_the_schema_does_not_run_all_rows_for_a_column_without_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.data.columns.TYPED_ROWS_MAX", 5)
+    monkeypatch.setattr("zmesh.data._engine.columns.TYPED_ROWS_MAX", 5)
     made = data.range(40, override_num_blocks=8).map(lambda row: {"a": "x" if row["id"] > 35 else None})
     assert made.schema().types == [pa.null()]
 
@@ -151,7 +151,7 @@ def test_a_full_disk_is_an_os_error_also_if_polars_writes(tmp_path: pathlib.Path
             kernels.write_parquet(kernels.sort(table, ["id"], [False]), full)
 
     with pytest.raises(OSError, match="No space left") as raised:
-        sinks.write(data.range(1), tmp_path / "out", "full", write, {})
+        write_files(data.range(1), tmp_path / "out", "full", write, {})
     assert raised.value.errno == errno.ENOSPC
     assert f"no file of this write is left in {tmp_path}/out" in raised.value.__notes__[-1]
     assert not (tmp_path / "out").exists()
@@ -173,7 +173,7 @@ def test_a_udf_that_returns_no_value_for_each_row_is_named(result: Any) -> None:
 
     with pytest.raises(ValueError, match=r"udf\(wrong\) returned"):
         data.range(1).with_column("a", udf()(wrong)(col("id"))).take_all()
-    with pytest.raises(TypeError, match="with brackets"):
+    with pytest.raises(TypeError, match="including the parentheses"):
         udf(wrong)
 
 
@@ -204,7 +204,7 @@ def test_datasets_of_hugging_face_may_be_loaded_or_streamed_but_are_one_split() 
     for given in (Loaded(), Streamed()):
         assert data.from_huggingface(given, concurrency=1).take_all() == given.table.to_pylist()
     assert data.from_huggingface(Loaded(), override_num_blocks=3).num_blocks() == 3
-    with pytest.raises(TypeError, match=r"splits 'train', 'test': pass dataset\['train'\]"):
+    with pytest.raises(TypeError, match=r"splits 'train', 'test'; pass dataset\['train'\]"):
         data.from_huggingface({"train": Loaded(), "test": Loaded()})
 
 
@@ -219,3 +219,19 @@ def test_values_are_not_asked_whether_they_are_tensors_without_torch(monkeypatch
     monkeypatch.delitem(sys.modules, "torch", raising=False)
     assert data.from_items([Number(1)]).count() == 1
     assert "detach" not in asked
+
+
+def test_a_key_that_only_some_rows_have_is_explained() -> None:
+    rows = [{"a": 1}, {"a": 1, "b": 2}]
+    mapped = data.range(2, override_num_blocks=2).map(lambda row: rows[row["id"]])
+    flat = data.range(2, override_num_blocks=2).flat_map(lambda row: [rows[row["id"]]])
+    uses = (
+        lambda source: source.sum("b"),
+        lambda source: source.sort("b").take_all(),
+        lambda source: source.map(lambda row: {"c": row["b"]}).take_all(),
+    )
+    for source in (mapped, flat, mapped.materialize(), data.from_items(rows)):
+        for use in uses:
+            with pytest.raises(KeyError, match=r"only some rows have this key.*repartition\(1\)"):
+                use(source)
+            assert use(source.repartition(1))

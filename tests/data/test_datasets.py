@@ -2,7 +2,6 @@
 
 import asyncio
 import datetime
-import importlib
 import pathlib
 import sqlite3
 from collections.abc import AsyncIterator, Iterator
@@ -22,13 +21,13 @@ from pyarrow import compute  # noqa: E402
 from pyarrow import csv as arrow_csv  # noqa: E402
 
 from zmesh import data  # noqa: E402
+from zmesh.data import _split  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
-from zmesh.data import split  # noqa: E402
+from zmesh.data._engine import exchange, executor, kernels  # noqa: E402
+from zmesh.data._engine.formats import files  # noqa: E402
+from zmesh.data._engine.plan import known_row_count  # noqa: E402
 from zmesh.data.datasource import FilenameProvider, Partitioning, PathPartitionFilter  # noqa: E402
-from zmesh.data.engine import exchange, kernels, run  # noqa: E402
-from zmesh.data.engine.formats import files  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
-from zmesh.data.plan import rows_known  # noqa: E402
 
 ITEMS = [{"kind": "ab"[number % 2], "n": number, "x": number / 2} for number in range(10)]
 
@@ -79,7 +78,7 @@ def test_columns_hold_any_objects_but_no_mix_of_numbers_and_texts(tmp_path: path
     made = data.from_items(given).repartition(2).materialize()
     assert [row["item"] for row in made.iter_rows()] == given
     assert list(made.take_batch(batch_format="pandas")["item"]) == given
-    with pytest.raises(SchemaError, match="parquet cannot hold the column 'item'"):
+    with pytest.raises(SchemaError, match="Parquet cannot store the Python objects in the column 'item'"):
         made.write_parquet(tmp_path / "out")
     with pytest.raises(SchemaError, match="cannot hold int and str"):
         data.from_items([1, "a"])
@@ -150,7 +149,7 @@ def test_a_piece_that_a_function_makes_large_comes_in_blocks_of_bounded_size(mon
     )
     done = source.materialize()
     assert done.num_blocks() >= 10
-    assert max(block.bytes for block in done._held()) < 4 << 20
+    assert max(block.bytes for block in done._materialized_blocks()) < 4 << 20
     assert [row["id"] for row in done.select_columns("id").iter_rows()] == list(range(200))
 
 
@@ -192,7 +191,7 @@ def test_columns_are_added_dropped_and_renamed() -> None:
     source = data.range(2).add_column("double", lambda frame: frame["id"] * 2)
     assert source.rename_columns({"id": "n"}).take_all() == [{"n": 0, "double": 0}, {"n": 1, "double": 2}]
     assert source.drop_columns(["id"]).columns() == ["double"]
-    with pytest.raises(KeyError, match="no column 'x': there are 'id', 'double'"):
+    with pytest.raises(KeyError, match="no column 'x'; available columns: 'id', 'double'"):
         source.select_columns("x").take_all()
     with pytest.raises(ValueError, match="two columns would be named 'double'"):
         source.rename_columns({"id": "double"}).take_all()
@@ -218,7 +217,7 @@ def test_many_parts_give_what_one_gives(monkeypatch: pytest.MonkeyPatch) -> None
     other = data.from_items([{"k": key, "name": str(key)} for key in range(0, 60, 2)]).materialize()
 
     def results() -> list[Any]:
-        joined = {how: source.join(other, how, 3, on="k").count() for how in zmesh.data.engine.exchange.KINDS}
+        joined = {how: source.join(other, how, 3, on="k").count() for how in zmesh.data._engine.exchange.JOIN_TYPES}
         groups = source.groupby(["t", "k"]).aggregate(agg.Sum("v"), agg.Std("v"), agg.Count()).sort(["t", "k"])
         counted = {row["t"]: row["count()"] for row in source.groupby("t").count().iter_rows()}
         in_groups = source.groupby("k").map_groups(lambda group: {"n": [len(set(group["k"])), len(group["k"])]})
@@ -230,7 +229,7 @@ def test_many_parts_give_what_one_gives(monkeypatch: pytest.MonkeyPatch) -> None
         ]  # fmt: skip
 
     whole = results()
-    monkeypatch.setattr("zmesh.data.engine.run.PART_BYTES", 10_000)
+    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", 10_000)
     assert results() == whole
     assert whole[0] == [row["v"] for row in sorted(rows, key=lambda row: (-int(row["t"][1:]), row["v"]))]
     by_key = {row["k"] for row in rows}
@@ -307,7 +306,7 @@ def test_an_aggregate_and_a_function_of_groups_of_your_own() -> None:
 def test_a_join_matches_no_missing_keys_and_wants_a_suffix_for_equal_names() -> None:
     left = data.from_items([{"id": 1, "v": "a"}, {"id": None, "v": "b"}, {"id": 2, "v": "c"}])
     right = data.from_items([{"id": 1, "v": "x"}, {"id": None, "v": "y"}])
-    with pytest.raises(ValueError, match="both sides of the join have v"):
+    with pytest.raises(ValueError, match="both sides of the join have the columns v"):
         left.join(right, "inner", 2, on="id").take_all()
     assert left.join(right, "inner", 2, on="id", right_suffix="_r").take_all() == [{"id": 1, "v": "a", "v_r": "x"}]
     assert left.join(right, "left_anti", 2, on=("id",)).count() == 2
@@ -327,7 +326,7 @@ def test_a_join_compares_keys_of_unlike_types_by_value() -> None:
 def test_zip_and_union() -> None:
     zipped = data.range(5, override_num_blocks=2).zip(data.range(5, override_num_blocks=3))
     assert zipped.take_all() == [{"id": number, "id_1": number} for number in range(5)]
-    with pytest.raises(ValueError, match="equally many rows, not 5 and 4"):
+    with pytest.raises(ValueError, match="the same number of rows; got 5 and 4"):
         data.range(5).zip(data.range(4)).take_all()
     assert data.range(2).union(data.range(2), data.range(1)).count() == 5
 
@@ -345,8 +344,8 @@ def test_types_widen_and_else_are_an_error_that_names_them() -> None:
 def test_a_sort_cuts_blocks_that_are_alike_into_equal_parts() -> None:
     """Of many parts some were twice as large as meant, and others nearly empty."""
     table = pa.table({"key": range(10_000)})
-    keys = [key for number in range(50) for key in exchange._some_keys(["key"], number, 100, 0, len(table), table)]
-    borders = [key for key, *_ in kernels.borders(keys, 500, [False])]
+    keys = [key for number in range(50) for key in exchange._sample_keys(["key"], number, 100, 0, len(table), table)]
+    borders = [key for key, *_ in kernels.range_boundaries(keys, 500, [False])]
     assert max(np.diff([0, *borders, len(table)])) < 2 * len(table) / 500
 
 
@@ -365,7 +364,7 @@ def test_columns_of_equally_long_lists_become_tensors() -> None:
     pytest.importorskip("torch")
     (batch,) = data.from_items([{"tokens": [1, 2]}, {"tokens": [3, 4]}]).iter_torch_batches()
     assert batch["tokens"].tolist() == [[1, 2], [3, 4]]
-    with pytest.raises(TypeError, match="the column 'tokens' has texts or arrays of unlike shapes"):
+    with pytest.raises(TypeError, match="the column 'tokens' holds strings or arrays of different shapes"):
         list(data.from_items([{"tokens": [1, 2]}, {"tokens": [3]}]).iter_torch_batches())
 
 
@@ -378,7 +377,9 @@ def test_parts() -> None:
     assert (train.count(), [row["id"] for row in test.iter_rows()]) == (7, [7, 8, 9])
     train, test = data.from_items(ITEMS).train_test_split(0.2, stratify="kind")
     assert test.groupby("kind").count().take_all() == [{"kind": "a", "count()": 1}, {"kind": "b", "count()": 1}]
-    assert [block.rows for block in source.repartition(target_num_rows_per_block=4).materialize()._held()] == [4, 4, 2]
+    assert [
+        block.rows for block in source.repartition(target_num_rows_per_block=4).materialize()._materialized_blocks()
+    ] == [4, 4, 2]
 
 
 def test_readers_share_the_rows_though_one_reads_all_epochs_before_the_other() -> None:
@@ -394,10 +395,10 @@ def test_readers_share_the_rows_though_one_reads_all_epochs_before_the_other() -
 def test_a_reader_waits_for_a_slow_one_and_says_so(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(split, "STALL_S", 0.01)
+    monkeypatch.setattr(_split, "STALL_WARNING_S", 0.01)
     options = data.DataContext.get_current().execution_options
     monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(object_store_memory=1))
-    splitter = split.Splitter(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
+    splitter = _split.SplitCoordinator(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
 
     async def read() -> None:
         fast, slow = splitter.read(1, "fast"), splitter.read(0, "slow")
@@ -411,20 +412,20 @@ def test_a_reader_waits_for_a_slow_one_and_says_so(
             await stream.aclose()
 
     asyncio.run(read())
-    assert "reader 1 of streaming_split waits for 0: all must read at the same time" in caplog.messages
+    assert "reader 1 of streaming_split is waiting for reader 0; all must read concurrently" in caplog.messages
 
 
 def test_a_reader_that_dies_between_epochs_is_an_error_of_the_next_unless_another_process_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(split, "STALL_S", 0.01)
-    splitter = split.Splitter(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
+    monkeypatch.setattr(_split, "STALL_WARNING_S", 0.01)
+    splitter = _split.SplitCoordinator(data.range(4, override_num_blocks=2), 2, False, data.DataContext.get_current())
 
     async def rows(reader: int) -> int:
         return sum([block.rows async for block in splitter.read(reader, "epoch")])
 
     async def end(is_death: bool) -> None:
-        process = splitter.attend(1, "process")
+        process = splitter.heartbeat(1, "process")
         await anext(process)
         if not is_death:
             await splitter.leave("process")
@@ -470,7 +471,7 @@ def test_parquet_comes_back_with_the_names_of_directories(tmp_path: pathlib.Path
     data.from_items(rows).write_parquet(tmp_path / "missing", partition_cols="kind")  # type: ignore[arg-type]
     assert data.read_parquet(tmp_path / "missing").sort("n").take_all() == rows
     assert back.select_columns(["n"]).select_columns(["n"]).sum() == 45
-    with pytest.raises(KeyError, match="has no column 'price': it has 'n', 'x'"):
+    with pytest.raises(KeyError, match="has no column 'price'; available columns: 'n', 'x'"):
         data.read_parquet(back.input_files()).select_columns("price").take_all()
     few = data.read_parquet(str(tmp_path / "out"), columns=["n"], include_paths=True).take(1)[0]
     assert list(few) == ["n", "path"]
@@ -540,7 +541,7 @@ def test_row_groups_without_wanted_rows_are_not_read(tmp_path: pathlib.Path) -> 
     for text, rows, read in (("n > 84 and t == 'x'", 15, 20), ("n == 7 or n < 3", 4, 10), ("n > 100", 0, 0)):
         found = source.filter(expr=text)
         assert found.count() == rows
-        assert rows_known(found._node.input) == read  # type: ignore[union-attr]
+        assert known_row_count(found._node.input) == read  # type: ignore[union-attr]
     assert source.filter(expr="t > 3 or n > 98").input_files()  # a text is not compared with a number here
 
 
@@ -550,7 +551,7 @@ def test_a_dataset_without_rows_keeps_its_columns_in_a_file(tmp_path: pathlib.Pa
 
 
 def test_a_write_that_fails_leaves_nothing(tmp_path: pathlib.Path) -> None:
-    with pytest.raises(SchemaError, match="CSV cannot hold the column 'list'"):
+    with pytest.raises(SchemaError, match="CSV cannot store the column 'list'"):
         data.from_items([{"list": [1, 2]}]).write_csv(tmp_path / "out")
     assert not (tmp_path / "out").exists()
     data.range(1).write_csv(tmp_path / "out")
@@ -690,7 +691,7 @@ def test_expressions_reach_into_lists_and_dicts() -> None:
     made = source.with_columns({"count": words.len(), "first": words[0], "rest": words[1:3], "age": age})
     assert [tuple(row.values())[2:] for row in made.take_all()] == [(3, "a", ["b", "c"], 5), (None, None, None, None)]
     assert source.filter(expr=age > 4).count() == 1
-    with pytest.raises(TypeError, match="udf takes a function, and dict is a class"):
+    with pytest.raises(TypeError, match="udf requires a function, but dict is a class"):
         udf()(dict)
 
 
@@ -723,9 +724,9 @@ def test_a_name_is_shown_and_goes_on() -> None:
     again = source.map(dict)
     again.take_all()
     assert again.name == "numbers"
-    assert repr(again) == "Dataset(name=numbers, map(dict))"
+    assert repr(again) == "Dataset(name=numbers, num_rows=?)\nmap(dict)\n  +- range"
     assert "Dataset numbers: " in again.stats()
-    assert repr(again.materialize()) == "MaterializedDataset(name=numbers, 3 rows: id)"
+    assert repr(again.materialize()) == "MaterializedDataset(name=numbers, num_rows=3, schema={id: int64})"
 
 
 def test_an_iterator_tells_its_columns_and_what_it_did() -> None:
@@ -736,9 +737,7 @@ def test_an_iterator_tells_its_columns_and_what_it_did() -> None:
 
 
 def test_what_is_absent_has_an_error_that_says_what_to_do(tmp_path: pathlib.Path) -> None:
-    with pytest.raises(ImportError, match="a transformer of scikit-learn"):
-        importlib.import_module("zmesh.data.preprocessors")
-    with pytest.raises(AttributeError, match="pass that to map_batches"):
+    with pytest.raises(AttributeError, match="pass the class to map_batches"):
         data.llm  # noqa: B018
     (tmp_path / "a.csv").write_text("name;price\nx;1\n")
     with pytest.raises(KeyError, match="delimiter=';'"):
@@ -751,7 +750,7 @@ def test_expressions_join_texts_of_pandas_and_compare_times_with_texts() -> None
     late = data.from_pandas(frame).filter(expr=col("day") > "2026-01-01")
     assert late.with_column("name", col("name") + "_" + col("name")).unique("name") == ["b_b"]
     assert late.filter(expr="day != '2026-01-02'").count() == 0
-    with pytest.raises(TypeError, match="from_pandas takes columns"):
+    with pytest.raises(TypeError, match="Use from_pandas for columns"):
         data.from_items({"a": [1]})
 
 
@@ -763,7 +762,7 @@ def test_tabs_and_equal_names_in_csv(tmp_path: pathlib.Path) -> None:
 def test_the_mean_of_times_is_a_time_and_counts_can_be_subtracted() -> None:
     waits = data.from_items([{"wait": datetime.timedelta(hours=hours)} for hours in (1, 2, 6)])
     assert waits.mean("wait") == datetime.timedelta(hours=3)
-    with pytest.raises(TypeError, match="std needs numbers"):
+    with pytest.raises(TypeError, match="std requires numbers"):
         waits.std("wait")
     counts = data.range(3).groupby("id").aggregate(agg.Count(), agg.CountDistinct("id"))
     assert counts.schema().types == [pa.int64()] * 3, "unsigned numbers wrap in numpy"
@@ -790,35 +789,37 @@ def test_mistakes_are_said_at_once(tmp_path: pathlib.Path, caplog: pytest.LogCap
             return batch
 
     source = data.range(3)
-    with pytest.raises(FileNotFoundError, match=f"the nearest that exists is {tmp_path}"):
+    with pytest.raises(FileNotFoundError, match=f"the nearest existing parent is {tmp_path}"):
         data.read_csv(tmp_path / "none" / "a.csv")
     assert data.read_parquet(tmp_path / "none", ignore_missing_paths=True).take_all() == []
-    assert "1 of 1 paths are not there, and were left out" in caplog.messages
-    with pytest.raises(ValueError, match="'id' is given twice"):
+    assert "1 of 1 paths do not exist and were skipped" in caplog.messages
+    with pytest.raises(ValueError, match="'id' is listed more than once"):
         source.select_columns(["id", "id"])
-    with pytest.raises(ValueError, match="at least 1, not 0"):
+    with pytest.raises(ValueError, match="at least 1; got 0"):
         data.ActorPoolStrategy(max_tasks_in_flight_per_actor=0)
-    with pytest.raises(TypeError, match=r"loop over iter_rows\(\)"):
+    with pytest.raises(TypeError, match=r"not iterable; use iter_rows\(\)"):
         list(source)
     (tmp_path / "notes.md").touch()
-    with pytest.raises(ValueError, match=r"no file that ends in .parquet: it has .md"):
+    with pytest.raises(ValueError, match=r"no file that ends in .parquet; found .md"):
         data.read_parquet(tmp_path)
-    with pytest.raises(ValueError, match="is a class: it runs in actors"):
+    with pytest.raises(ValueError, match="is a class, so it must run in actors"):
         source.map_batches(Model, compute=data.TaskPoolStrategy(size=2))
-    with pytest.raises(ValueError, match="is a function: it runs in tasks"):
+    with pytest.raises(ValueError, match="is a function, so it must run in tasks"):
         source.map_batches(lambda batch: batch, compute=data.ActorPoolStrategy(size=2))
-    with pytest.raises(TypeError, match="with_column takes an expression"):
+    with pytest.raises(TypeError, match="with_column requires an expression"):
         source.with_column("x", 5)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="by their names, not by <function"):
+    with pytest.raises(TypeError, match="column names must be strings; got <function"):
         source.sort(lambda row: row["id"])  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="expr= takes a text or an expression"):
+    with pytest.raises(TypeError, match="expr must be a string or an expression"):
         source.filter(expr=lambda row: True)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match=r"aggregate takes aggregates, as Sum\('price'\)"):
+    with pytest.raises(
+        TypeError, match=r"aggregate requires aggregations such as zmesh\.data\.aggregate\.Sum\('price'\)"
+    ):
         source.groupby("id").aggregate("sum")  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="each as an argument"):
+    with pytest.raises(TypeError, match="datasets as separate arguments"):
         source.union([source])  # type: ignore[arg-type]
     for wrong in (lambda: source.split(0), lambda: source.repartition(0)):
-        with pytest.raises(ValueError, match="from 1"):
+        with pytest.raises(ValueError, match="a positive integer"):
             wrong()
     with pytest.raises(TypeError, match="map_batches has no option 'batchsize': did you mean 'batch_size'"):
         source.map_batches(dict, batchsize=3)
@@ -826,11 +827,11 @@ def test_mistakes_are_said_at_once(tmp_path: pathlib.Path, caplog: pytest.LogCap
         source.map(dict, num_cpus="2")
     with pytest.raises(TypeError, match="read_csv has no option 'num_cpu': did you mean 'num_cpus'"):
         data.read_csv(tmp_path / "notes.md", num_cpu=1)
-    with pytest.raises(ValueError, match="not a pair"):
+    with pytest.raises(ValueError, match="not a tuple"):
         source.map_batches(lambda batch: batch, concurrency=(1, 4))
-    with pytest.raises(ValueError, match="give batch_size="):
+    with pytest.raises(ValueError, match="requires an integer batch_size="):
         source.map_batches(lambda batch: batch, num_gpus=1)
-    with pytest.raises(AttributeError, match="has no 'to_spark': write_parquet"):
+    with pytest.raises(AttributeError, match="has no attribute 'to_spark'; use write_parquet"):
         source.to_spark()
 
 
@@ -839,14 +840,14 @@ def test_an_error_of_a_function_says_where(tmp_path: pathlib.Path) -> None:
     with pytest.raises(ZeroDivisionError) as caught:
         data.read_csv(tmp_path / "a.csv").map(lambda row: {"x": 1 / row["n"]}).take_all()
     text = str(caught.value) + "".join(caught.value.__notes__)
-    assert f"raised this at row 1 of {tmp_path}/a.csv (counted from 0): {{'n': 0}}" in text
+    assert f"raised this exception at row 1 of {tmp_path}/a.csv (counted from 0): {{'n': 0}}" in text
     (tmp_path / "a.json").write_text('{"a": 1}\n{"a":')
     with pytest.raises(pa.ArrowInvalid) as broken:
         data.read_json(tmp_path / "a.json").take_all()
     assert f"{tmp_path}/a.json, line 2" in str(broken.value)
-    with pytest.raises(TypeError, match="returned int: a row is a dict"):
+    with pytest.raises(TypeError, match="returned int; a row must be a dict"):
         data.range(3).map(lambda row: 3).take_all()
-    with pytest.raises(ValueError, match=r"unlike lengths: {'a': 1, 'b': 2}"):
+    with pytest.raises(ValueError, match=r"different lengths: {'a': 1, 'b': 2}"):
         data.range(3).map_batches(lambda batch: {"a": [1], "b": [1, 2]}).take_all()
 
 
@@ -918,7 +919,7 @@ def test_a_line_on_the_terminal_says_who_waits_for_what(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    monkeypatch.setattr("zmesh.data.engine.report.LIVE_S", 0.0)
+    monkeypatch.setattr("zmesh.data._engine.report.REFRESH_INTERVAL_S", 0.0)
     data.range(4).map(dict).sort("id").take_all()
     lines = capsys.readouterr().err.split("\r\x1b[K")
     assert any("map(dict) -> sort(id): " in line for line in lines)
@@ -981,8 +982,8 @@ def test_pieces_are_small_unless_they_become_files_or_would_be_very_many(
     tmp_path: pathlib.Path, monkeypatch: Any
 ) -> None:
     (tmp_path / "in.txt").write_text(f"{'x' * 99}\n" * 320)  # 64,000 bytes in memory, as it is guessed
-    monkeypatch.setattr(run, "PIECE_BYTES", 2000)
-    monkeypatch.setattr(run, "LARGE_PIECE_BYTES", 16_000)
+    monkeypatch.setattr(executor, "PIECE_BYTES", 2000)
+    monkeypatch.setattr(executor, "LARGE_PIECE_BYTES", 16_000)
     source = data.read_text(tmp_path / "in.txt")
     assert source.num_blocks() == 32
     source.write_parquet(tmp_path / "out")

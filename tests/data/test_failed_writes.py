@@ -28,7 +28,7 @@ from zmesh import data  # noqa: E402
 KILLED = """
 import os, signal, sys
 import zmesh
-from zmesh.data.engine.formats.paths import Folder
+from zmesh.data._engine.formats.output_directory import OutputDirectory
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
@@ -36,7 +36,7 @@ def die(*_):
 def after(method):
     return lambda *args: die(method(*args))
 
-setattr(Folder, sys.argv[2], after(getattr(Folder, sys.argv[2])))
+setattr(OutputDirectory, sys.argv[2], after(getattr(OutputDirectory, sys.argv[2])))
 with zmesh.testing.mesh(num_cpus=2):
     rows = zmesh.data.from_items([{"id": 10 + n, "part": n} for n in range(3)])
     rows.write_parquet(sys.argv[1], partition_cols=["part"], mode="overwrite")
@@ -53,7 +53,7 @@ def ids(path: Any, **options: Any) -> list[int]:
     return sorted(row["id"] for row in data.read_parquet(path, **options).take_all())
 
 
-@pytest.mark.parametrize(("after", "found"), [("remove", [0, 1]), ("plan", [10, 11, 12]), ("_move", [10, 11, 12])])
+@pytest.mark.parametrize(("after", "found"), [("remove", [0, 1]), ("commit", [10, 11, 12]), ("_move", [10, 11, 12])])
 def test_a_program_that_is_killed_while_it_overwrites_leaves_the_old_rows_or_the_new(
     tmp_path: pathlib.Path, after: str, found: list[int]
 ) -> None:
@@ -81,7 +81,7 @@ def test_a_plan_moves_nothing_out_of_its_directory(tmp_path: pathlib.Path) -> No
     (tmp_path / "in" / "link").symlink_to(tmp_path / "in" / ".." / "home")
     (tmp_path / "home").mkdir()
     waiting.with_name(f"{waiting.name}.json").write_text("[]")
-    with pytest.raises(OSError, match="behind a link"):
+    with pytest.raises(OSError, match="behind a symbolic link"):
         data.read_parquet(tmp_path / "in")
     assert not os.listdir(tmp_path / "home")
 
@@ -100,7 +100,7 @@ def test_a_failed_write_says_which_files_there_are(tmp_path: pathlib.Path, is_na
     source = data.range(20, override_num_blocks=20).map(lambda row: {"n": 1 // (19 - row["id"])})
     with pytest.raises(ZeroDivisionError) as raised:
         source.write_csv(tmp_path, filename_provider=names)
-    said = f"no file of this write is left in {tmp_path}; those from before are unchanged: 0.csv"
+    said = f"no file of this write is left in {tmp_path}; earlier files are unchanged: 0.csv"
     assert said in "".join(traceback.format_exception(raised.value))
     assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
 
@@ -120,7 +120,7 @@ def test_write_sql_inserts_no_row_twice_if_its_worker_dies_after_the_commit(tmp_
         source = data.range(3, override_num_blocks=1).map(lambda row: die_once("map") or row)  # type: ignore[func-returns-value]
         with pytest.raises(WorkerDiedError) as raised:
             source.write_sql("insert into t values (?)", connect)
-        assert "stay in the database" in raised.value.__notes__[-1]
+        assert "remain in the database" in raised.value.__notes__[-1]
         assert base.execute("select id from t").fetchall() == [(0,), (1,), (2,)]
 
 

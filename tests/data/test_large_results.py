@@ -108,4 +108,4 @@ def test_a_slow_reader_stops_a_join_of_many_with_many() -> None:
     joined = pairs()
     for _ in joined.iter_batches(batch_size=1):
         break
-    assert sum(count.rows for count in joined._report.counts) < ROWS / 4
+    assert sum(count.rows for count in joined._report.operators) < ROWS / 4

@@ -4,7 +4,6 @@ import datetime
 import pathlib
 import subprocess
 import sys
-import types
 from typing import Any
 
 import numpy as np
@@ -16,44 +15,58 @@ pytestmark = pytest.mark.slow  # pyarrow and polars are in the extra `libraries`
 pl = pytest.importorskip("polars", reason="in the extra `data`")
 
 import pyarrow as pa  # noqa: E402
+from pyarrow import parquet  # noqa: E402
 
-from zmesh.data import plan  # noqa: E402
-from zmesh.data.engine import blocks, joins, kernels  # noqa: E402
-from zmesh.data.engine.imports import memory, without_pandas  # noqa: E402
+from zmesh.data._engine import (  # noqa: E402  # noqa: E402
+    allocators,
+    arrow_numpy,
+    joins,
+    kernels,
+)
+from zmesh.data._engine.block_builder import build_column  # noqa: E402
+from zmesh.data._engine.dependencies import needs_pandas  # noqa: E402
+from zmesh.data._engine.optimizer import fuse  # noqa: E402
+from zmesh.data._engine.schemas import concat_tables  # noqa: E402
+from zmesh.data.expressions import col  # noqa: E402
 
 LISTS: list[list[Any]] = [
     [], [None, None], [1, -(2**63), 2**63 - 1], [None, *range(20)], [1.5, float("inf"), None], [1, 2.5],
     [True, False] * 9, [None, True], ["", "a", "bc"], ["ä", None, "\0€", "x"], [b"", None, b"\xff"],
     [datetime.date(1, 1, 1), None, datetime.date(2026, 2, 3)], [datetime.datetime(2026, 2, 3)], [[1], None],
-    [np.float32(1.5)], [np.int64(1), np.int64(2)], [np.uint8(1), None], [np.timedelta64(1, "s")],
+    [np.float32(1.5)], [None, 1.5], [np.int64(1), np.int64(2)], [np.uint8(1), None], [np.timedelta64(1, "s")],
 ]  # fmt: skip
 ARRAYS = [
-    *(np.arange(11).astype(code) for code in (*without_pandas.NUMBERS, "?", "U", "S", "M8[s]")),
+    *(np.arange(11).astype(code) for code in (*arrow_numpy.NUMBERS, "?", "U", "S", "M8[s]")),
     np.arange(12)[::-3], np.arange(0), np.array([], "U"), np.ma.array([1, 2], mask=[True, False]),
 ]  # fmt: skip
 
 
 @pytest.mark.parametrize("values", [*LISTS, *ARRAYS], ids=lambda values: ascii(values)[:40])
-def test_arrays_are_those_of_arrow_both_ways(values: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(without_pandas, "sys", types.SimpleNamespace(modules={}))  # as in a process without pandas
-    made = without_pandas.array(values)
+def test_arrays_are_those_of_arrow_both_ways(values: Any) -> None:
+    made = arrow_numpy.array(values)
     made.validate(full=True)
     assert made.equals(pa.array(values))
     for part in (made, made[1:], made[9:11]):
-        ours, theirs = without_pandas.to_numpy(part), part.to_numpy(zero_copy_only=False)
+        ours, theirs = arrow_numpy.to_numpy(part), part.to_numpy(zero_copy_only=False)
         assert (ours.dtype, repr(ours.tolist())) == (theirs.dtype, repr(theirs.tolist()))
         assert ours.flags.writeable == theirs.flags.writeable
     table = pa.table({"a": made})
-    assert memory.size_of(table) == table.nbytes
+    assert allocators.size_of(table) == table.nbytes
+
+
+@pytest.mark.parametrize("values", [["a\0b", "\0c", ""], [b"a\0b", b"\0c", b""]])
+def test_numpy_strings_and_bytes_are_not_cut_at_a_zero_byte(values):
+    assert arrow_numpy.array(np.array(values)).to_pylist() == values
+    assert arrow_numpy.array(list(np.array(values))).to_pylist() == values
 
 
 def test_floats_with_nulls_keep_their_width() -> None:
-    assert without_pandas.to_numpy(pa.array([1, None], pa.float32())).dtype == "float32"
+    assert arrow_numpy.to_numpy(pa.array([1, None], pa.float32())).dtype == "float32"
 
 
 def test_tensors_are_those_of_arrow() -> None:
     values = np.arange(24).reshape(2, 3, 4).transpose(0, 2, 1)
-    made = blocks.column(values, "a", "test")
+    made = build_column(values, "a", "test")
     assert made.equals(pa.FixedShapeTensorArray.from_numpy_ndarray(np.ascontiguousarray(values)))
 
 
@@ -73,18 +86,18 @@ def test_a_join_by_ids_gives_what_polars_does(
 
     def joined() -> list[Any]:
         sides = [(one, other) for one in (left, left[:0]) for other in (right, right.select(["id"]))]
-        return [blocks.unite([*map(kernels.as_table, join.of(*pair))]) for pair in sides]
+        return [concat_tables([*map(kernels.as_table, join.run(*pair))]) for pair in sides]
 
     with monkeypatch.context() as patch:
-        patch.delattr(joins, "_joining")
+        patch.delattr(joins, "_lazy_join")
         by_ids = joined()
-    monkeypatch.setattr(joins.Ids, "of", lambda *_: None)
+    monkeypatch.setattr(joins.DenseIndex, "of", lambda *_: None)
     assert by_ids == joined()
 
 
 @pytest.mark.parametrize("keys", [[1, 2, 2], [1, None], [0, 1000], [1.0, 2.0], ["1"], []])
 def test_keys_are_no_ids_if_they_repeat_or_are_far_apart_or_no_whole_numbers(keys: list[Any]) -> None:
-    assert joins.Ids.of(pl.DataFrame({"key": keys}), "key") is None
+    assert joins.DenseIndex.of(pl.DataFrame({"key": keys}), "key") is None
 
 
 class Model:
@@ -98,40 +111,72 @@ class Model:
 )
 def test_only_actors_that_take_all_cpus_read_for_themselves(options: dict[str, Any], cpus: int, chains: int) -> None:
     node = zmesh.data.range(10).map_batches(Model, batch_size=2, **options)._node
-    assert len(plan.fuse(node, cpus)[1]) == chains
+    assert len(fuse(node, cpus)[1]) == chains
 
 
 def test_tasks_read_for_actors_if_the_rows_of_the_source_are_not_known(tmp_path: pathlib.Path) -> None:
     (tmp_path / "a.txt").write_text("a\n")
-    assert len(plan.fuse(zmesh.data.read_text(tmp_path).map_batches(Model)._node, 2)[1]) == 2
+    assert len(fuse(zmesh.data.read_text(tmp_path).map_batches(Model)._node, 2)[1]) == 2
+
+
+def test_pandas_is_preloaded_for_plans_that_convert_other_values_than_numbers(tmp_path):
+    def is_needed(dataset):
+        source, chains = fuse(dataset._node, 2)
+        return needs_pandas(source, [step for chain in chains for step in chain.steps])
+
+    table = pa.table({"id": [1], "text": ["a"]})
+    parquet.write_table(table, tmp_path / "a.parquet")
+    (tmp_path / "a.csv").write_text("id\n1\n")
+    numbers, mixed = zmesh.data.range(1), zmesh.data.read_parquet(tmp_path / "a.parquet")
+    without = [
+        numbers.map_batches(dict),
+        mixed.filter(expr=col("id").is_in([1, 2.5, None])).sort("text"),
+        mixed.map_batches(dict, batch_format="pyarrow"),
+        mixed.select_columns("id").map_batches(dict),
+    ]
+    needing = [
+        numbers.map(dict),
+        numbers.map_batches(dict, batch_format="pandas"),
+        mixed.map_batches(dict),
+        mixed.filter(expr=col("text") == "a"),
+        zmesh.data.from_arrow(table).map_batches(dict),
+        zmesh.data.read_parquet(tmp_path / "a.parquet", include_paths=True),
+        zmesh.data.read_csv(tmp_path / "a.csv").sort("id"),
+        zmesh.data.read_text(tmp_path / "a.csv"),
+    ]
+    assert [*map(is_needed, without)] == [False] * len(without)
+    assert [*map(is_needed, needing)] == [True] * len(needing)
 
 
 PROGRAM = """
-import datetime, sys
+import sys
 import numpy, zmesh
 from zmesh.data.expressions import col
 
 def heavy(batch=None):
-    names = [name for name in ("pandas", "polars", "pyarrow.compute", "pyarrow.parquet") if name in sys.modules]
-    return {"names": [" ".join(names)]}
+    return {name: [name in sys.modules] for name in ("pandas", "polars", "pyarrow.compute", "pyarrow.parquet")}
+
+def show(dataset):
+    in_worker = dataset.map_batches(heavy).take(1)[0]
+    print(*filter(in_worker.get, in_worker), "|", *(name for name, (loaded,) in heavy().items() if loaded))
 
 zmesh.init("local", num_cpus=1)
-few = zmesh.data.from_items([{"id": n, "text": "ab"[n % 2], "day": datetime.date(2026, 1, 1 + n)} for n in range(9)])
-print(zmesh.data.range(9).map_batches(heavy).take(1)[0]["names"], "|", heavy()["names"][0])
-few.write_parquet(sys.argv[1])
+show(zmesh.data.range(9))
 read = zmesh.data.read_parquet(sys.argv[1])
-late = read.filter(expr=col("day") > datetime.date(2026, 1, 2)).with_column("day", col("id") * 2)
+late = read.filter(expr=col("day") > 2).with_column("day", col("id") * 2)
 late = late.map_batches(lambda batch: batch | {"cells": numpy.ones((len(batch["id"]), 2, 2))}).drop_columns("cells")
-found = late.join(zmesh.data.range(5), "inner").random_shuffle().sort("id").groupby("text").sum("day")
+found = late.join(zmesh.data.range(5), "inner").random_shuffle().sort("id").groupby("odd").sum("day")
 print(found.take_all(), found.count())
-print(found.map_batches(heavy).take(1)[0]["names"], "|", heavy()["names"][0])
+show(found)
 """
 
 
-def test_a_run_imports_only_the_packages_that_it_needs(tmp_path: pathlib.Path) -> None:
+def test_a_numeric_run_imports_only_the_packages_that_it_needs(tmp_path: pathlib.Path) -> None:
+    rows = [{"id": n, "odd": n % 2, "day": 1 + n} for n in range(9)]
+    parquet.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
     done = subprocess.run([sys.executable, "-c", PROGRAM, tmp_path], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines() == [
-        " | ",
-        "[{'text': 'a', 'sum(day)': 12}, {'text': 'b', 'sum(day)': 6}] 2",
+        "|",
+        "[{'odd': 0, 'sum(day)': 12}, {'odd': 1, 'sum(day)': 6}] 2",
         "polars pyarrow.compute pyarrow.parquet | pyarrow.compute pyarrow.parquet",
     ], done.stderr

@@ -230,9 +230,9 @@ def test_a_batch_at_which_each_actor_dies_is_an_error_and_no_wait(tmp_path: path
                 os._exit(4)
             return batch
 
-    with pytest.raises(ActorError, match="exit code 4") as caught:
+    with pytest.raises(ActorError, match="exited with code 4") as caught:
         zmesh.data.range(5, override_num_blocks=5).map_batches(Fragile, concurrency=1).take_all()
-    assert caught.value.__notes__ == ["zmesh.data: it ran map_batches(Fragile)"]
+    assert caught.value.__notes__ == ["zmesh.data: while running map_batches(Fragile)"]
     assert (tmp_path / "log").read_text() == "xxxx"
 
 
@@ -340,7 +340,7 @@ def test_a_row_that_is_larger_than_the_store_is_an_error_that_names_the_operator
 
     with pytest.raises(zmesh.exceptions.StoreFullError) as caught:
         zmesh.data.range(1).map(large).materialize()
-    assert "it ran map(large)" in "".join(traceback.format_exception(caught.value))
+    assert "while running map(large)" in "".join(traceback.format_exception(caught.value))
 
 
 class Same:

@@ -24,7 +24,7 @@ from pyarrow import parquet  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate as agg  # noqa: E402
-from zmesh.data.engine import exchange  # noqa: E402
+from zmesh.data._engine import exchange  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 
@@ -154,7 +154,7 @@ def test_concurrency_is_least_most_and_first_number_of_actors(capsys: pytest.Cap
 
     data.range(1).map(Same, concurrency=(1, 8, 2)).explain()
     assert "in 2 to 8 actors" in capsys.readouterr().out
-    with pytest.raises(ValueError, match="min_size <= max_size, not 3 and 1"):
+    with pytest.raises(ValueError, match="min_size <= max_size; got 3 and 1"):
         data.range(1).map(Same, concurrency=(3, 1))
 
 
@@ -192,7 +192,7 @@ def test_what_a_reader_leaves_out_or_fails_at_is_named(
     (tmp_path / "a.json").write_text('{"a": 1}\n{"a":\n{"a": 3}\n')
     (tmp_path / "b.parquet").write_text("no parquet")
     source = data.read_json(tmp_path)
-    assert caplog.messages == [f"{tmp_path}: 1 of 2 files are of other kinds, and were left out: .parquet"]
+    assert caplog.messages == [f"{tmp_path}: 1 of 2 files have other extensions and were skipped: .parquet"]
     with pytest.raises(pa.ArrowInvalid, match=r"""a\.json, line 2: invalid JSON: .*'{"a":'"""):
         source.take_all()
     source = data.read_parquet(tmp_path, on_error="skip")
@@ -202,7 +202,7 @@ def test_what_a_reader_leaves_out_or_fails_at_is_named(
 def test_objects_are_not_sorted_or_aggregated_by_their_pickles() -> None:
     source = data.from_items([{"n": 1, "o": range(2)}, {"n": 1, "o": range(3)}])
     for wrong in (source.sort("o"), source.groupby("o").count(), source.groupby("n").aggregate(agg.AsList("o"))):
-        with pytest.raises(TypeError, match="the column 'o' has Python objects"):
+        with pytest.raises(TypeError, match="the column 'o' holds Python objects"):
             wrong.take_all()
     assert source.sort("n").aggregate(agg.Count("o")) == {"count(o)": 2}
 
@@ -375,7 +375,7 @@ def test_an_error_in_a_write_by_partitions_is_told_and_leaves_nothing(tmp_path: 
 
 def test_two_files_of_one_name_are_an_error(tmp_path: pathlib.Path) -> None:
     names = types.SimpleNamespace(get_filename_for_task=lambda run, number: "all.csv")
-    with pytest.raises(ValueError, match="gave one name twice"):
+    with pytest.raises(ValueError, match="returned a duplicate name"):
         data.range(4, override_num_blocks=2).write_csv(tmp_path, filename_provider=names)
 
 
@@ -415,7 +415,7 @@ def test_a_dataset_keeps_the_values_that_its_array_or_frame_had() -> None:
     assert both.sum() == 0
 
 
-@pytest.mark.parametrize("how", exchange.KINDS)
+@pytest.mark.parametrize("how", exchange.JOIN_TYPES)
 @pytest.mark.parametrize("part_bytes", [1 << 20, 300])
 def test_a_join_in_small_blocks_gives_what_one_gives(
     monkeypatch: pytest.MonkeyPatch, how: str, part_bytes: int
@@ -426,11 +426,11 @@ def test_a_join_in_small_blocks_gives_what_one_gives(
     right = data.from_items([{"j": key, "v": n} for n, key in enumerate([4, 4, 5, 6, *keys])], parallelism=4)
     joined = left.join(right, how, on="k", right_on="j", right_suffix="_r")
     whole = sorted(map(str, joined.take_all()))
-    monkeypatch.setattr("zmesh.data.engine.run.PART_BYTES", part_bytes)
+    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
     monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 2000)
     done = joined.materialize()
     assert sorted(map(str, done.take_all())) == whole
-    assert max(block.bytes for block in done._held()) <= 4000
+    assert max(block.bytes for block in done._materialized_blocks()) <= 4000
     assert sorted(map(str, joined.map(dict).take_all())) == whole
 
 

@@ -80,7 +80,7 @@ def test_an_error_names_the_file_and_the_first_row_of_the_group(folder: pathlib.
             raise ValueError("odd")
         return batch
 
-    with pytest.raises(ValueError, match=r"from row 200,000 of .*07\.parquet"):
+    with pytest.raises(ValueError, match=r"starting at row 200,000 of .*07\.parquet"):
         data.read_parquet(folder).map_batches(failing).count()
     assert data.read_parquet(folder).map_batches(failing, on_error="skip").count() == FILES * ROWS - LENGTHS[1]
 

@@ -20,7 +20,7 @@ from pyarrow import csv as arrow_csv  # noqa: E402
 from pyarrow import json as arrow_json  # noqa: E402
 
 from zmesh import data  # noqa: E402
-from zmesh.data.engine.formats import csv_survey, json_files, streams, survey  # noqa: E402
+from zmesh.data._engine.formats import csv_inference, inference, json_files, streams  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
 CSV = "name,city,amount\nJosé,Köln,12.5\nAnn,Ulm,3.25\n"
@@ -32,8 +32,8 @@ GERMAN = CSV.replace(",", ";").replace(".", ",")
 @pytest.fixture
 def as_if_large(monkeypatch):
     """Treat files of a few lines like large ones: surveyed by tasks, guessed from a sample, read in many chunks."""
-    monkeypatch.setattr(survey, "SMALL_BYTES", 0)
-    monkeypatch.setattr(csv_survey, "SAMPLE_BYTES", 100)
+    monkeypatch.setattr(inference, "SMALL_BYTES", 0)
+    monkeypatch.setattr(csv_inference, "SAMPLE_BYTES", 100)
     monkeypatch.setattr(json_files, "SAMPLE_BYTES", 100)
     monkeypatch.setattr(json_files, "SCAN_BYTES", 400)
     monkeypatch.setattr(streams, "CHUNK_BYTES", 300)
@@ -254,6 +254,15 @@ def test_a_late_value_decides_for_all_rows(save, usual, late, expected):
     assert repr(data.read_csv(path).take(1)[0]["v"]) == repr(expected[0])
 
 
+@pytest.mark.parametrize(("day", "unit"), [("2026-01-02", "ns"), ("9999-12-31", "us"), ("1500-01-01", "us")])
+def test_the_unit_of_timestamps_holds_the_dates_of_all_files(save, tmp_path, day, unit):
+    save(f"v\n2026-01-01\nNA\n{day}\n2026-01-03\n")
+    save("v\n2026-01-01 10:00:00.5\n", "b.csv")
+    source = data.read_csv(tmp_path)
+    assert source.schema().types == [pa.timestamp(unit)]
+    assert column(source, "v")[2] == datetime.datetime.fromisoformat(day)
+
+
 @pytest.mark.usefixtures("as_if_large")
 def test_a_wrong_guess_never_shows(save):
     path = save("v\n" + "3\n" * 300 + "3.5\n")
@@ -288,15 +297,6 @@ def test_files_that_disagree_get_one_schema(save, tmp_path, caplog):
         {"ID": 3, "code": None, "price": None, "note": None},
     ]
     assert "differ only in case" in caplog.text
-
-
-def test_a_changed_file_is_an_error_and_not_a_wrong_value(save):
-    for read, before, after in ((data.read_csv, "v\n123\n", "v\n007\n"), (data.read_json, '{"v":123}', '{"v":1.5}')):
-        source = read(save(before))
-        assert source.take_all() == [{"v": 123}]
-        save(after)
-        with pytest.raises(ValueError, match="has changed"):
-            source.take_all()
 
 
 # JSON

@@ -15,7 +15,7 @@ def block(page, language, containing):
 
 
 def pool(name):
-    """Return the settings of a pool with shell commands in docs/growing.md."""
-    blocks = re.findall(r"^```toml\n(.*?)^```", (DOCS / "growing.md").read_text(), re.MULTILINE | re.DOTALL)
+    """Return the settings of a pool with shell commands in docs/autoscaling.md."""
+    blocks = re.findall(r"^```toml\n(.*?)^```", (DOCS / "autoscaling.md").read_text(), re.MULTILINE | re.DOTALL)
     (found,) = [one for one in map(tomllib.loads, blocks) if one["name"] == name and "start" in one]
     return found

@@ -13,7 +13,7 @@ import pytest
 
 from tests.hosts import recipes
 from zmesh import pools
-from zmesh_cli.main import up
+from zmesh_cli.node import up
 
 ROOT = recipes.DOCS.parent
 UP = "zmesh up --name spot-7 --host auto --join 192.0.2.1:27700 --join [2001:db8::1]:27700"

@@ -13,7 +13,7 @@ from tests.hosts.cluster import ZMESH, Cluster
 from tests.hosts.namespaces import why_not
 from tests.processes import gone
 from tests.until import until
-from zmesh.jobs.record import ranked
+from zmesh._jobs.record import ranked
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 

@@ -83,7 +83,7 @@ def test_jobs_of_a_host_that_dies_run_again_elsewhere_and_the_log_says_so(three:
     assert process.returncode == 0, err
     assert len(out.splitlines()) == 6
     assert "host-2" not in out
-    assert "runs again" in err
+    assert "rerunning job" in err
     with open(f"{directory}/log") as log:
         rows = [line.split("\t") for line in log][1:]
     lost = [row for row in rows if row[6] == "-1"]

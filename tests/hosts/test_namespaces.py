@@ -122,7 +122,7 @@ def test_hosts_reach_each_other_and_themselves_and_not_this_machine(hosts: Hosts
 
 def test_a_program_has_a_name_and_directories_of_its_host_and_its_own_pid(hosts: Hosts) -> None:
     script = (
-        "import os, socket\nfrom zmesh.runtime.host import rundir\n"
+        "import os, socket\nfrom zmesh._runtime.host import rundir\n"
         "print(os.getpid(), socket.gethostname(), rundir.base())"
     )
     here = socket.gethostname()

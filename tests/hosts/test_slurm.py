@@ -59,7 +59,7 @@ def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
 
 def test_the_pool_gets_the_cpus_that_it_promises_and_cancels_its_job(site):
     hosts, folder, run = site
-    (folder / "pool.toml").write_text(recipes.block("growing.md", "toml", "sbatch") + "min = 1\n")
+    (folder / "pool.toml").write_text(recipes.block("autoscaling.md", "toml", "sbatch") + "min = 1\n")
     run(ZMESH, "up", "--host", hosts.address(0), "--num-cpus", "0", "--store-memory", "100M")
     run(ZMESH, "pool", "apply", "pool.toml")
     until(lambda: [host["state"] for host in json.loads(run(ZMESH, "pool", "list", "--json"))[0]["members"]] == ["up"])

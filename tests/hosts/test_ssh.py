@@ -44,7 +44,7 @@ def test_one_command_makes_hosts_a_mesh_and_adds_what_is_missing(three: pathlib.
     (three / "list").write_text("# the lab\na\nb  # second row\nc\n")
     second = command("up", "--hosts", str(three / "list"), "--num-cpus", "1", "--store-memory", "100M")
     assert second.returncode == 0, second.stdout + second.stderr
-    assert second.stdout.count("runs already") == 2
+    assert second.stdout.count("is already running") == 2
     address = second.stdout.split()[-1]
     living = [row for row in lifecycle.status(address)["members"] if row["state"] == "alive"]
     assert len(living) == 3
@@ -74,7 +74,43 @@ def test_a_pool_of_machines_that_are_reached_by_ssh(three: pathlib.Path) -> None
     assert command("down").returncode == 0
 
 
-@pytest.mark.parametrize(("text", "said"), [("a,a", "twice"), (",", "no host"), ("-oProxyCommand=x", "is no host")])
+@pytest.mark.parametrize(
+    ("text", "said"), [("a,a", "twice"), (",", "no host"), ("-oProxyCommand=x", "not a valid host")]
+)
 def test_what_names_no_hosts_is_refused(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         hosts.parse(text)
+
+
+STATUS = '{"members": [{"address": "192.0.2.1:27700"}]}'
+
+
+@pytest.mark.parametrize(
+    ("shell", "zmesh_says", "expected"),
+    [
+        ("echo Welcome; RUN", "", "node default is up"),
+        ("printf '{motd'; echo warning >&2; RUN; echo bye", STATUS, "already running: address 192.0.2.1:27700"),
+        ("RUN", "{activated}" + chr(10) + STATUS, "already running: address 192.0.2.1:27700"),
+        ("echo Welcome", "", "its shell did not run the command"),
+        ("echo 'Permission denied' >&2; exit 255", "", "Permission denied"),
+        ("export FAIL=1; RUN; echo bye >&2; exit 1", "", "no key"),
+    ],
+)
+def test_what_the_shell_of_a_host_prints_is_ignored(tmp_path, monkeypatch, shell, zmesh_says, expected):
+    scripts = {
+        "ssh": "for last; do :; done; " + shell.replace("RUN", 'sh -c "$last"'),
+        "zmesh": f"[ -z \"$FAIL\" ] || {{ echo no key >&2; exit 1; }}; case $1 in status) echo '{zmesh_says}';; "
+        "up) echo node default is up: address 192.0.2.1:27700.;; down) echo node default is down;; esac",
+    }
+    for name, text in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    (result,) = hosts.start(["h"], [], lambda result: None)
+    assert expected in result.text
+    assert result.failed == ("node default" not in result.text)
+    if not result.failed:
+        assert hosts.stop(["h"], [], lambda result: None)[0].text == "node default is down"

@@ -2,9 +2,9 @@
 
 import platform
 
-from zmesh import cluster
-from zmesh.jobs.client import Jobs
-from zmesh.jobs.record import FAILED, Attempt, Order, Record
+from zmesh._api import cluster
+from zmesh._jobs.client import Jobs
+from zmesh._jobs.record import FAILED, Attempt, Order, Record
 
 
 def test_logs_of_hosts_that_are_gone_mark_each_gap_and_attempt(monkeypatch):
@@ -12,9 +12,10 @@ def test_logs_of_hosts_that_are_gone_mark_each_gap_and_attempt(monkeypatch):
     record = Record(Order("job", "", "true"), 1, state=FAILED, over="lost", output=b"end\n", written=6, earlier=earlier)
     monkeypatch.setattr(Jobs, "find", lambda self, job_id: record)
     monkeypatch.setattr(cluster, "compatible_node_ids", list)
+    monkeypatch.setattr(cluster, "_members", list)
     assert b"".join(Jobs().output("job")).decode().splitlines() == [
         "one",
-        "[zmesh: its host left, so the job is started again]",
+        "[zmesh: its host left; restarting the job]",
         "[zmesh: 2 bytes of output are lost]",
         "end",
     ]

@@ -58,7 +58,7 @@ def test_a_job_outlives_its_submitter_and_the_hosts_that_ran_and_led_it(nodes: N
     (tmp_path / "end").touch()
     assert told("job", "wait", job, "--node", asked, code=7) == ""
     logs = told("job", "logs", job, "--node", started[1].name)
-    assert logs.endswith("[zmesh: its host died, so the job is started again]\nbegun\n")
+    assert logs.endswith("[zmesh: its host died; restarting the job]\nbegun\n")
     assert until(lambda: [one["busy"] for one in members(asked) if one["state"] == "alive"] == [0, 0]), "they may go"
     told("job", "delete", job, "--node", asked)
     assert json.loads(told("job", "list", "--json", "--node", asked)) == []
@@ -77,7 +77,7 @@ def test_a_job_is_told_that_its_host_leaves_and_goes_on_elsewhere(nodes: Nodes, 
     assert until(lambda: log.read_text().split() == [first, "saved", second])
     assert until(lambda: row_of(job, second).get("state") == "RUNNING")
     assert "started again 1 time(s)" in told("job", "list", "--node", second)
-    moved = "[zmesh: its host left, so the job is started again]\n"
+    moved = "[zmesh: its host left; restarting the job]\n"
     assert told("job", "logs", job, "--node", second) == f"saved\n{moved}"
     for stops in (1, 2):  # now it is the only host
         lifecycle.stop(second)
@@ -106,18 +106,18 @@ def test_run_follows_its_command_and_a_client_stops_and_asks(nodes: Nodes, tmp_p
     client = JobSubmissionClient()
     assert client.list_jobs()[-1].status == JobStatus.STOPPED
     job = client.submit_job(entrypoint="echo $A; sleep 600", submission_id="mine", runtime_env={"env_vars": {"A": "b"}})
-    with pytest.raises(ConfigError, match="not ' '"):
+    with pytest.raises(ConfigError, match="got ' '"):
         client.submit_job(entrypoint=" ")
     with pytest.raises(ConfigError, match="must be a directory"):
         client.submit_job(entrypoint="true", runtime_env={"working_dir": __file__})
-    with pytest.raises(ConfigError, match="not nan"):
+    with pytest.raises(ConfigError, match="got nan"):
         client.submit_job(entrypoint="true", entrypoint_num_cpus=float("nan"))
-    with pytest.raises(ConfigError, match="'N' of a job must be a text"):
+    with pytest.raises(ConfigError, match="'N' of a job must be a string"):
         client.submit_job(entrypoint="true", runtime_env={"env_vars": {"N": 1}})
     with pytest.raises(ValueError, match="already"):
         client.submit_job(entrypoint="true", submission_id="mine")
     assert until(lambda: client.get_job_logs(job) == "b\n")
-    with pytest.raises(RuntimeError, match="has not ended"):
+    with pytest.raises(RuntimeError, match="has not finished"):
         client.delete_job(job)
     assert client.stop_job(job)
     assert until(lambda: client.get_job_status(job).is_terminal())
@@ -138,7 +138,7 @@ def test_run_keeps_stderr_out_of_a_pipeline(nodes: Nodes) -> None:  # noqa: F811
     assert done.stdout.split() == [*map(str, range(1, 200001)), "o1", "o2", "o3"]
     announcement, *errors = done.stderr.splitlines()
     assert errors == ["early", "e1", "e2", "e3"]
-    log = told("job", "logs", announcement.split()[4].rstrip(";"), "--node", node)
+    log = told("job", "logs", announcement.split()[3].rstrip(";"), "--node", node)
     assert len(log) == len(done.stdout) + len("early e1 e2 e3 ")
 
 

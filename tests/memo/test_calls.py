@@ -32,8 +32,13 @@ def run(folder: pathlib.Path, code: str, *words: str, seed: str = "0") -> str:
     (folder / "program.py").write_text(PROGRAM + code)
     done = subprocess.run(
         [sys.executable, "program.py", *words],
-        cwd=folder, env=os.environ | {"PYTHONHASHSEED": seed}, capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        cwd=folder,
+        env=os.environ | {"PYTHONHASHSEED": seed},
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -128,8 +133,10 @@ def test_results_behind_a_url_are_found_listed_and_removed(tmp_path: pathlib.Pat
 
     rows = json.loads(memo("list", url, "--json"))
     assert {row["function"]: row["results"] for row in rows} == {
-        "__main__.moved": 4, "__main__.point": 3, "__main__.total": 2,
-    }  # fmt: skip
+        "__main__.moved": 4,
+        "__main__.point": 3,
+        "__main__.total": 2,
+    }
     assert memo("trim", url, "--max", "1G").startswith("removed 0 ")
     assert memo("clear", url).startswith("removed 9 ")
     assert json.loads(memo("list", url, "--json")) == []

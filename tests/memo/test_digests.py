@@ -9,8 +9,8 @@ import pytest
 
 pytest.importorskip("joblib")
 
-from zmesh.memo.digests import digest
-from zmesh.memo.keys import keys_of
+from zmesh._memo.digests import digest
+from zmesh._memo.keys import keys_of
 
 pytestmark = pytest.mark.slow  # CI installs the extras for slow tests
 

@@ -8,10 +8,10 @@ import numpy
 import pytest
 
 import zmesh
+from zmesh._memo import usage
+from zmesh._memo.calls import MARKER_FILE
+from zmesh._memo.folder import ABANDONED_S, Folder
 from zmesh.exceptions import ConfigError, SerializationError
-from zmesh.memo import kept
-from zmesh.memo.calls import MARK
-from zmesh.memo.folder import ABANDONED_S, Folder
 from zmesh.util.checkpoint import Store
 
 
@@ -44,23 +44,23 @@ def test_what_cannot_be_kept_leaves_the_old_file_and_nothing_else(tmp_path: path
 
 def test_trim_removes_what_was_not_used_for_longest_and_the_remains_of_dead_processes(tmp_path: pathlib.Path) -> None:
     folder = Folder(tmp_path)
-    folder.write_bytes(MARK, [b"mark"])
+    folder.write_bytes(MARKER_FILE, [b"mark"])
     for age, name in enumerate(("new", "old", "older")):
         folder.write(f"f/{name}", b"x" * 1000)
         os.utime(tmp_path / "f" / name, (0, time.time() - age * 100))
     for name, age in (("dead.partial", ABANDONED_S + 100), ("alive.partial", 0)):
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (0, time.time() - age))
-    (row,) = kept.listed(folder)
+    (row,) = usage.summarize(folder)
     assert (row.function, row.results) == ("f", 3)
-    assert kept.trim(folder, 2500)[0] == 1
-    assert sorted(file.name for file in folder.files()) == [MARK, "f/new", "f/old"]
+    assert usage.trim(folder, 2500)[0] == 1
+    assert sorted(file.name for file in folder.files()) == [MARKER_FILE, "f/new", "f/old"]
     assert [name for name in os.listdir(tmp_path) if "partial" in name] == ["alive.partial"]
 
 
 def test_a_folder_of_others_is_not_cleared(tmp_path: pathlib.Path) -> None:
-    with pytest.raises(ConfigError, match="no folder of memo="):
-        kept.folder_at(str(tmp_path))
+    with pytest.raises(ConfigError, match="is not a memo= cache folder"):
+        usage.open_folder(str(tmp_path))
 
 
 def test_a_store_has_the_last_states_and_passes_over_a_damaged_one(

@@ -8,8 +8,8 @@ import pytest
 
 import zmesh
 from tests import s3
+from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError
-from zmesh.runs.storage import Storage
 from zmesh.util.checkpoint import Store
 
 pytestmark = pytest.mark.slow

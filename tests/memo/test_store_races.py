@@ -2,8 +2,8 @@
 
 import pytest
 
-from zmesh.memo.folder import Folder
-from zmesh.runs.storage import Storage
+from zmesh._memo.folder import Folder
+from zmesh._runs.storage import Storage
 from zmesh.util.checkpoint import Store
 
 

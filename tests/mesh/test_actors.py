@@ -252,7 +252,7 @@ def test_an_actor_that_exits_fails_what_is_behind(mesh: None, how: str) -> None:
     calls = [counter.add.remote(), counter.end.remote(how), counter.add.remote()]
     assert zmesh.get(calls[0]) == 1
     for ref in (*calls[1:], counter.add.remote()):
-        with pytest.raises(ActorDiedError, match=r"exit|ended in good order") as caught:
+        with pytest.raises(ActorDiedError, match=r"exit") as caught:
             zmesh.get(ref)
         assert caught.value.may_have_run or ref is not calls[1]
 
@@ -269,7 +269,7 @@ def test_an_actor_that_exits_with_a_code_has_crashed_and_is_restarted(mesh: None
 
 
 def test_exit_actor_is_for_actors_only(mesh: None) -> None:
-    with pytest.raises(LocalProtocolError, match="no actor runs"):
+    with pytest.raises(LocalProtocolError, match="this process is not an actor"):
         zmesh.actor.exit_actor()
 
 
@@ -505,7 +505,7 @@ def test_an_actor_dies_with_the_worker_that_made_it(mesh: None) -> None:
     assert zmesh.get(child.add.remote()) == 6
     pid = zmesh.get(child.pid.remote())
     os.kill(zmesh.get(parent.pid.remote()), signal.SIGKILL)
-    with pytest.raises(ActorDiedError, match="the program that made it has ended"):
+    with pytest.raises(ActorDiedError, match="the program that created it has exited"):
         zmesh.get([child.nap.remote(60)])
     assert until(lambda: not os.path.exists(f"/proc/{pid}"))
     with pytest.raises(ActorNotFoundError):
@@ -641,7 +641,7 @@ def test_threaded_actors_and_concurrency_groups_have_so_many_places(mesh: None) 
     pool = Pool.remote()
     zmesh.get([method.remote() for _ in range(8) for method in (pool.io, pool.compute)])
     assert zmesh.get(pool.seen.options(concurrency_group="io").remote()) == {"": 2, "io": 3}
-    with pytest.raises(ConfigError, match="has: io"):
+    with pytest.raises(ConfigError, match="defines: io"):
         pool.io.options(concurrency_group="disk")
 
 
@@ -649,7 +649,8 @@ def test_max_pending_calls_refuses_more(mesh: None, tmp_path: pathlib.Path) -> N
     counter = Counter.options(max_pending_calls=2).remote()
     calls = [counter.stay.remote(tmp_path / "end") for _ in range(2)]
     with pytest.raises(
-        PendingCallsLimitExceededError, match="2 earlier calls have no result yet, as many as max_pending_calls allows"
+        PendingCallsLimitExceededError,
+        match="2 earlier calls have no result yet, which is the limit of max_pending_calls",
     ):
         counter.add.remote()
     (tmp_path / "end").touch()
@@ -689,13 +690,13 @@ def test_misuse_says_what_to_write(mesh: None) -> None:
     counter = Counter.remote()
     with pytest.raises(TypeError, match=r"add\.remote\("):
         counter.add(1)
-    with pytest.raises(AttributeError, match="it has: add, context"):
+    with pytest.raises(AttributeError, match="its methods are: add, context"):
         counter.count  # noqa: B018  # attributes cannot be read
     with pytest.raises(ValueError, match=r"unknown option 'cpus'.*num_cpus"):
         Counter.options(cpus=1)
     with pytest.raises(ValueError, match=r"unknown option 'retries'.*max_task_retries"):
         counter.add.options(retries=1)
-    with pytest.raises(ValueError, match="get_if_exists=True needs a name"):
+    with pytest.raises(ValueError, match="get_if_exists=True requires a name"):
         Counter.options(get_if_exists=True)
     with pytest.raises(TypeError, match="ActorHandle"):
         zmesh.kill(counter.add.remote())

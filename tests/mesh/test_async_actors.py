@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 import zmesh
+from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.session import session
 from zmesh.exceptions import ActorDiedError, TaskCancelledError, TaskError
-from zmesh.runtime.reactor.reactor import LOOK_S
-from zmesh.runtime.session import session
 
 GET_S = 60.0
 

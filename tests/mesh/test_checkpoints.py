@@ -63,7 +63,7 @@ def test_the_next_program_goes_on_with_a_named_actor_only(tmp_path: pathlib.Path
 
 
 def test_a_class_that_does_not_tell_its_state_is_refused(tmp_path: pathlib.Path) -> None:
-    with zmesh.testing.mesh(), pytest.raises(ConfigError, match="__zmesh_save__ of dict"):
+    with zmesh.testing.mesh(), pytest.raises(ConfigError, match="requires dict to define __zmesh_save__"):
         zmesh.remote(checkpoint=Store(tmp_path))(dict).remote()
     with pytest.raises(ConfigError, match="checkpoint must be a"):
         zmesh.remote(checkpoint=str(tmp_path))(Counter)

@@ -62,8 +62,11 @@ class Programs:
     def start(self, node: lifecycle.RunningNode, code: str) -> "subprocess.Popen[str]":
         process = subprocess.Popen(
             [sys.executable, "-c", f"{COUNTER}\nzmesh.init({node.name!r})\n{code}"],
-            cwd=self.directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            cwd=self.directory,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
         self.running.append(process)
         return process
 
@@ -215,8 +218,10 @@ except zmesh.exceptions.ActorAlreadyExistsError:
     for _ in range(3):
         process = subprocess.Popen(
             [sys.executable, "-c", f"{COUNTER}\nzmesh.init({node.name!r})\n{code}"],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         programs.running.append(process)
         made.append(process)
     for process in made:
@@ -318,8 +323,8 @@ def test_zmesh_down_ends_what_is_detached_and_leaves_no_process(
     shown = subprocess.run([*ZMESH, "status", "--node", node.name], capture_output=True, text=True, check=True).stdout
     assert "2 placement group(s)\n    places  PACK  CREATED" in shown
     actors, groups = lifecycle.stop(node.name).notes
-    assert actors == "1 detached actor(s) end with this node: kept"
-    assert groups.startswith("2 detached placement group(s) end with this node: places, ")
+    assert actors == "1 detached actor(s) will stop with this node: kept"
+    assert groups.startswith("2 detached placement group(s) will stop with this node: places, ")
     until(lambda: not [pid for pid in processes if os.path.exists(f"/proc/{pid}")])
 
 
@@ -329,7 +334,7 @@ def test_a_detached_actor_must_have_a_name_and_a_lifetime_that_is_one(private: N
         def __init__(self, value: Any = None) -> None:
             pass
 
-    with pytest.raises(ConfigError, match="needs a name"):
+    with pytest.raises(ConfigError, match="requires a name"):
         Plain.remote()
     for wrong in ("for ever", 7, True):
         with pytest.raises(ConfigError, match="lifetime must be None, 'non_detached' or 'detached'"):
@@ -573,7 +578,7 @@ except zmesh.exceptions.StoreFullError as error:
     print(error)
 """
     said = programs.run(home, FAR.format(there=far.id, nbytes=40_000_000) + made)
-    assert "the detached actor 'kept' cannot be made: " in said
+    assert "the detached actor 'kept' cannot be created: " in said
 
 
 @pytest.mark.slow

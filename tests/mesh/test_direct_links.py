@@ -14,7 +14,7 @@ from tests.mesh.test_hosts import nodes as nodes  # the fixture
 from tests.processes import listening
 from tests.until import until
 from zmesh import keys
-from zmesh.runtime.session.session import current
+from zmesh._runtime.session.session import current
 
 
 def opened() -> int:

@@ -99,11 +99,12 @@ def test_short_calls_that_were_sent_behind_one_that_kills_the_worker_run_elsewhe
     with zmesh.Executor(max_workers=1) as executor:
         assert len(list(executor.map(double, range(2000)))) == 2000  # many are sent at once from now on
         busy = executor.submit(wait_for, tmp_path / "go")
-        killer = executor.submit(die)
+        killer = executor.submit(lambda: die() if wait_for(tmp_path / "die") == 0 else None)
         others = [executor.submit(double, number) for number in range(100)]
         (tmp_path / "go").touch()
+        assert busy.result() == 0  # before the kill, which would lose a result that has not left the worker yet
+        (tmp_path / "die").touch()
         assert [future.result() for future in others] == list(range(0, 200, 2))
-        assert busy.result() == 0
         assert isinstance(killer.exception(), BrokenProcessPool)
 
 
@@ -115,7 +116,7 @@ def test_map_yields_in_order_and_raises_in_its_place(pool: zmesh.Executor) -> No
     with pytest.raises(ZeroDivisionError):
         next(results)
     for wrong in ({"chunksize": 0}, {"buffersize": 0}):
-        with pytest.raises(ValueError, match="at least 1"):
+        with pytest.raises(ValueError, match="must be a positive integer"):
             pool.map(double, [1], **wrong)
 
 

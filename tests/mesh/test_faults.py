@@ -17,8 +17,8 @@ from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.mesh.test_streams import Counter
 from tests.until import until
 from zmesh import lifecycle
+from zmesh._runtime.session.session import current
 from zmesh.exceptions import ActorNotFoundError
-from zmesh.runtime.session.session import current
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 pytestmark = pytest.mark.slow

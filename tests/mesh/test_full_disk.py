@@ -28,7 +28,7 @@ fill
 SPOIL = """
 import time, zmesh
 zmesh.init("default")
-from zmesh.api import _session as session
+from zmesh._api.connection import _session as session
 with session.reactor.lock:
     session.reactor.sockets.send(session.core.node, b"\\xc1")
 try:

@@ -66,13 +66,55 @@ def test_actors_see_one_gpu_each_and_idle_workers_release_theirs(names):
         zmesh.kill(model)
 
 
+def variables():
+    return {name: text for name, text in os.environ.items() if name.endswith("_VISIBLE_DEVICES")}, zmesh.get_gpu_ids()
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_a_task_that_changes_the_variables_affects_neither_its_booking_nor_later_tasks(names, count):
+    @zmesh.remote(num_cpus=2, num_gpus=count)
+    def script(change):
+        before = variables()
+        os.environ.pop("CUDA_VISIBLE_DEVICES")
+        os.environ.update(change)
+        assert zmesh.get_gpu_ids() == before[1]
+        return before
+
+    changes = [{"CUDA_VISIBLE_DEVICES": "7"}, {}, {"HIP_VISIBLE_DEVICES": "7", "ROCR_VISIBLE_DEVICES": "7"}, {}]
+    first, *later = zmesh.get([script.remote(change) for change in changes])
+    assert [str(gpu) for gpu in first[1]] == names[:count]
+    assert later == [first] * 3
+
+
+def test_a_runtime_environment_does_not_override_the_booking(names, capfd):
+    everything = {"env_vars": dict.fromkeys(["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"], ",".join(names))}
+
+    @zmesh.remote(num_gpus=1, runtime_env=everything)
+    class Model:
+        def look(self):
+            return look()[:2]
+
+    models = [Model.remote() for _ in names]
+    assert sorted(zmesh.get([model.look.remote() for model in models])) == [([name], [name]) for name in names]
+    for model in models:
+        zmesh.kill(model)
+    assert zmesh.get(zmesh.remote(runtime_env=everything)(look).remote())[:2] == (names, [])
+    printed = []
+
+    def is_warned():
+        printed.extend(capfd.readouterr())
+        return all(text in "".join(printed) for text in ("is ignored", "not booked"))
+
+    until(is_warned)
+
+
 def ranks(trainer, loaded=None):
     """Return for each rank (the devices that it sees, the one that `train.torch.get_device` would select)."""
 
     def function(loaded=loaded):
         from zmesh.train.context import current
 
-        train.report({"seen": devices(), "own": devices()[current().place.devices[0]]})
+        train.report({"seen": devices(), "own": devices()[current().rank_info.devices[0]]})
 
     class Collect(train.UserCallback):
         def after_report(self, run_context, metrics, checkpoint):

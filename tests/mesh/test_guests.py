@@ -18,8 +18,8 @@ from tests.processes import listening
 from tests.relay import Relay
 from tests.until import HANGS_S, until
 from zmesh import lifecycle
+from zmesh._runtime.connect import connect
 from zmesh.exceptions import ConfigError, MeshError, NotRunningError
-from zmesh.runtime.connect import connect
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 
@@ -177,7 +177,7 @@ def test_what_is_no_address_is_refused(address: str, nodes: Nodes) -> None:  # n
 
 
 def test_no_key_wrong_key_and_nobody_there(nodes: Nodes, tmp_path: Any) -> None:  # noqa: F811
-    from zmesh.runtime.network.keyring import Keyring
+    from zmesh._runtime.network.keyring import Keyring
 
     with pytest.raises(ConfigError, match="key"):
         zmesh.init("127.0.0.1:27999")
@@ -186,7 +186,7 @@ def test_no_key_wrong_key_and_nobody_there(nodes: Nodes, tmp_path: Any) -> None:
     Keyring.create(str(other))
     with pytest.raises(NotRunningError, match="another key"):
         zmesh.init(node.address, key_file=str(other))
-    with pytest.raises(NotRunningError, match="no program listens"):
+    with pytest.raises(NotRunningError, match="nothing is listening"):
         zmesh.init("127.0.0.1:27999")
     assert not zmesh.is_initialized()
 
@@ -194,8 +194,11 @@ def test_no_key_wrong_key_and_nobody_there(nodes: Nodes, tmp_path: Any) -> None:
 def test_status_of_a_member_elsewhere(lasting: Nodes) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "zmesh_cli.main", "status", "--node", lasting.all[1].address],
-        capture_output=True, text=True, check=True, timeout=30,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=30,
+    )
     assert lasting.all[1].id in done.stdout
     assert "members    3" in done.stdout
 

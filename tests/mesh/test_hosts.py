@@ -25,8 +25,8 @@ from tests.processes import family, listening
 from tests.relay import Relay
 from tests.until import HANGS_S, until
 from zmesh import keys, lifecycle
-from zmesh.core.tasks import spreading
-from zmesh.runtime.network.keyring import Keyring, keyring_path
+from zmesh._core.tasks import spreading
+from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, NodeLabelSchedulingStrategy
 
 ZMESH = [os.path.join(os.path.dirname(sys.executable), "zmesh")]
@@ -612,9 +612,9 @@ def test_what_a_node_that_goes_down_counted_for_others_is_told_as_lost(nodes: No
     zmesh.wait([result], timeout=60)
     done = subprocess.run([*ZMESH, "down", "--node", b.name], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0
-    assert "1 object(s) that lay there alone were copied" in done.stdout
-    assert "zmesh: 2 object(s) are lost" in done.stderr
-    assert "belong to programs of this node" in done.stderr
+    assert "1 object(s) stored only on this node were copied" in done.stdout
+    assert "zmesh: 2 object(s) were lost" in done.stderr
+    assert "belong to programs on this node" in done.stderr
     assert zmesh.get(result)[0].sum() == 200_000
     with pytest.raises(zmesh.exceptions.ObjectLostError):
         zmesh.get(box[1])
@@ -694,7 +694,7 @@ def test_a_program_that_never_answers_is_told_and_a_second_signal_ends_the_wait(
                 down.wait(timeout=2)
             os.kill(b.pid, signal.SIGTERM)
             assert down.wait(timeout=60) == 0
-            assert f"node {a.id} did not say whether it has all it needs".encode() in down.stderr.read()
+            assert f"node {a.id} did not confirm that it has copied what it needs".encode() in down.stderr.read()
         driver.kill()
 
 

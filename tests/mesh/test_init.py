@@ -14,8 +14,8 @@ import pytest
 
 import zmesh
 import zmesh.testing
+from zmesh._runtime.connect.connect import far_address
 from zmesh.exceptions import ConfigError, LocalProtocolError, NotRunningError, TaskError
-from zmesh.runtime.connect.connect import far_address
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_a_second_init_with_other_settings_says_what_differs_and_who_was_first(m
     with pytest.raises(LocalProtocolError) as told:
         zmesh.init(num_cpus=4, labels={"a": "b"})
     text = str(told.value)
-    assert "init() asks for num_cpus=4, labels={'a': 'b'}, but zmesh runs in this process already" in text
+    assert "init() was called with num_cpus=4, labels={'a': 'b'}, but zmesh is already running in this process" in text
     assert f"started at {__file__}:" in text
     assert "with address='local', num_cpus=2" in text
     assert zmesh.init(num_cpus=4, ignore_reinit_error=True)["private"]
@@ -205,7 +205,7 @@ import sys, zmesh
 
 class Finder:
     def find_spec(self, name, *_):
-        if name.startswith("zmesh.runtime"): zmesh.is_initialized()
+        if name.startswith("zmesh._runtime"): zmesh.is_initialized()
 
 zmesh.is_initialized()
 sys.meta_path.insert(0, Finder())
@@ -234,8 +234,14 @@ def test_a_program_with_a_node_of_its_own_can_be_watched(tmp_path: pathlib.Path)
     (tmp_path / "run").mkdir(mode=0o700)
     (tmp_path / "program.py").write_text(WATCHED)
     environment = os.environ | {"XDG_RUNTIME_DIR": str(tmp_path / "run")}
-    done = subprocess.run([sys.executable, tmp_path / "program.py"], env=environment, capture_output=True, text=True,
-                          timeout=60, check=False)  # fmt: skip
+    done = subprocess.run(
+        [sys.executable, tmp_path / "program.py"],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert "['node', 'default']" in done.stdout, done.stderr
     assert "2 programs run here, each with a node of its own: --node takes p-" in done.stdout, done.stderr
 

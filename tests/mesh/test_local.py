@@ -131,10 +131,10 @@ def test_a_call_that_waits_for_another_goes_on_when_that_has_come() -> None:
 
 
 def test_a_wait_for_what_can_never_come_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.local.session.STUCK_S", 0.01)
+    monkeypatch.setattr("zmesh._runtime.local.session.STUCK_S", 0.01)
     monkeypatch.setattr(threading, "active_count", lambda: 1)  # whatever other tests have left behind
     gate = Gate.remote()
-    with pytest.raises(LocalProtocolError, match=r"for ever.*Gate\.wait"):
+    with pytest.raises(LocalProtocolError, match=r"forever.*Gate\.wait"):
         zmesh.get(gate.wait.remote())
     assert zmesh.get(gate.nap.remote(0.1)) == 0.1
 

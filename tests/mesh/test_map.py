@@ -54,7 +54,7 @@ def test_results_before_a_bad_item_come_in_whatever_order_their_chunks_end(monke
     def wait(refs: list[Any]) -> tuple[list[Any], list[Any]]:
         return [refs.pop(next(ends))], refs
 
-    monkeypatch.setattr("zmesh.parallel_map.api.wait", wait)
+    monkeypatch.setattr("zmesh._parallel.parallel_map.api.wait", wait)
     found, _ = taken(zmesh.map_unordered(invert, [BAD - 1, BAD - 2, BAD], chunksize=1, buffersize=3), ZeroDivisionError)
     assert found == [-1.0, -0.5]
 

@@ -52,7 +52,12 @@ def test_a_put_names_its_line_and_its_reader(mesh: None) -> None:
     (row,) = list_objects()
     assert row["made_at"] == f"{__file__}:{line}"
     assert (row["function"], row["state"], row["copies"], row["refs"], row["readers"], row["holders"]) == (
-        *("put", "memory", 1, 1, 0, 0),
+        "put",
+        "memory",
+        1,
+        1,
+        0,
+        0,
     )
     assert row["object_id"] == ref.hex()
     assert 8 * ITEMS < row["size"] < 8 * ITEMS + 1000

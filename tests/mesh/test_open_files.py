@@ -73,14 +73,14 @@ def test_arrays_that_a_node_has_no_descriptors_for_are_refused_and_it_lives(limi
     limited("--spill-max", "0")
     zmesh.init("limited")
     refs = []
-    with pytest.raises(zmesh.exceptions.StoreFullError, match=r"there is room for them, but .* open files"):
+    with pytest.raises(zmesh.exceptions.StoreFullError, match=r"there is space for them, but .* open files"):
         refs += [zmesh.put(numpy.zeros(1 << 17, dtype=numpy.uint8) + index) for index in range(LIMIT)]
     assert zmesh.get(zmesh.remote(len).remote("lives")) == 5
 
 
 def test_serve_fails_on_a_node_that_cannot_start_its_processes(limited, monkeypatch):
     assert "only one worker" in limited(files=100)
-    monkeypatch.setattr(importlib.import_module("zmesh.serve.run"), "_FILES_S", 3.0)
+    monkeypatch.setattr(importlib.import_module("zmesh.serve._deploy"), "_OPEN_FILES_TIMEOUT_S", 3.0)
     zmesh.init("limited")
     with pytest.raises(zmesh.exceptions.ConfigError, match="the limit is 100: raise `ulimit -n`"):
         serve.run(serve.deployment(lambda: 1, name="one").bind(), route_prefix=None)

@@ -218,14 +218,14 @@ def test_a_worker_that_dies_in_its_bundle_is_replaced_there(private: None, tmp_p
         ({"CPU": 1}, {}, "list of 1"),
         ([1], {}, "bundle 0 must be a dict"),
         ([{"CPU": 1}, {}], {}, "bundle 1 must be a dict"),
-        ([{"CPU": 0}], {}, "bundle 0 holds nothing"),
-        ([{"CPU": -1}], {}, "numbers from 0"),
-        ([{"CPU": "1"}], {}, "numbers from 0"),
-        ([{1: 1}], {}, "numbers from 0"),
-        ([{"CPU": float("nan")}], {}, "numbers from 0"),
-        ([{"GPU": 1.5}], {}, "whole number"),
-        ([{"a@b": 1}], {}, "cannot be the name of a resource"),
-        ([{"node:7": 1}], {}, "cannot be the name of a resource"),
+        ([{"CPU": 0}], {}, "bundle 0 is empty"),
+        ([{"CPU": -1}], {}, "non-negative numbers"),
+        ([{"CPU": "1"}], {}, "non-negative numbers"),
+        ([{1: 1}], {}, "non-negative numbers"),
+        ([{"CPU": float("nan")}], {}, "non-negative numbers"),
+        ([{"GPU": 1.5}], {}, "must be an integer"),
+        ([{"a@b": 1}], {}, "is a reserved resource name"),
+        ([{"node:7": 1}], {}, "is a reserved resource name"),
         ([{"CPU": 1}], {"strategy": "NEAR"}, "STRICT_SPREAD"),
         ([{"CPU": 1}], {"name": 7}, "string"),
         ([{"CPU": 1}], {"lifetime": 7}, "lifetime must be None or .detached."),
@@ -240,15 +240,15 @@ def test_a_group_that_makes_no_sense_is_refused(bundles: Any, more: dict[str, An
 def test_options_that_make_no_sense_in_a_group_are_refused() -> None:
     group = PlacementGroup(b"g" * 16, [{"CPU": 1}, {"disk": 2}])
     for index in (2, -2, "0", True):
-        with pytest.raises(ValueError, match="from 0 to 1, or -1"):
+        with pytest.raises(ValueError, match="between 0 and 1, or -1"):
             PlacementGroupSchedulingStrategy(group, index)  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="what placement_group"):
+    with pytest.raises(ValueError, match="must be a PlacementGroup or None"):
         PlacementGroupSchedulingStrategy("group")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="CPU 2 does not fit into bundle 0"):
+    with pytest.raises(ValueError, match="CPU 2 does not fit in bundle 0"):
         who.options(num_cpus=2, **inside(group, 0))
-    with pytest.raises(ValueError, match="GPU 1 does not fit into any of the bundles"):
+    with pytest.raises(ValueError, match="GPU 1 does not fit in any of the bundles"):
         who.options(num_cpus=0, num_gpus=1, **inside(group))
-    with pytest.raises(ValueError, match="does not fit into bundle 1"):
+    with pytest.raises(ValueError, match="does not fit in bundle 1"):
         who.options(**inside(group, 1))
     who.options(num_cpus=0, resources={"disk": 2}, **inside(group))
     with pytest.raises(ValueError, match="must not contain '@'"):

@@ -124,7 +124,7 @@ def test_a_closed_pool_takes_no_calls() -> None:
 def test_terminate_ends_calls_that_run(tmp_path: pathlib.Path) -> None:
     with Pool(1) as pool:
         result = pool.apply_async(wait_for, (tmp_path / "never",))
-        until(lambda: pool._executor._served)
+        until(lambda: pool._executor._active)
     with pytest.raises(BrokenProcessPool):
         result.get(timeout=60)
 

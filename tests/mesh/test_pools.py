@@ -150,14 +150,14 @@ def test_a_pool_of_slurm_jobs(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"name": "Two Words"}, "name of a pool"),
-        ({"maximum": 3}, "no setting 'maximum'"),
-        ({"min": 5}, "from min to max"),
-        ({"resources": {"CPU": "many"}}, "are amounts"),
-        ({"idle_s": float("nan")}, "idle_s of a pool"),
-        ({"start": ""}, "lacks start"),
-        ({"stop": "ssh {host} zmesh down"}, "give `hosts`"),
-        ({"provider": "my_hosts:Spot"}, "a provider or start, not both"),
+        ({"name": "Two Words"}, "a pool name must"),
+        ({"maximum": 3}, "unknown pool setting 'maximum'"),
+        ({"min": 5}, "0 <= min <= max"),
+        ({"resources": {"CPU": "many"}}, "must be non-negative numbers"),
+        ({"idle_s": float("nan")}, "idle_s must be between"),
+        ({"start": ""}, "missing required settings: start"),
+        ({"stop": "ssh {host} zmesh down"}, "set `hosts`"),
+        ({"provider": "my_hosts:Spot"}, "both a provider and start"),
         ({"provider": "Spot", "start": "", "stop": ""}, "module:name"),
     ],
 )

@@ -42,7 +42,7 @@ def test_a_task_that_uses_too_much_is_retried_once_and_fails_with_a_table(small:
         zmesh.get(use.options(name="the glutton").remote(600, 30.0))
     text = str(caught.value)
     assert "the glutton  <- this one" in text
-    assert "its limit is 92%" in text
+    assert "the limit is 92%" in text
     assert f"{caught.value.pid:>10} " in text
     assert caught.value.attempts == 2
     assert caught.value.signal_name == "SIGKILL"

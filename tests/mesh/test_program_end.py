@@ -283,7 +283,7 @@ def test_errors_that_somebody_looked_at_are_not(tmp_path: pathlib.Path, look: st
 
 def test_the_crash_of_an_actor_is_told_once(tmp_path: pathlib.Path) -> None:
     done = run(tmp_path, f"{FAILING}\nactor = Crashing.remote()\nfor i in range(3): actor.crash.remote()")
-    assert done.stderr.count("ended with exit code 3") == 1
+    assert done.stderr.count("exited with code 3") == 1
 
 
 def test_actor_that_could_not_be_made_is_told(tmp_path: pathlib.Path) -> None:

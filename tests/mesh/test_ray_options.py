@@ -180,9 +180,8 @@ def test_none_stands_for_the_default_of_an_option() -> None:
 @pytest.mark.parametrize(
     ("option", "text"),
     [
-        ("placement_group", "PlacementGroupSchedulingStrategy"),
-        ("enable_task_events", "leave it out"),
-        ("object_store_memory", "leave it out"),
+        ("placement_group", "must be a PlacementGroup"),
+        ("object_store_memory", "omit it"),
         ("numcpus", "valid options"),
     ],
 )
@@ -334,7 +333,7 @@ def test_a_wait_for_streams_refuses_what_a_wait_refuses() -> None:
         yield 1
 
     stream = items.remote()
-    with pytest.raises(ConfigError, match="differ"):
+    with pytest.raises(ConfigError, match="unique"):
         zmesh.wait([stream, stream])
     with pytest.raises(ConfigError, match="num_returns"):
         zmesh.wait([stream], num_returns=2)

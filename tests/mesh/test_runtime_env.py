@@ -213,7 +213,7 @@ def test_what_makes_no_sense_is_refused_before_anything_starts(cache: pathlib.Pa
 def test_an_init_that_cannot_pack_leaves_nothing_running(
     tree: pathlib.Path, monkeypatch: pytest.MonkeyPatch, cache: pathlib.Path
 ) -> None:
-    monkeypatch.setattr("zmesh.options.environments.PACKAGE_BYTES_MAX", 1)
+    monkeypatch.setattr("zmesh._options.archives.PACKAGE_BYTES_MAX", 1)
     with pytest.raises(ConfigError, match="zmeshignore"):
         zmesh.init("local", num_cpus=1, runtime_env={"working_dir": tree})
     assert not zmesh.is_initialized()
@@ -223,9 +223,9 @@ def slow_fetch(cache: pathlib.Path, tree: pathlib.Path) -> Any:
     """Hold the lock of a package, so that workers which need it wait; returns its descriptor."""
     import fcntl
 
-    from zmesh.options import environments as runtime_env
+    from zmesh._options import archives
 
-    digest, _ = runtime_env.pack(runtime_env.files_of(str(tree), module=False))
+    digest, _ = archives.pack(archives.files_of(str(tree), module=False))
     cache.mkdir(mode=0o700, exist_ok=True)
     fd = os.open(cache / f"files-{digest}.making", os.O_CREAT | os.O_RDWR, 0o600)
     fcntl.flock(fd, fcntl.LOCK_EX)

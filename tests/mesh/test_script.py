@@ -25,8 +25,13 @@ def told(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     how = {"file": [str(SCRIPT)], "stdin": ["-"], "module": ["-m", "tests.mesh.script"]}[request.param]
     done = subprocess.run(
         [sys.executable, *how, str(tmp_path_factory.mktemp("script"))],
-        cwd=ROOT, input=SCRIPT.read_text(), capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        input=SCRIPT.read_text(),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)  # one line: nothing ran the script again
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from zmesh.core.waiting import stalls
+from zmesh._core.waiting import stalls
 
 LINE = "short waits for CPU 1: 1 of 1 CPUs are held by actors Holder (1)"
 
@@ -60,8 +60,10 @@ def test_each_way_to_wait_tells_what_holds_the_cpus(caplog: pytest.LogCaptureFix
         await asyncio.wait([asyncio.ensure_future(_value(ref)) for ref in others], timeout=0.3)
 
     ways: list[Callable[[], Any]] = [
-        get, lambda: zmesh.wait(refs, timeout=0.1), lambda: asyncio.run(gather()),
-    ]  # fmt: skip
+        get,
+        lambda: zmesh.wait(refs, timeout=0.1),
+        lambda: asyncio.run(gather()),
+    ]
     for way in ways:
         zmesh_stalls()._told.clear()
         caplog.clear()
@@ -81,7 +83,7 @@ async def _value(ref: Any) -> Any:
 
 
 def zmesh_stalls() -> stalls.Stalls:
-    from zmesh.runtime.session.session import current
+    from zmesh._runtime.session.session import current
 
     return current().core.stalls
 

@@ -107,5 +107,5 @@ def test_the_crash_of_such_a_worker_is_charged_to_its_task(mesh):
 def test_variables_with_which_python_does_not_start_are_an_error(mesh):
     with pytest.raises(RuntimeEnvError, match="PYTHONHASHSEED must be"):
         in_task(hashed, {"PYTHONHASHSEED": "many"})
-    with pytest.raises(ConfigError, match="PYTHONPATH may have"):
+    with pytest.raises(ConfigError, match="PYTHONPATH must total at most"):
         in_task(hashed, {"PYTHONPATH": "x" * 40_000})

@@ -19,7 +19,9 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh import api
+from zmesh._api import functions as api
+from zmesh._runtime.connect import shutdown
+from zmesh._runtime.reactor.reactor import WATCH_FUTURES_S
 from zmesh.exceptions import (
     ArgumentError,
     ConfigError,
@@ -33,14 +35,12 @@ from zmesh.exceptions import (
     TaskUnschedulableError,
     WorkerDiedError,
 )
-from zmesh.runtime.connect import ending
-from zmesh.runtime.reactor.reactor import WATCH_FUTURES_S
 
 
 @pytest.fixture(scope="module")
 def mesh() -> Iterator[Any]:
     zmesh.init("local", num_cpus=2, num_gpus=2, resources={"disk": 1}, object_store_memory=200_000_000)
-    yield api._session
+    yield api.require_running()
     zmesh.shutdown()
 
 
@@ -225,7 +225,7 @@ def test_a_task_past_its_time_is_killed(mesh: Any) -> None:
 
 IMPORTED_UNTIL_CANCELLED = """
 import os, signal, time
-from zmesh.runtime.worker.main import CANCEL_SIGNAL
+from zmesh._runtime.worker.main import CANCEL_SIGNAL
 with open({imports!r}, "a+") as file:
     print(os.getpid(), file=file, flush=True)
     file.seek(0)
@@ -610,7 +610,7 @@ def test_when_the_node_dies_every_waiting_thread_is_told(tmp_path: pathlib.Path)
 
 
 def test_the_end_of_a_program_does_not_wait_for_a_node_that_has_died(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ending, "ANSWER_S", 600.0)
+    monkeypatch.setattr(shutdown, "ANSWER_S", 600.0)
     zmesh.shutdown()
     context = zmesh.init("local", num_cpus=1)
     ref = nap.remote(60)
@@ -667,7 +667,7 @@ zmesh.get([zmesh.remote(nap).remote() for _ in range(4)])
 def test_ctrl_c_in_any_wait_cancels_what_was_submitted(tmp_path: pathlib.Path) -> None:
     code = """
 import threading
-from zmesh.runtime.reactor.reactor import Reactor
+from zmesh._runtime.reactor.reactor import Reactor
 def waits():
     frame = sys._current_frames()[threading.main_thread().ident]
     while frame and frame.f_code is not Reactor.wait.__code__:

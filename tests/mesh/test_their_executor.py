@@ -52,12 +52,12 @@ class Executor(zmesh.Executor):
 
     @property
     def _processes(self) -> list[Any]:
-        until(lambda: len(self._served) == self._busy and all(line.started for line in self._served))
-        return self._served + self._idle
+        until(lambda: len(self._active) == self._busy and all(line.started for line in self._active))
+        return self._active + self._idle
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if cancel_futures:  # their pool has always begun with some calls; here a thread may not have run yet
-            until(lambda: self._served or not self._busy)
+            until(lambda: self._active or not self._busy)
         super().shutdown(wait, cancel_futures=cancel_futures)
 
 

@@ -91,7 +91,7 @@ def test_every_kind_of_method_is_called() -> None:
 def test_a_class_has_its_constants_and_static_methods_also_here() -> None:
     cls: Any = Calculator
     assert (cls.unit, cls.kind, cls.twice(4), cls.name()) == (10, "base", 8, "Calculator")
-    with pytest.raises(AttributeError, match=r"add is a method of the actors of Calculator: .*Calculator\.remote\(\)"):
+    with pytest.raises(AttributeError, match=r"add is an instance method of Calculator: .*Calculator\.remote\(\)"):
         cls.add.remote(1)
     with pytest.raises(AttributeError, match="Calculator has no attribute 'nothing'"):
         cls.nothing  # noqa: B018
@@ -146,19 +146,19 @@ def test_a_callable_object_takes_the_arguments_of_its_call() -> None:
 
 @pytest.mark.parametrize("target", [two, Calculator, 5])
 def test_what_is_remote_already_or_cannot_be_is_refused(target: Any) -> None:
-    with pytest.raises(TypeError, match=r"is remote already|needs a function or a class"):
+    with pytest.raises(TypeError, match=r"is already remote|takes a function or a class"):
         zmesh.remote(target)
 
 
 @pytest.mark.parametrize(
     ("wrong", "text"),
     [
-        (lambda ref: Calculator.remote(), "ActorHandle: call one of its methods"),
-        (lambda ref: [Calculator.remote()], "ActorHandle: call one of its methods"),
-        (lambda ref: two, "RemoteFunction: call it"),
-        (lambda ref: [[ref]], "list: all refs must be in one list"),
-        (lambda ref: {"a": ref}, r"dict: get its values\(\)"),
-        (lambda ref: stream.remote(), "ObjectRefGenerator: iterate over it"),
+        (lambda ref: Calculator.remote(), "ActorHandle. Call one of its methods"),
+        (lambda ref: [Calculator.remote()], "ActorHandle. Call one of its methods"),
+        (lambda ref: two, "RemoteFunction. Call it"),
+        (lambda ref: [[ref]], "list. Pass all ObjectRefs in one flat list"),
+        (lambda ref: {"a": ref}, r"dict. Pass its values\(\)"),
+        (lambda ref: stream.remote(), "ObjectRefGenerator. Iterate over it"),
     ],
 )
 def test_get_says_what_was_given_for_a_ref(wrong: Callable[[Any], Any], text: str) -> None:

@@ -10,8 +10,8 @@ import pytest
 
 import zmesh
 from tests.until import until
+from zmesh._runtime.session.actors import Actors
 from zmesh.exceptions import ConfigError, GetTimeoutError
-from zmesh.runtime.session.actors import Actors
 from zmesh.util import ActorPool
 from zmesh.util.queue import Empty, Full, Queue
 
@@ -53,7 +53,7 @@ def test_map_gives_results_in_order_and_map_unordered_gives_them_all() -> None:
 
 def test_map_unordered_gives_what_is_ready_first() -> None:
     actors = pool()
-    zmesh.get([actor.square.remote(1) for actor in actors._idle])
+    zmesh.get([actor.square.remote(1) for actor in actors._idle_actors])
     assert list(actors.map_unordered(lambda actor, x: actor.slow.remote(x), [0.4, 0.01, 0.02])) == [0.01, 0.02, 0.4]
 
 
@@ -181,12 +181,12 @@ def test_a_node_that_does_not_say_which_actors_it_knows_is_named() -> None:
 
         def status(self, timeout: float = 10.0, node: str = "") -> dict[str, Any]:
             if node:
-                raise GetTimeoutError(f"the node did not answer within {timeout:g} s")
+                raise GetTimeoutError(f"the node did not respond within {timeout:g} s")
             members = [{"node": node, "name": node, "state": "alive", "address": f"{node}:27700"} for node in "ab"]
             return {"node": "a", "names": [], "members": members}
 
     mesh: Any = Mesh()
-    with pytest.raises(GetTimeoutError, match=r"node b \(b, b:27700\) did not answer which actors it knows"):
+    with pytest.raises(GetTimeoutError, match=r"node b \(b, b:27700\) did not respond with its actors"):
         Actors(mesh, "default").names()
 
 

@@ -15,9 +15,9 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh.core.records import WAITED
+from zmesh._core.records import WAITED
+from zmesh._runtime.session.wait_loops import RestList
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.session.wait_loops import RestList
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -133,12 +133,12 @@ def test_an_older_list_of_the_loop_is_still_right() -> None:
 
 def test_a_loop_refuses_what_a_wait_refuses() -> None:
     _, rest = looping(ended(5))
-    with pytest.raises(ConfigError, match="num_returns must be from 1 to the number of refs"):
+    with pytest.raises(ConfigError, match="num_returns must be an integer between 1 and the number of refs"):
         zmesh.wait(rest, num_returns=4)
-    with pytest.raises(ConfigError, match="differ"):
+    with pytest.raises(ConfigError, match="unique"):
         zmesh.wait(RestList([*rest, rest[0]], rest.zmesh_wait_loop))  # type: ignore[attr-defined]
     rest.append(rest[0])
-    with pytest.raises(ConfigError, match="differ"):
+    with pytest.raises(ConfigError, match="unique"):
         zmesh.wait(rest)
     rest[-1] = 3
     with pytest.raises(TypeError, match="ObjectRefs"):

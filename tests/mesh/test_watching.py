@@ -44,9 +44,12 @@ def test_runs_failures_and_deaths_are_listed_with_their_own_errors() -> None:
     rows = {row["task_id"]: row for row in only(function="run")}
     states = [(rows[ref.task_id()]["state"], rows[ref.task_id()]["error_type"]) for ref in refs]
     assert states == [
-        ("FINISHED", ""), ("FAILED", "ValueError"), ("FAILED", "ValueError"), ("FAILED", "WorkerDiedError"),
         ("FINISHED", ""),
-    ]  # fmt: skip
+        ("FAILED", "ValueError"),
+        ("FAILED", "ValueError"),
+        ("FAILED", "WorkerDiedError"),
+        ("FINISHED", ""),
+    ]
     assert rows[refs[1].task_id()]["error"].rstrip().endswith("ValueError: -2 is below 0")
     assert "SIGKILL" in rows[refs[3].task_id()]["error"]
     for row in rows.values():
@@ -140,7 +143,7 @@ class Replica:
         """Count as the code of a replica does."""
         from zmesh.serve import context, metrics
 
-        context.here.replica = context.ReplicaContext("shop", "Price", "Price#1")
+        context.current.replica = context.ReplicaContext("shop", "Price", "Price#1")
         metrics.Counter("answered", tag_keys=("kind",)).inc(tags={"kind": "a"})
 
 
@@ -161,6 +164,41 @@ def test_what_tasks_count_is_added_up_and_outlives_their_workers() -> None:
     assert [(labels["kind"], value) for _, labels, value in found["seen_total"]] == [("a", 33.0)]
     assert [value for _, _, value in found["size"]] == [1.0, 2.0, 3.0, 33.0, 3.0]
     assert [value for _, _, value in found["level"]] == [-2.0]
+
+
+def total(name: str) -> float:
+    return sum(value for family in Watch().metrics() if family["name"] == name for _, _, value in family["samples"])
+
+
+@pytest.mark.parametrize("how", ["exit", "signal"])
+def test_what_a_worker_counts_before_it_crashes_is_counted_once(how: str) -> None:
+    @zmesh.remote(max_retries=0, runtime_env={"env_vars": {"NEW_WORKER": "1"}})
+    def crash(amount: int) -> None:
+        Counter(f"before_{how}").inc(amount)
+        os._exit(1) if how == "exit" else os.kill(os.getpid(), 9)
+
+    for amount, expected in ((1, 1), (10, 11), (100, 111)):
+        with pytest.raises(zmesh.exceptions.WorkerDiedError):
+            zmesh.get(crash.remote(amount))
+        zmesh.get(zmesh.remote(max_calls=1, runtime_env={"env_vars": {"OTHER": "1"}})(os.getpid).remote())
+        assert total(f"before_{how}_total") == expected
+
+
+def test_a_metric_that_was_used_in_one_worker_counts_right_in_another() -> None:
+    @zmesh.remote(max_calls=1)
+    def make() -> Counter:
+        passed = Counter("passed")
+        passed.inc()
+        return passed
+
+    @zmesh.remote(runtime_env={"env_vars": {"RECEIVER": "1"}})
+    def use(passed: Counter) -> None:
+        assert not passed._entries
+        Counter("unrelated").inc(5)
+        passed.inc(10)
+
+    zmesh.get(use.remote(make.remote()))
+    assert (total("passed_total"), total("unrelated_total")) == (11, 5)
 
 
 def test_the_charts_for_grafana_ask_for_metrics_that_there_are() -> None:
@@ -218,7 +256,7 @@ def test_a_process_that_holds_the_gil_is_listed_and_shows_its_stack() -> None:
     until(lambda: Watch().tasks(function="hold_the_gil", state="RUNNING")["silent"])
     told = Watch().tasks(function="hold_the_gil", state="RUNNING")
     (row,) = told["rows"]
-    assert f"process {row['pid']} of node {row['node']} did not answer in time" in told["silent"]
+    assert f"process {row['pid']} of node {row['node']} did not respond in time" in told["silent"]
     text = Watch().stack(node=row["node"], pid=row["pid"])["text"]
     zmesh.cancel(ref, force=True)
     assert "in hold_the_gil" in text

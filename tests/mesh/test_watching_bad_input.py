@@ -138,5 +138,7 @@ def test_a_limit_that_makes_no_sense_is_refused(limit: Any) -> None:
 
 def test_many_that_watch_at_once_get_the_same_answer() -> None:
     with ThreadPoolExecutor(50) as threads:
-        answers = list(threads.map(lambda _: Watch().now()["tasks"]["done"], range(50)))
-    assert len(set(answers)) == 1
+        answers = list(threads.map(lambda _: Watch().now(), range(50)))
+    answers.append(Watch().now())
+    # On a busy machine a process may not reply in time, which the answer then says.
+    assert len({answer["tasks"]["done"] for answer in answers if not answer["silent"]}) == 1

@@ -131,7 +131,7 @@ zmesh.get(Writer.remote().start.remote())
     done = run(tmp_path, code)
     assert (tmp_path / "of_pool").exists()
     assert (tmp_path / "of_thread").exists()
-    assert "actor or worker: endless. Stop" in done.stdout + done.stderr
+    assert "actor or worker exited: endless. Stop" in done.stdout + done.stderr
 
 
 def patch():

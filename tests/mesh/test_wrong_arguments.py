@@ -65,9 +65,9 @@ def test_what_is_no_ref_or_no_handle_is_an_error_of_any_type_that_is_caught_ther
 def test_a_timeout_is_a_number(timeout: Any) -> None:
     ref = same.remote(1)
     for call in (zmesh.get, lambda ref, timeout: zmesh.wait([ref], timeout=timeout)):
-        with pytest.raises(ConfigError, match="timeout must be a number"):
+        with pytest.raises(ConfigError, match="timeout must be a non-negative number"):
             call(ref, timeout=timeout)
-    with pytest.raises(ConfigError, match="timeout must be a number"):
+    with pytest.raises(ConfigError, match="timeout must be a non-negative number"):
         list(zmesh.as_completed([ref], timeout=timeout))
     with pytest.raises(ConfigError, match="num_returns"):
         zmesh.wait([ref], num_returns="1")  # type: ignore[arg-type]
@@ -132,7 +132,8 @@ def test_a_count_is_a_whole_number_that_a_message_holds() -> None:
         (Barrier, "parties"),
     ):
         for count in (0, 1.0, True, "1", 10**20):
-            with pytest.raises(ConfigError, match=f"{name} must be a whole number of at least 1"):
+            expected = "at most 2147483647" if count == 10**20 else "a positive integer"
+            with pytest.raises(ConfigError, match=f"{name} must be {expected}"):
                 call(count)
 
 

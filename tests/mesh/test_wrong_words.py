@@ -13,11 +13,11 @@ from tests.mesh.test_detached import ADD, Programs, make, node, programs  # noqa
 from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh import lifecycle
-from zmesh.wire import messages as m
+from zmesh._wire import messages as m
 
 # As a process of the same user that has found the socket of a node.
 ROGUE = """
-from zmesh.api import _session as session
+from zmesh._api.connection import _session as session
 def send(frame):
     with session.reactor.lock:
         session.reactor.sockets.send(session.core.node, frame)
@@ -66,7 +66,7 @@ def test_a_worker_that_breaks_the_protocol_is_killed_and_its_task_fails(node: li
 
     @zmesh.remote(max_retries=0)
     def rogue() -> None:
-        from zmesh.api import auto_init
+        from zmesh._api.functions import auto_init
 
         session = auto_init()
         with session.reactor.lock:

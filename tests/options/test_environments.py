@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 import zmesh
+from zmesh._options import archives
+from zmesh._options import environments as envs
 from zmesh.exceptions import ConfigError
-from zmesh.options import environments as envs
 
 
 def names(path: pathlib.Path, *, module: bool = False) -> list[str]:
-    return [file.name for file in envs.files_of(str(path), module=module)]
+    return [file.name for file in archives.files_of(str(path), module=module)]
 
 
 @pytest.fixture
@@ -37,16 +38,16 @@ def tree(tmp_path: pathlib.Path) -> pathlib.Path:
         ),
         (["x"], "must be a dict"),
         ({"env_vars": ["A=1"]}, "env_vars must be a dict"),
-        ({"env_vars": {"A": 1}}, "must map strings to strings, not 'A' to 1"),
+        ({"env_vars": {"A": 1}}, "must map strings to strings; got 'A': 1"),
         ({"env_vars": {"A=B": "1"}}, "must not be empty or contain '='"),
         ({"working_dir": 1}, "must be the path of a directory"),
-        ({"working_dir": "/nowhere/at/all"}, "is not a directory of this machine"),
+        ({"working_dir": "/nowhere/at/all"}, "is not a local directory"),
         ({"py_modules": "one"}, "must be a list"),
         ({"py_modules": ["/nowhere/at/all"]}, "'/nowhere/at/all' does not exist"),
-        ({"py_modules": [3]}, "must hold directories, files and modules"),
+        ({"py_modules": [3]}, "must contain only directories, files and modules"),
         ({"py_modules": [math]}, "math has no file"),
-        ({"py_modules": [os.path, zipfile, zmesh.exceptions]}, "give zmesh instead"),
-        ({"pip": {"packages": []}}, "must be a list of requirements"),
+        ({"py_modules": [os.path, zipfile, zmesh.exceptions]}, "pass zmesh instead"),
+        ({"pip": {"names": []}}, "must be a list of requirements"),
         ({"pip": [1]}, "must be a list of requirements"),
         ({"pip": "numpy"}, "cannot read the requirements file 'numpy'"),
     ],
@@ -142,19 +143,19 @@ def test_links_are_followed_but_not_in_circles(tree: pathlib.Path) -> None:
 
 
 def test_the_same_files_give_the_same_package(tree: pathlib.Path) -> None:
-    digest, data = envs.pack(envs.files_of(str(tree), module=False))
+    digest, data = archives.pack(archives.files_of(str(tree), module=False))
     os.utime(tree / "a.py", (1, 1))
-    assert envs.pack(envs.files_of(str(tree), module=False)) == (digest, data)
+    assert archives.pack(archives.files_of(str(tree), module=False)) == (digest, data)
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         assert archive.read("data/deep/d.txt") == b"data/deep/d.txt"
         assert archive.getinfo("a.py").external_attr >> 16 == 0o444
     (tree / "a.py").chmod(0o755)
-    other, _ = envs.pack(envs.files_of(str(tree), module=False))
+    other, _ = archives.pack(archives.files_of(str(tree), module=False))
     assert other != digest
 
 
 def test_too_much_names_the_largest(tree: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(envs, "PACKAGE_BYTES_MAX", 100)
+    monkeypatch.setattr(archives, "PACKAGE_BYTES_MAX", 100)
     (tree / "data/model.bin").write_bytes(bytes(90))
     with pytest.raises(
         ConfigError, match=r"has 132 bytes in 6 files.* largest are data/model.bin \(90\), .*zmeshignore"
@@ -163,13 +164,13 @@ def test_too_much_names_the_largest(tree: pathlib.Path, monkeypatch: pytest.Monk
 
 
 def test_what_cannot_be_read_is_said(tree: pathlib.Path) -> None:
-    files = envs.files_of(str(tree), module=False)
+    files = archives.files_of(str(tree), module=False)
     (tree / "a.py").unlink()
     (tree / "a.py").mkdir()
     with pytest.raises(ConfigError, match=r"cannot pack '.*a\.py'"):
-        envs.pack(files)
+        archives.pack(files)
     with pytest.raises(ConfigError, match="cannot read"):
-        envs.files_of(str(tree / "gone"), module=True)
+        archives.files_of(str(tree / "gone"), module=True)
 
 
 def test_requirements_that_are_files_are_known_by_their_contents(tree: pathlib.Path) -> None:

@@ -7,8 +7,9 @@ import subprocess
 import pytest
 
 from tests.saved_as import saved_in_every_way
+from zmesh._options import archives
+from zmesh._options.ignore_files import IGNORE_FILES
 from zmesh.exceptions import ConfigError
-from zmesh.options import environments as envs
 
 FILES = ["a", "b.log", "B.LOG", "#a#", "!a", "a b", "a ", "[a]", "a*", "a-1", "]", "a\\b", ".env"]
 DIRECTORIES = ["", "d/", "d/d/", "d/e/", "e/", "e/a.d/", "[d]/"]
@@ -26,7 +27,7 @@ def make(root, files):
 
 
 def packed(root):
-    return {file.name for file in envs.files_of(str(root), module=False) if not file.name.endswith("ignore")}
+    return {file.name for file in archives.files_of(str(root), module=False) if not file.name.endswith("ignore")}
 
 
 def random_line(draw):
@@ -53,7 +54,7 @@ def test_the_same_files_are_excluded_as_by_git(tmp_path, seed):
 
 
 @saved_in_every_way
-@pytest.mark.parametrize("name", envs.IGNORE_FILES)
+@pytest.mark.parametrize("name", IGNORE_FILES)
 def test_an_ignore_file_counts_however_it_was_saved(tmp_path, name, encode):
     make(tmp_path, dict.fromkeys(["main.py", "private.txt", "Schlüssel", "d/Schlu\u0308ssel", "#a#", "typed"], ""))
     make(tmp_path, {name: encode("private.txt\n# für uns\nSchlüssel\n  typed\t\n\\#a#\n")})
@@ -64,7 +65,7 @@ def test_a_damaged_ignore_file_lets_nothing_travel(tmp_path):
     make(tmp_path, {"main.py": "", ".gitignore": "main.py".encode("utf-16")[:-1]})
     with pytest.raises(ConfigError, match=r"cannot read .*\.gitignore"):
         packed(tmp_path)
-    assert envs.files_beside(str(tmp_path), [str(tmp_path / "main.py")]) == []
+    assert archives.files_beside(str(tmp_path), [str(tmp_path / "main.py")]) == []
 
 
 def test_a_zmeshignore_replaces_the_gitignore_files_below_it(tmp_path):
@@ -82,6 +83,6 @@ def test_a_link_does_not_reveal_what_is_excluded(tmp_path):
 
 def test_an_excluded_module_does_not_travel_from_a_large_directory(tmp_path, monkeypatch):
     make(tmp_path, {"a.py": "", "b.py": "", "local/keys.py": "", ".gitignore": "local/"})
-    monkeypatch.setattr(envs, "BESIDE_FILES_MAX", 1)
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 1)
     loaded = [str(tmp_path / name) for name in ("a.py", "local/keys.py")]
-    assert [file.name for file in envs.files_beside(str(tmp_path), loaded)] == ["a.py"]
+    assert [file.name for file in archives.files_beside(str(tmp_path), loaded)] == ["a.py"]

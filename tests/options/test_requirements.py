@@ -6,9 +6,9 @@ import zipfile
 import pytest
 
 from tests.saved_as import saved_in_every_way
+from zmesh._options import environments as envs
+from zmesh._runtime.worker.environments import install, site_packages
 from zmesh.exceptions import ConfigError
-from zmesh.options import environments as envs
-from zmesh.runtime.worker.environments import install, site_packages
 
 
 def lines_of(path):

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from zmesh._dataclass import fields_of
-from zmesh.wire.codec import plain_type
-from zmesh.wire.gossip import GOSSIP
-from zmesh.wire.messages import MESSAGES
+from zmesh._base.dataclass import fields_of
+from zmesh._wire.codec import plain_type
+from zmesh._wire.gossip import GOSSIP
+from zmesh._wire.messages import MESSAGES
 
 FILE = Path(__file__).with_name("messages.json")
 RETIRED = "retired"  # a code that an earlier release used

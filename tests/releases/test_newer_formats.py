@@ -3,14 +3,16 @@
 import contextlib
 import json
 import sqlite3
+from pathlib import Path
 
 import pytest
 
 import zmesh
 from zmesh import keys, stored, train, tune
+from zmesh._jobs.client import Jobs
+from zmesh._jobs.record import Order, Record
+from zmesh._jobs.record_files import JOBS_FOLDER, RecordFiles
 from zmesh.exceptions import ConfigError
-from zmesh.jobs.record import Order, Record
-from zmesh.jobs.shelf import Shelf
 from zmesh.util.checkpoint import Store
 
 
@@ -72,13 +74,39 @@ def test_checkpoint_and_searcher(tmp_path):
         tune.Checkpoint.from_directory(tmp_path / "checkpoint").to_dict()
     with refused(tmp_path):
         tune.search.BasicVariantGenerator().restore(tmp_path / "searcher")
+    with refused(tmp_path):
+        tune.search.BasicVariantGenerator().save(tmp_path / "searcher")
 
 
 def test_job_records(tmp_path):
-    Shelf(str(tmp_path / "node")).save({"job": Record(Order("job", "", "true"))})
+    RecordFiles(str(tmp_path / "node")).save({"job": Record(Order("job", "", "true"))})
     make_newer(tmp_path)
     with refused(tmp_path):
-        list(Shelf(str(tmp_path / "node")).load())
+        list(RecordFiles(str(tmp_path / "node")).load())
+
+
+@pytest.mark.slow
+def test_job_commands():
+    with zmesh.init("local", num_cpus=1) as context:
+        run_dir = context.address_info["run_dir"]
+        RecordFiles(run_dir).save({"job": Record(Order("job", "", "true"))})
+        folder = Path(run_dir).parent / JOBS_FOLDER / Path(run_dir).name
+        make_newer(folder)
+        for use in (Jobs().all, lambda: Jobs().find("another")):
+            with refused(folder):
+                use()
+
+
+@pytest.mark.parametrize("value", [lambda: 1, {"in a list": [type("Model", (), {"fit": lambda self: 2})()]}])
+def test_bytecode_of_another_python(value, tmp_path, monkeypatch):
+    store = Store(tmp_path)
+    store.save("state", value)
+    pickled = stored.cloud_dumps(value)
+    assert type(store.load("state")) is type(stored.loads(pickled)) is type(value)
+    monkeypatch.setattr(stored, "_PYTHON", "3.99")
+    for load in (lambda: store.load("state"), lambda: stored.loads(pickled)):
+        with pytest.raises(ConfigError, match=r"Python 3\.\d+ compiled, which Python 3\.99 cannot run"):
+            load()
 
 
 def loss(config):
@@ -110,6 +138,10 @@ def test_rl_checkpoint(tmp_path):
     (tmp_path / "state.json").write_text('{"format": 99}')
     with refused(tmp_path):
         zmesh.rl.Algorithm.from_checkpoint(str(tmp_path))
+    from zmesh.rl import _checkpoint
+
+    with refused(tmp_path):
+        _checkpoint.write(str(tmp_path), {}, {})
 
 
 def test_key(tmp_path):

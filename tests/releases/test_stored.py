@@ -10,7 +10,7 @@ import types
 
 import pytest
 
-import zmesh.runtime.values
+import zmesh._runtime.values
 from tests.releases.stored_cases import CASES, HOLD_BYTECODE, KILLED
 from tests.releases.stored_fixtures import FIXTURES, run_case
 from zmesh import stored, tune
@@ -66,7 +66,7 @@ def test_every_loader_of_values_has_a_stable_name():
         "slices",
         "snapshots",
     )
-    package = zmesh.runtime.values
+    package = zmesh._runtime.values
     names = [one.name for one in pkgutil.iter_modules(package.__path__) if one.name not in never_stored]
     listed = {modules[0] for modules in stored.MODULES.values()}
     assert {f"{package.__name__}.{name}" for name in names} - listed == set()
@@ -81,9 +81,9 @@ def test_every_stable_name_leads_back_to_its_class_or_function():
 
 def test_pickles_of_both_formats_open_after_a_module_has_moved(monkeypatch):
     old, new = pickle.dumps(tune.FailureConfig(3), 5), stored.dumps(tune.FailureConfig(3))
-    monkeypatch.setitem(sys.modules, "zmesh.moved", sys.modules["zmesh.runs.settings"])
-    monkeypatch.setitem(sys.modules, "zmesh.runs.settings", None)
-    monkeypatch.setitem(stored.MODULES, "run-settings", ("zmesh.runs.settings", "zmesh.moved"))
+    monkeypatch.setitem(sys.modules, "zmesh.moved", sys.modules["zmesh._runs.settings"])
+    monkeypatch.setitem(sys.modules, "zmesh._runs.settings", None)
+    monkeypatch.setitem(stored.MODULES, "run-settings", ("zmesh._runs.settings", "zmesh.moved"))
     with pytest.raises(ModuleNotFoundError):
         pickle.loads(old)
     assert stored.loads(old) == stored.loads(new) == pickle.loads(new) == tune.FailureConfig(3)

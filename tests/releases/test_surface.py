@@ -6,8 +6,10 @@ A snapshot is never edited. It shows what exists, not how it behaves.
 """
 
 import gzip
+import importlib
 import json
 import multiprocessing
+import subprocess
 import sys
 import tempfile
 import time
@@ -39,10 +41,43 @@ def changes(entries, compare):
     return {entry: change for entry, old in entries.items() if (change := compare(entry, old))}
 
 
+def missing_from_modules():
+    """Return what is gone of the modules of each release, and of the public names that they defined."""
+    missing = []
+    for file in SNAPSHOTS.glob("*-modules.txt"):
+        for module, *defined in map(str.split, file.read_text().splitlines()[1:]):
+            try:
+                found = names.load(module)
+            except names.MissingPackageError:
+                continue
+            except ImportError:
+                missing.append(module)
+            else:
+                missing += [f"{module}:{name}" for name in defined if not hasattr(found, name)]
+    return missing
+
+
+def test_an_old_module_path_is_the_same_module():
+    program = """
+import zmesh
+assert zmesh.api.get is zmesh.get
+from zmesh.executor import Executor
+import zmesh.object_ref, zmesh.runtime.values.task_errors, zmesh._runtime.values.task_errors as current
+from zmesh.core.watching import client_answers
+assert (Executor, zmesh.object_ref.ObjectRef) == (zmesh.Executor, zmesh.ObjectRef)
+assert zmesh.runtime.values.task_errors is current and current.__spec__.name == current.__name__
+assert client_answers.__name__ == "zmesh._core.monitoring.client_reports"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+    with pytest.raises(ModuleNotFoundError, match=r"zmesh\.runtime\.absent"):
+        importlib.import_module("zmesh.runtime.absent")
+
+
 @pytest.mark.usefixtures("libraries")
 def test_names_and_signatures(snapshot):
     # In another process: this imports torch, Lightning and Transformers, which would slow down later tests.
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        assert pool.submit(missing_from_modules).result() == []
         assert pool.submit(changes, snapshot["names"], names.name_change).result() == {}
 
 

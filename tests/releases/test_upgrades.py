@@ -97,7 +97,7 @@ def test_status_up_and_down_work_on_a_node_of_an_earlier_release(host, earlier):
     assert "0.1.0.dev0 (this command" in host.zmesh(CURRENT, "status").stdout
     again = host.zmesh(CURRENT, "up", "--num-cpus", "1")
     assert again.returncode == 0
-    assert "runs already" in again.stdout
+    assert "is already running" in again.stdout
     assert BOTH.match(again.stderr)
     assert is_refused(host.zmesh(CURRENT, "objects"))
     assert is_refused(host.python(CURRENT, "-c", PROGRAM))
@@ -126,18 +126,18 @@ def test_nodes_and_programs_of_an_earlier_release_are_told_both_versions(host, e
 # What the later build adds: (file, text, replacement). It sends its message to all members and with all results.
 LATER = [
     ("_version.py", zmesh.__version__, "99.0.0"),
-    ("wire/messages/tasks.py", "\n@message(29)", '    added: str = "field"\n\n\n@message(29)'),
-    ("wire/messages/tasks.py", "\n@message(29)", "\n@message(999)\nclass Added:\n    pass\n\n\n@message(29)"),
-    ("wire/gossip.py", "\n@message(1, GOSSIP)", '    added: str = "field"\n\n\n@message(1, GOSSIP)'),
+    ("_wire/messages/tasks.py", "\n@message(29)", '    added: str = "field"\n\n\n@message(29)'),
+    ("_wire/messages/tasks.py", "\n@message(29)", "\n@message(999)\nclass Added:\n    pass\n\n\n@message(29)"),
+    ("_wire/gossip.py", "\n@message(1, GOSSIP)", '    added: str = "field"\n\n\n@message(1, GOSSIP)'),
     (
-        "runtime/reactor/reactor.py",
+        "_runtime/reactor/reactor.py",
         "        self.sockets.send(effect.to, encode(effect.message))\n",
         "        self.sockets.send(effect.to, encode(effect.message))\n"
         '        if type(effect.message).__name__ == "Done":\n'
         '            self.sockets.send(effect.to, encode(__import__("zmesh").wire.messages.Added()))\n',
     ),
     (
-        "runtime/node/mesh.py",
+        "_runtime/node/mesh.py",
         "        if row.relay:  # a guest",
         '        self._effects.append(fx.Send(node_peer(row.node), __import__("zmesh").wire.messages.Added()))\n'
         "        if row.relay:  # a guest",
@@ -245,3 +245,22 @@ def test_an_error_of_unpickling_names_both_versions_of_numpy(host, tmp_path):
     in_program = host.python(CURRENT, "-c", NEWER_NUMPY, "default").stdout.splitlines()[1]
     assert f"NumPy has version {numpy.__version__} in this process" in in_program
     assert f"99.1.0 on {newer}" in in_program
+
+
+def test_jobs_can_be_submitted_from_a_machine_with_another_python(host, tmp_path):
+    shutil.copytree(ROOT / "zmesh", tmp_path / "zmesh")
+    shutil.copytree(ROOT / "cli", tmp_path / "zmesh_cli")
+    with (tmp_path / "zmesh/_runtime/host/machine.py").open("a") as file:
+        file.write("import platform\nplatform.python_version = lambda: '3.99.0'\npython_minor = lambda: '3.99'\n")
+    address = host.up(tmp_path, "other")
+    done = host.zmesh(CURRENT, "run", "--node", address, "--", "echo", "hello")
+    assert (done.stdout, done.returncode) == ("hello\n", 0), done.stderr
+    assert "echo hello" in host.zmesh(CURRENT, "job", "list", "--node", address).stdout
+    listing = "import sys, zmesh; print(len(zmesh.job_submission.JobSubmissionClient(sys.argv[1]).list_jobs()))"
+    assert host.python(CURRENT, "-c", listing, address).stdout == "1\n"
+    assert "runs Python 3.99" in host.python(CURRENT, "-c", PROGRAM, address).stderr
+
+
+def test_each_release_has_its_own_build_directory():
+    """Otherwise `pip install .` in an updated clone would also install the modules that have been moved since."""
+    assert f"build_base = build/{zmesh.__version__}\n" in (ROOT / "setup.cfg").read_text()

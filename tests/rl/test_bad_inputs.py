@@ -39,7 +39,7 @@ class Odd(Corridor):
     ("answer", "text"),
     [
         (lambda found: (np.array([np.inf], np.float32), *found[1:]), r"step 2\): observation is inf"),
-        (lambda found: (np.zeros(3), *found[1:]), r"observation has shape \(3,\), the space says \(1,\)"),
+        (lambda found: (np.zeros(3), *found[1:]), r"observation has shape \(3,\), but the space has shape \(1,\)"),
     ],
 )
 def test_a_wrong_observation_names_its_place(answer: Any, text: str) -> None:
@@ -73,11 +73,11 @@ class AnyLength(Corridor):
 @pytest.mark.parametrize(
     ("env", "error", "text"),
     [
-        (Far, rl.EnvError, r"observation\[0\] is 7.0, the space says 0.0 to 4.0"),
+        (Far, rl.EnvError, r"observation\[0\] is 7.0, outside the space's range of 0.0 to 4.0"),
         (OldStep, rl.EnvError, "return observation, reward, terminated, truncated, info"),
         (OldReset, rl.EnvError, "def reset.self, .*, seed=None, options=None"),
         (ManyChoices, ConfigError, "10,000 combinations"),
-        (AnyLength, ConfigError, "whose size is not fixed"),
+        (AnyLength, ConfigError, "must have a fixed size"),
         (lambda: Corridor, ConfigError, "returned the class Corridor"),
     ],
 )

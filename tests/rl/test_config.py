@@ -7,8 +7,8 @@ import pytest
 
 from zmesh import tune
 from zmesh.exceptions import ConfigError
-from zmesh.rl import DefaultModelConfig, DQNConfig, PPOConfig
-from zmesh.rl.options import at_step
+from zmesh.rl import DefaultModelConfig, DQNConfig, PPOConfig, _options, _types
+from zmesh.rl._options import at_step
 
 
 def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
@@ -34,15 +34,15 @@ def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
 @pytest.mark.parametrize(
     ("method", "given", "text"),
     [
-        ("training", {"lamda": 1}, "do you mean 'lambda_'"),
-        ("training", {"lr": -1}, "lr must be a number above 0"),
-        ("training", {"lr": float("nan")}, "lr must be a number above 0"),
-        ("training", {"num_epochs": True}, "num_epochs must be a whole number"),
+        ("training", {"lamda": 1}, "did you mean 'lambda_'"),
+        ("training", {"lr": -1}, "lr must be a positive number"),
+        ("training", {"lr": float("nan")}, "lr must be a positive number"),
+        ("training", {"num_epochs": True}, "num_epochs must be a positive integer"),
         ("training", {"model": {}}, r"use rl_module\(model_config"),
         ("env_runners", {"num_rollout_workers": 2}, "use num_env_runners"),
-        ("env_runners", {"gym_env_vectorize_mode": "async"}, "num_env_runners= uses more cores"),
-        ("callbacks", {"on_episode_step": print}, "use a wrapper of gymnasium"),
-        ("learners", {"num_learners": 2}, "the program itself learns"),
+        ("env_runners", {"gym_env_vectorize_mode": "async"}, "Set num_env_runners to use more cores"),
+        ("callbacks", {"on_episode_step": print}, "use a Gymnasium wrapper"),
+        ("learners", {"num_learners": 2}, "the learner always runs in the driver"),
         ("rl_module", {"model_config": {"conv_filters": [16, 8, 4]}}, "conv_filters must be"),
     ],
 )
@@ -52,7 +52,7 @@ def test_what_is_wrong_is_said_at_once(method: str, given: dict[str, Any], text:
 
 
 def test_options_of_torch_are_not_for_all_algorithms() -> None:
-    with pytest.raises(ConfigError, match="use_lstm is an option of PPO, not of DQN"):
+    with pytest.raises(ConfigError, match="use_lstm is supported by PPO but not by DQN"):
         DQNConfig().set(use_lstm=True)
 
 
@@ -61,7 +61,12 @@ def test_a_config_may_hold_what_a_search_is_to_find() -> None:
         PPOConfig().environment("CartPole-v1").training(lr=tune.grid_search([1e-3, 1e-2]), gamma=tune.uniform(0.9, 1))
     )
     assert dict(config).keys() == {"env", "lr", "gamma"}
-    with pytest.raises(ConfigError, match="lr is to be found by a search"):
+    with pytest.raises(ConfigError, match="lr is a search space"):
         config.build_algo()
-    with pytest.raises(ConfigError, match="param_space is a PPOConfig: try 'PPO', not 'DQN'"):
+    with pytest.raises(ConfigError, match="param_space is a PPOConfig, so the trainable must be 'PPO'; got 'DQN'"):
         tune.Tuner("DQN", param_space=config)
+
+
+def test_type_checkers_know_every_option():
+    options = {*_options.APPO, *_options.SAC, *_options.DQN, *_options.ALIASES, "model_config"}
+    assert _types.TrainOptions.__optional_keys__ == options - {"seed", "num_env_runners"}

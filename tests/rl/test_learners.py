@@ -7,15 +7,15 @@ import pytest
 
 pytest.importorskip("threadpoolctl", reason="in the extra `rl`")
 
+from zmesh.rl._learners.appo import APPO
+from zmesh.rl._learners.distributions import Categorical, Gaussian
+from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.networks import MLP, Parameters
+from zmesh.rl._learners.policy import VALUES, Policy
+from zmesh.rl._learners.ppo import PPO
+from zmesh.rl._learners.replay import ReplayBuffer
+from zmesh.rl._learners.sac import SquashedGaussian
 from zmesh.rl.config import APPOConfig, PPOConfig
-from zmesh.rl.learners.appo import APPO
-from zmesh.rl.learners.distributions import Categorical, Gaussian
-from zmesh.rl.learners.fragment import Fragment
-from zmesh.rl.learners.nets import Parameters, Perceptron
-from zmesh.rl.learners.policy import VALUES, Policy
-from zmesh.rl.learners.ppo import PPO
-from zmesh.rl.learners.replay import Replay
-from zmesh.rl.learners.sac import Drawn
 
 pytestmark = pytest.mark.slow  # so that CI, which has the extra by then, runs it
 
@@ -37,11 +37,11 @@ def slope_of(loss: Any, at: Any, step: float = 1e-2) -> Any:
 def test_the_gradient_of_a_net_is_that_of_its_outputs(activation: str) -> None:
     rng = np.random.default_rng(0)
     sizes = (3, 5, 4, 2)
-    parameters = Parameters(Perceptron.size(sizes))
-    net = Perceptron(sizes, parameters, activation, rng, gain=1.0)
+    parameters = Parameters(MLP.size(sizes))
+    net = MLP(sizes, parameters, activation, rng, gain=1.0)
     x, weights = rng.standard_normal((2, 7, 3)).astype(np.float32)[0], rng.standard_normal((7, 2)).astype(np.float32)
     net.forward(x)
-    by_input = net.slope_of_input(weights)
+    by_input = net.input_grad(weights)
     assert by_input == pytest.approx(slope_of(lambda: float((net.forward(x) * weights).sum()), x), abs=2e-2)
     net.forward(x)
     net.backward(weights)
@@ -55,13 +55,13 @@ def test_the_gradient_of_choices_and_of_numbers_is_that_of_their_probabilities()
     chosen = rng.integers(0, 3, 6)
 
     def loss(drawn: Categorical | Gaussian) -> float:
-        return float(-(drawn.densities * weights).sum() - 0.3 * 6 * drawn.entropy)
+        return float(-(drawn.log_probs * weights).sum() - 0.3 * 6 * drawn.entropy)
 
     expected = slope_of(lambda: loss(Categorical(outputs.copy(), chosen)), outputs)
-    assert Categorical(outputs.copy(), chosen).slope(weights, 0.3) == pytest.approx(expected, abs=1e-2)
+    assert Categorical(outputs.copy(), chosen).grad(weights, 0.3) == pytest.approx(expected, abs=1e-2)
 
     numbers, log_std, gradient = rng.standard_normal((6, 3)), np.zeros(3, np.float32), np.zeros(3, np.float32)
-    found = Gaussian(outputs, numbers, log_std, gradient).slope(weights, 0.3)
+    found = Gaussian(outputs, numbers, log_std, gradient).grad(weights, 0.3)
     assert found == pytest.approx(
         slope_of(lambda: loss(Gaussian(outputs, numbers, log_std, gradient)), outputs), abs=1e-2
     )
@@ -83,10 +83,16 @@ def test_rewards_after_an_end_do_not_count_before_it_and_a_cut_is_bootstrapped()
     rewards = np.array([[1, 1], [0, 0], [2, 2]], np.float32)
     shape = (steps, 2)
     fragment = Fragment(
-        *(np.zeros((steps + 1, 2, 1), np.float32), none.astype(int), np.zeros(shape), rewards, terminated, ended, real),
+        np.zeros((steps + 1, 2, 1), np.float32),
+        none.astype(int),
+        np.zeros(shape),
+        rewards,
+        terminated,
+        ended,
+        real,
         memory=np.zeros((steps + 1, 2, 0)),
     )
-    judged = learner._judged(fragment)
+    judged = learner._postprocess(fragment)
     assert judged.returns.tolist() == [1, 2 + 0.5 * 8, 1 + 0.5 * 8, 2 + 0.5 * 8]
 
 
@@ -94,14 +100,14 @@ def test_the_gradient_of_squashed_actions_is_that_of_a_loss_with_the_same_noise(
     rng = np.random.default_rng(0)
     outputs, weights = rng.standard_normal((2, 5, 4)).astype(np.float32)
 
-    def drawn() -> Drawn:
-        return Drawn(outputs, np.random.default_rng(1))
+    def drawn() -> SquashedGaussian:
+        return SquashedGaussian(outputs, np.random.default_rng(1))
 
     def loss() -> float:
         one = drawn()
-        return float((one.actions * weights[:, :2]).sum() + 0.3 * one.densities.sum())
+        return float((one.actions * weights[:, :2]).sum() + 0.3 * one.log_probs.sum())
 
-    assert drawn().slope(weights[:, :2], 0.3) == pytest.approx(slope_of(loss, outputs, 3e-3), abs=2e-2)
+    assert drawn().grad(weights[:, :2], 0.3) == pytest.approx(slope_of(loss, outputs, 3e-3), abs=2e-2)
 
 
 def fragment_of(first: int, steps: int = 4, real: Any = True) -> Fragment:
@@ -112,7 +118,7 @@ def fragment_of(first: int, steps: int = 4, real: Any = True) -> Fragment:
 
 
 def test_the_past_is_drawn_with_what_came_next_and_without_steps_that_only_reset() -> None:
-    replay, rng = Replay(capacity=32), np.random.default_rng(0)
+    replay, rng = ReplayBuffer(capacity=32), np.random.default_rng(0)
     real = np.ones((4, 2), bool)
     real[2, 1] = False
     replay.add([fragment_of(0, real=real)])
@@ -129,7 +135,7 @@ def test_the_past_is_drawn_with_what_came_next_and_without_steps_that_only_reset
 
 
 def test_rewards_of_several_steps_end_with_the_episode_and_with_what_is_known() -> None:
-    replay = Replay(capacity=32)
+    replay = ReplayBuffer(capacity=32)
     fragment = fragment_of(0, steps=6)
     fragment.terminated, fragment.ended, fragment.real = (
         one.copy() for one in (fragment.ended,) * 2 + (fragment.real,)
@@ -158,13 +164,13 @@ def test_rewards_of_several_steps_end_before_an_action_that_was_not_the_best() -
     rng = np.random.default_rng(0)
     layers = ((np.eye(3, dtype=np.float32), np.zeros(3, np.float32)),)
     worth = np.tile(np.array([0, 1, 0], np.float32), (50, 1))
-    actions, densities = Policy(VALUES, layers, "tanh", epsilon=1.0).sample(worth, rng)
+    actions, log_probs = Policy(VALUES, layers, "tanh", epsilon=1.0).sample(worth, rng)
     assert set(actions) == {0, 1, 2}
-    assert (densities == np.where(actions == 1, 0, -1)).all()
+    assert (log_probs == np.where(actions == 1, 0, -1)).all()
 
-    replay, fragment = Replay(capacity=32), fragment_of(0)
-    fragment.densities = np.zeros((4, 2), np.float32)
-    fragment.densities[2] = -1
+    replay, fragment = ReplayBuffer(capacity=32), fragment_of(0)
+    fragment.log_probs = np.zeros((4, 2), np.float32)
+    fragment.log_probs[2] = -1
     replay.add([fragment])
     now, _, returns, later, counts = replay.sample(200, rng, gamma=0.5, n_step=3)
     rows = np.stack([now[:, 0], returns, later[:, 0], counts], axis=1)[now[:, 0] < 100].tolist()
@@ -183,11 +189,11 @@ def test_steps_of_the_present_policy_are_judged_as_by_ppo_and_unlikely_ones_coun
     ended[2, 0] = True
     zeros, rewards = np.zeros(shape, np.float32), rng.random(shape, np.float32)
     fragment = Fragment(seen, none.astype(int), zeros, rewards, none, ended, ~none, memory=np.zeros((7, 2, 0)))
-    fragment.densities = fragment.densities + ours._judged(fragment).densities.reshape(2, 6).T
-    now, expected = ours._judged(fragment), ppo._judged(fragment)
+    fragment.log_probs = fragment.log_probs + ours._postprocess(fragment).log_probs.reshape(2, 6).T
+    now, expected = ours._postprocess(fragment), ppo._postprocess(fragment)
     assert now.advantages == pytest.approx(expected.advantages, abs=1e-5)
     assert now.returns == pytest.approx(expected.returns, abs=1e-5)
-    fragment.densities += np.float32(np.log(4))  # the policy that acted took them four times as often
-    later = ours._judged(fragment)
+    fragment.log_probs += np.float32(np.log(4))  # the policy that acted took them four times as often
+    later = ours._postprocess(fragment)
     last = np.array([5, 11])  # rows of the last step: nothing comes after them
     assert later.advantages[last] == pytest.approx(now.advantages[last] / 4, abs=1e-5)

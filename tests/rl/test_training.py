@@ -82,7 +82,7 @@ def test_soft_actor_critic_finds_the_target_in_few_steps_and_goes_on_from_a_chec
         path = algo.save_to_path(tmp_path / "target")
     with rl.Algorithm.from_checkpoint(path) as again:
         assert again.train()["learners"]["default_policy"]["alpha_value"] < 1
-    with pytest.raises(ConfigError, match="use PPO"):
+    with pytest.raises(ConfigError, match="Use PPO"):
         rl.train(Corridor, algo="SAC")
 
 
@@ -108,7 +108,7 @@ def test_deep_q_networks_find_the_way_and_go_on_from_a_checkpoint(tmp_path: path
         path = algo.save_to_path(tmp_path / "corridor")
     with rl.Algorithm.from_checkpoint(path) as again:
         assert again.train()["env_runners"]["episode_return_max"] == -3
-    with pytest.raises(ConfigError, match="use SAC or PPO"):
+    with pytest.raises(ConfigError, match="Use SAC or PPO"):
         rl.train(Target, algo="DQN")
 
 
@@ -155,13 +155,13 @@ def test_a_reward_that_is_no_number_is_an_error_that_names_the_place(reward: Any
             observation, number, *others = super().step(0)
             return observation, reward if self.steps == 20 else number, *others
 
-    with pytest.raises(rl.EnvError, match=r"Odd \(env 0, step 19\): reward must be a number, not "):
+    with pytest.raises(rl.EnvError, match=r"Odd \(env 0, step 19\): reward must be a number; got "):
         rl.train(Odd)
 
 
 def test_a_film_of_an_environment_without_pictures_is_an_error_that_says_so(tmp_path: pathlib.Path) -> None:
     pytest.importorskip("PIL", reason="in the extra `rl-show`")
-    with pytest.raises(ConfigError, match="it must be an array of bytes"):
+    with pytest.raises(ConfigError, match="to return a uint8 array"):
         config_of_corridor().build_algo().record(tmp_path / "film.gif")
     with pytest.raises(ConfigError, match=r"must end in \.gif"):
         config_of_corridor().build_algo().record("film.mp4")
@@ -230,7 +230,7 @@ def test_a_checkpoint_leaves_other_files_alone_and_says_what_is_damaged(tmp_path
     assert (tmp_path / "notes").exists()
     assert rl.Algorithm.from_checkpoint(path).iteration == 0
     (tmp_path / "weights.npz").write_bytes(b"PK")
-    with pytest.raises(ConfigError, match=r"damaged: weights\.npz"):
+    with pytest.raises(ConfigError, match=r"corrupt: weights\.npz"):
         rl.Algorithm.from_checkpoint(path)
 
 
@@ -239,7 +239,7 @@ def test_a_checkpoint_of_a_stranger_names_no_code_that_runs(tmp_path: pathlib.Pa
     for name in ("os:system", "antigravity:fly", "subprocess:Popen"):
         facts = json.loads((path / "state.json").read_text()) | {"env": {"class": name}}
         (path / "state.json").write_text(json.dumps(facts))
-        with pytest.raises(ConfigError, match="does not hold the environment Corridor"):
+        with pytest.raises(ConfigError, match="cannot recreate the environment Corridor"):
             rl.Algorithm.from_checkpoint(path)
     assert rl.Algorithm.from_checkpoint(path, env=Corridor).iteration == 0
 
@@ -277,7 +277,7 @@ def test_an_evaluation_may_take_steps_and_ends_if_episodes_do_not(caplog: pytest
     played = algo.evaluate()["env_runners"]
     assert played["num_episodes"] == 10
     assert played["episode_return_mean"] >= 10_000
-    assert "10 episodes of Endless had not ended after 10000 steps" in caplog.text
+    assert "10 episodes of Endless did not finish within 10000 steps" in caplog.text
 
 
 def test_nets_of_torch_see_pictures_remember_and_are_saved(tmp_path: pathlib.Path) -> None:
@@ -379,7 +379,7 @@ def test_policies_that_do_not_fit_the_agents_are_errors() -> None:
     config = rl.PPOConfig().environment(Chase)
     with pytest.raises(ConfigError, match="'hunter' and 'first' have different spaces"):
         config.build_algo()
-    with pytest.raises(ConfigError, match="gives 'hunter' the policy 'a'; there are"):
+    with pytest.raises(ConfigError, match="maps 'hunter' to the unknown policy 'a'; the policies are"):
         config.multi_agent(policies=["b"], policy_mapping_fn=lambda agent, episode: "a").build_algo()
     with pytest.raises(ConfigError, match="this one has no possible_agents"):
         config.environment(Corridor).build_algo()
@@ -434,9 +434,9 @@ def test_a_runner_that_dies_is_made_anew_and_counted(tmp_path: pathlib.Path) -> 
 
 
 def test_options_that_are_not_there_are_named() -> None:
-    with pytest.raises(ConfigError, match="'entropy_coef': do you mean 'entropy_coeff'"):
+    with pytest.raises(ConfigError, match="'entropy_coef'; did you mean 'entropy_coeff'"):
         rl.train(Corridor, entropy_coef=0.1)
-    with pytest.raises(ConfigError, match="gamma must be a number from 0 to 1, not 2"):
+    with pytest.raises(ConfigError, match="gamma must be a number between 0 and 1; got 2"):
         rl.train(Corridor, gamma=2)
-    with pytest.raises(ConfigError, match="there is no environment 'CartPole-v9'"):
+    with pytest.raises(ConfigError, match="unknown environment 'CartPole-v9'"):
         rl.train("CartPole-v9")

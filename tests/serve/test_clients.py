@@ -14,8 +14,8 @@ import numpy
 import pytest
 
 from tests.serve.test_limits import App, ask, serving
-from zmesh.serve.running import accepting
-from zmesh.serve.running.servable import body_of
+from zmesh.serve._server import accept_loop
+from zmesh.serve._server.response_encoding import encode_body
 
 pytestmark = pytest.mark.slow
 Starlette = pytest.importorskip("starlette.applications").Starlette
@@ -100,17 +100,17 @@ def test_out_of_descriptors_accepting_pauses_and_resumes(tmp_path, monkeypatch, 
         async with serving(tmp_path, App()) as connect:
             assert (await ask(await connect(), "GET / HTTP/1.1"))[0] == 200
 
-    monkeypatch.setattr(accepting, "_warned_s", -math.inf)
+    monkeypatch.setattr(accept_loop, "_warned_s", -math.inf)
     monkeypatch.setattr(socket.socket, "accept", exhausted)
     asyncio.run(run())
-    assert attempts[2] - attempts[0] > 1.9 * accepting.PAUSE_S
+    assert attempts[2] - attempts[0] > 1.9 * accept_loop.PAUSE_S
     assert caplog.text.count("Too many open files") == 1
 
 
 def test_numbers_that_json_lacks_are_null():
     value = {"score": math.nan, "all": numpy.array([1.5, -math.inf]), "text": "NaN", numpy.int64(1): math.inf}
-    assert json.loads(body_of(value)[0]) == {"score": None, "all": [1.5, None], "text": "NaN", "1": None}
-    assert body_of([math.nan])[0] == b"[null]"
+    assert json.loads(encode_body(value)[0]) == {"score": None, "all": [1.5, None], "text": "NaN", "1": None}
+    assert encode_body([math.nan])[0] == b"[null]"
 
 
 @pytest.mark.parametrize(

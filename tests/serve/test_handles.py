@@ -51,7 +51,7 @@ class Front:
     async def __call__(self, steps: Any, method: str, *args: Any) -> Any:
         await self.back.remote()
         handle = self.back.options(method_name=method)
-        await handle._targets()  # as after its first request
+        await handle._pool()  # as after its first request
         return await steps(handle, *args)
 
 
@@ -162,12 +162,12 @@ def test_a_response_outlives_a_cancelled_request_whose_argument_it_is() -> None:
     handle = serve.run(serve.deployment(Gate).bind(), route_prefix=None)
     first = handle.wait.remote(1)
     second = handle.wait.remote(first)
-    with pytest.raises(TimeoutError, match="no answer came within"):
+    with pytest.raises(TimeoutError, match="no response within"):
         second.result(0.05)
     second.cancel()
     handle.open.remote().result()
     assert zmesh.get(first._to_object_ref_sync()) == 1
-    with pytest.raises(TypeError, match=r"write handle\.open\.remote"):
+    with pytest.raises(TypeError, match=r"use handle\.open\.remote"):
         handle.open()
 
 
@@ -233,7 +233,7 @@ def test_a_plain_constructor_may_wait_for_answers_and_still_has_the_event_loop()
             return await self.model.remote(number)
 
         async def __call__(self) -> Any:
-            with pytest.raises(RuntimeError, match="would stop the event loop"):
+            with pytest.raises(RuntimeError, match="would block the event loop"):
                 self.later.result()
             return [self.seen, await self.later, await self.task, await self.ask(30), await self.ask(40)]
 

@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from zmesh.exceptions import ConfigError
-from zmesh.serve import router
+from zmesh.serve._routing import replica_pool
+from zmesh.serve._routing.hedging import BURST_MAX, HedgingPolicy
 from zmesh.serve.exceptions import RetiredError
 from zmesh.serve.handle import DeploymentHandle
-from zmesh.serve.hosts.hedging import SAVED_MAX, Hedging
 
 
-def having_seen(*times: float) -> Hedging:
-    made = Hedging()
+def having_seen(*times: float) -> HedgingPolicy:
+    made = HedgingPolicy()
     for seconds in times:
         made.begin()
-        made.answered(seconds)
+        made.record_latency(seconds)
     return made
 
 
@@ -28,16 +28,16 @@ def test_a_request_is_late_after_the_95th_percentile_of_the_last_thousand() -> N
 
 
 def test_one_request_in_twenty_is_sent_twice_however_many_are_late() -> None:
-    hedging, tries = Hedging(), 0
+    hedging, tries = HedgingPolicy(), 0
     for _ in range(1000):
         hedging.begin()
-        tries += hedging.take_try()
+        tries += hedging.try_hedge()
     assert tries == 50
 
 
 def test_good_times_do_not_save_up_for_a_flood_of_second_tries() -> None:
     hedging = having_seen(*[1] * 1000)
-    assert sum(hedging.take_try() for _ in range(1000)) == SAVED_MAX
+    assert sum(hedging.try_hedge() for _ in range(1000)) == BURST_MAX
 
 
 class Replicas:
@@ -45,18 +45,18 @@ class Replicas:
 
     def __init__(self, names: str, *, idempotent: bool = True) -> None:
         self.asked: dict[str, asyncio.Future[Any]] = {}
-        self.targets = router.Targets("app/model")
-        self.targets._turn = -1  # the first replica gets the first request
+        self.pool = replica_pool.ReplicaPool("app/model")
+        self.pool._turn = -1  # the first replica gets the first request
         found = {name: ("here", name) for name in names}
-        self.targets.update({"replicas": found, "idempotent": idempotent, "ongoing_max": 5}, "")
-        self.targets.hedging["method"] = having_seen(*[0.0] * 20)
+        self.pool.update({"replicas": found, "idempotent": idempotent, "ongoing_max": 5}, "")
+        self.pool.hedging["method"] = having_seen(*[0.0] * 20)
 
-    def ask(self, target: router.Target) -> Any:
-        self.asked[target.actor] = asyncio.get_running_loop().create_future()
-        return self.asked[target.actor]
+    def ask(self, replica: replica_pool.RunningReplica) -> Any:
+        self.asked[replica.actor] = asyncio.get_running_loop().create_future()
+        return self.asked[replica.actor]
 
     async def request(self) -> "asyncio.Task[Any]":
-        task = asyncio.create_task(self.targets.hedged(self.ask, "", "method"))
+        task = asyncio.create_task(self.pool.hedged(self.ask, "", "method"))
         await rounds()
         return task
 
@@ -75,13 +75,13 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
 
     async def whole(steps: Any, names: str) -> None:
         replicas = Replicas(names)
-        targets = list(replicas.targets.found.values())
+        pool = list(replicas.pool.replicas.values())
         await steps(replicas, await replicas.request())
         await rounds()
         assert all(one.done() for one in replicas.asked.values())
-        assert not any(one.ongoing for one in targets)
+        assert not any(one.ongoing for one in pool)
 
-    monkeypatch.setattr(router, "this_host", lambda: "here")
+    monkeypatch.setattr(replica_pool, "this_host", lambda: "here")
     return lambda steps, names: asyncio.run(whole(steps, names))
 
 
@@ -97,7 +97,7 @@ def test_the_first_answer_counts_and_the_other_call_is_cancelled(faster: str, pl
 
 def test_a_lone_replica_is_not_asked_twice(play: Play) -> None:
     async def steps(replicas: Replicas, request: Any) -> None:
-        assert replicas.targets.found["a"].ongoing == 1
+        assert replicas.pool.replicas["a"].ongoing == 1
         replicas.asked["a"].set_result(1)
         assert await request == 1
 
@@ -107,7 +107,7 @@ def test_a_lone_replica_is_not_asked_twice(play: Play) -> None:
 def test_the_next_late_request_has_no_second_try_and_cancelling_ends_all(play: Play) -> None:
     async def steps(replicas: Replicas, request: Any) -> None:
         other = await replicas.request()
-        assert [one.ongoing for one in replicas.targets.found.values()] == [1, 1, 1, 0]
+        assert [one.ongoing for one in replicas.pool.replicas.values()] == [1, 1, 1, 0]
         request.cancel()
         other.cancel()
 

@@ -23,8 +23,8 @@ from tests.processes import family
 from tests.until import HANGS_S, until
 from zmesh import serve
 from zmesh.exceptions import TaskUnschedulableError
-from zmesh.serve.hosts import peers
-from zmesh.serve.running.group import ROOM_S
+from zmesh.serve._controller import peers
+from zmesh.serve._controller.replica_set import CAPACITY_RETRY_S
 
 pytestmark = pytest.mark.slow  # uvicorn, starlette and FastAPI are in the extra `libraries`
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
@@ -84,8 +84,8 @@ class Client:
     """Asks one host all the time, in one connection."""
 
     def __init__(self, node_id: str) -> None:
-        door = zmesh.get_actor(f"door-{node_id}", "serve")
-        host, port = zmesh.get(door.listen.remote())
+        listener = zmesh.get_actor(f"door-{node_id}", "serve")
+        host, port = zmesh.get(listener.listen.remote())
         self._connection = http.client.HTTPConnection(host, port, timeout=60)
         self.answers: list[Any] = []
         self._over = threading.Event()
@@ -157,19 +157,20 @@ def test_a_host_that_stood_still_during_an_update_gets_the_new_version(three: No
     finally:
         for pid in frozen:
             os.kill(pid, signal.SIGCONT)
-    until(lambda: host in replicas_of("default"), HANGS_S + ROOM_S)  # on a busy machine it may seem to have no room
+    # on a busy machine it may seem to have no room
+    until(lambda: host in replicas_of("default"), HANGS_S + CAPACITY_RETRY_S)
     with contextlib.closing(Client(host)) as client:
         client.answers_again(2)
     assert {status for status, _ in client.answers} == {200}
 
 
-def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_more_rarely(
+def test_a_host_on_which_no_controller_could_be_made_is_asked_again_soon_and_then_more_rarely(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The task that makes the keeper fails when a host that stands still is taken for dead."""
+    """The task that makes the controller fails when a host that stands still is taken for dead."""
     pauses: list[float] = []
-    served: Any = SimpleNamespace(name="app", home="here")
-    others = peers.Peers(served, None, SimpleNamespace(me="here"), list)
+    spec: Any = SimpleNamespace(name="app", origin="here")
+    others = peers.Peers(spec, None, SimpleNamespace(me="here"), list)
 
     async def find(host: str) -> None:
         raise TaskUnschedulableError(host)
@@ -181,8 +182,8 @@ def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_mo
 
     async def steps() -> None:
         others._members = ["there"]
-        others._listen(["there"])
-        await others._listening["there"]
+        others._watch_hosts(["there"])
+        await others._watchers["there"]
 
     monkeypatch.setattr(others, "_find", find)
     monkeypatch.setattr(asyncio, "sleep", sleep)
@@ -193,10 +194,10 @@ def test_a_host_on_which_no_keeper_could_be_made_is_asked_again_soon_and_then_mo
 def is_served(node_id: str) -> bool:
     """Return whether a host has the application."""
     try:
-        door = zmesh.get_actor(f"door-{node_id}", "serve")
+        listener = zmesh.get_actor(f"door-{node_id}", "serve")
     except zmesh.exceptions.ActorNotFoundError:
         return False
-    return zmesh.get(door.check.remote("default", None)) is not None
+    return zmesh.get(listener.lookup.remote("default", None)) is not None
 
 
 def test_a_host_that_leaves_ends_its_requests_when_others_have_its_replicas(three: Nodes) -> None:
@@ -225,9 +226,43 @@ def test_a_host_that_leaves_ends_its_requests_when_others_have_its_replicas(thre
 
 def replicas_of(name: str) -> set[str]:
     """Return the hosts that have replicas of an application."""
-    door = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
-    entry = zmesh.get(door.check.remote(name, None)) or {"deployments": {}}
+    listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
+    entry = zmesh.get(listener.lookup.remote(name, None)) or {"deployments": {}}
     return {host for one in entry["deployments"].values() for host, _ in one["replicas"].values()}
+
+
+def test_hosts_without_a_replica_answer_cors_preflights_and_check_the_token(three: Nodes) -> None:
+    from starlette.middleware.cors import CORSMiddleware
+    from starlette.responses import Response
+
+    zmesh.init("n0")
+    serve.start(http_options={"port": 0, "token": "t"})
+    secret = Response("secret")
+
+    async def plain(scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] == "http":
+            await secret(scope, receive, send)
+
+    serve.run(CORSMiddleware(plain, allow_origins=["https://ours.example"]), route_prefix="/cors")
+    serve.run(plain, name="plain", route_prefix="/plain")
+    ours = {"Origin": "https://ours.example", "Access-Control-Request-Method": "GET"}
+    token = {"Authorization": "Bearer t"}
+
+    def status(node_id: str, method: str, path: str, headers: dict[str, str]) -> int:
+        address = zmesh.get(zmesh.get_actor(f"door-{node_id}", "serve").listen.remote())
+        with contextlib.closing(http.client.HTTPConnection(*address, timeout=60)) as client:
+            client.request(method, path, headers=headers)
+            return client.getresponse().status
+
+    for node in three.all:
+        until(lambda node=node: is_served(node.id))
+        until(
+            lambda node=node: status(node.id, "GET", "/cors", token) == status(node.id, "GET", "/plain", token) == 200
+        )
+        assert status(node.id, "OPTIONS", "/cors", ours) == 200
+        assert status(node.id, "OPTIONS", "/cors", ours | {"Origin": "https://other.example"}) == 400
+        assert status(node.id, "OPTIONS", "/plain", ours) == 401
+        assert status(node.id, "OPTIONS", "/cors", {}) == status(node.id, "GET", "/cors", ours) == 401
 
 
 @pytest.fixture(scope="module")
@@ -256,7 +291,7 @@ def test_a_full_host_gives_requests_to_others(two: str) -> None:
         client.close()
 
 
-def test_the_first_bundle_of_each_replica_is_on_the_host_of_its_keeper(two: str) -> None:
+def test_the_first_bundle_of_each_replica_is_on_the_host_of_its_controller(two: str) -> None:
     """The larger bundle is placed first, and would take that host."""
     bundles = [{"CPU": 0.1}, {"CPU": 0.2}]
     options = {"placement_group_bundles": bundles, "placement_group_strategy": "STRICT_SPREAD", "num_replicas": 2}
@@ -267,7 +302,7 @@ def test_the_first_bundle_of_each_replica_is_on_the_host_of_its_keeper(two: str)
 
     serve.run(hosts, name="spread", route_prefix=None, **options)
     until(lambda: len(replicas_of("spread")) == 2)
-    entry = zmesh.get(zmesh.get_actor(f"door-{two}", "serve").check.remote("spread", None))
+    entry = zmesh.get(zmesh.get_actor(f"door-{two}", "serve").lookup.remote("spread", None))
     for host, actor in entry["deployments"]["hosts"]["replicas"].values():
         own, first, second = zmesh.get(actor.call.remote("__call__", "", "", False))
         assert host == own == first != second

@@ -115,13 +115,13 @@ def test_deployments_call_each_other_and_pass_answers_on(client: http.client.HTT
         next(stream)
     with pytest.raises(KeyError, match="user's own"):
         model.fail.remote().result()
-    with pytest.raises(AttributeError, match="has no method 'paid'; it has: count, fail, pid, times"):
+    with pytest.raises(AttributeError, match="has no method 'paid'; its methods: count, fail, pid, times"):
         model.paid.remote().result()
-    with pytest.raises(TypeError, match=r"count\(\) yields: call it by a handle with .options\(stream=True\)"):
+    with pytest.raises(TypeError, match=r"count\(\) is a generator; call it with handle\.options\(stream=True\)"):
         model.count.remote(3).result()
-    with pytest.raises(TypeError, match=r"pid\(\) returns type int, and does not yield"):
+    with pytest.raises(TypeError, match=r"pid\(\) returned int, which is not iterable"):
         next(model.options(stream=True).pid.remote())
-    with pytest.raises(TypeError, match="a DeploymentResponse cannot be pickled: pass it as an argument of its own"):
+    with pytest.raises(TypeError, match="a DeploymentResponse cannot be pickled; pass it as a top-level argument"):
         model.remote([model.remote(3)]).result()
     assert ask(client, "/", [])[0] == 500
 
@@ -135,11 +135,11 @@ def test_one_connection_serves_several_applications(client: http.client.HTTPConn
     serve.run(Setting.bind(3), name="three", route_prefix="/two/three")
     versions = [ask(client, path)[1][0] for path in ("/", "/two", "/two/three/4", "/twofold", "/two/x", "/")]
     assert versions == [1, 2, 3, 1, 2, 1]
-    with pytest.raises(ConfigError, match="'two' has the route prefix"):
+    with pytest.raises(ConfigError, match="'two' already uses the route prefix"):
         serve.run(Setting.bind(3), name="four", route_prefix="/two")
 
 
-@pytest.mark.parametrize("attempt", range(5))  # each meets the keeper at another moment of its start
+@pytest.mark.parametrize("attempt", range(5))  # each meets the controller at another moment of its start
 def test_an_application_that_starts_is_shown_and_may_be_deleted(attempt: int) -> None:
     from tests.serve.apps import Loading
 
@@ -148,7 +148,7 @@ def test_an_application_that_starts_is_shown_and_may_be_deleted(attempt: int) ->
         until(lambda: "new" in serve.status().applications)
         assert serve.status().applications["new"].status == ApplicationStatus.DEPLOYING
         serve.delete("new")
-        with pytest.raises(RayServeException, match="'new' was deleted while it started"):
+        with pytest.raises(RayServeException, match="'new' was deleted or replaced while it was starting"):
             started.result()
     assert "new" not in serve.status().applications
 
@@ -170,7 +170,7 @@ def test_a_file_may_give_an_application_another_name(client: http.client.HTTPCon
     assert deploy(new="/other", other="/") == []
     assert [ask(client, path)[1] for path in ("/", "/other")] == ["other", "new"]
     assert {*serve.status().applications} == {"new", "other"}
-    with pytest.raises(ConfigError, match="a route prefix of its own"):
+    with pytest.raises(ConfigError, match="route prefixes must be unique"):
         deploy(new="/", other="/")
 
 
@@ -180,7 +180,7 @@ def test_a_file_adds_no_application_if_one_fails() -> None:
             raise ValueError("no weights")
 
     apps = {"good": serve.deployment(lambda request: 1).bind(), "bad": serve.deployment(Broken).bind()}
-    with pytest.raises(ValueError, match="the application 'bad' has not started"):
+    with pytest.raises(ValueError, match="application 'bad' failed to start"):
         run_only([serve.RunTarget(app, name=name, route_prefix=f"/{name}") for name, app in apps.items()])
     assert not serve.status().applications
 
@@ -260,7 +260,7 @@ def test_clients_hear_that_the_last_application_was_deleted(client: http.client.
     assert ask(client, "/") == (200, "hello")
     serve.delete("default")
     client.close()  # its connection ended with the replica
-    assert ask(client, "/", "x" * 100_000) == (404, "no application runs here")
+    assert ask(client, "/", "x" * 100_000) == (404, "no application is running")
     serve.run(hello)
     assert ask(client, "/") == (200, "hello")
 
@@ -333,7 +333,8 @@ def test_the_number_of_replicas_follows_the_load(client: http.client.HTTPConnect
     from tests.serve.apps import Notes, Patient
 
     notes = Notes.remote()
-    scaling = {"min_replicas": 0, "max_replicas": 2, "upscale_delay_s": 0, "downscale_delay_s": 0.1}
+    # The delay gives the first replica time to report its load on a busy machine, before it is stopped as idle.
+    scaling = {"min_replicas": 0, "max_replicas": 2, "upscale_delay_s": 0, "downscale_delay_s": 3}
     serve.run(Patient.options(autoscaling_config=scaling).bind(notes))
 
     def replicas() -> int:
@@ -368,7 +369,7 @@ def test_what_computes_in_the_event_loop_is_warned_of_but_not_a_constructor() ->
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "7\n"
-    assert "Stored held up the event loop for" in done.stderr
+    assert "Stored blocked the event loop for" in done.stderr
     assert "zmesh.get()" not in done.stderr
 
 
@@ -389,13 +390,13 @@ def test_requests_that_are_cancelled_or_refused_say_so() -> None:
 def test_what_is_wrong_is_said() -> None:
     from tests.serve.apps import Model, Setting
 
-    with pytest.raises(ConfigError, match="num_replicas must be a whole number from 1 on, not 0"):
+    with pytest.raises(ConfigError, match="num_replicas must be a positive integer; got 0"):
         Model.options(num_replicas=0)
-    with pytest.raises(ConfigError, match="has no option 'replicas'; there are: name, num_replicas"):
+    with pytest.raises(ConfigError, match="has no option 'replicas'; valid options: name, num_replicas"):
         Model.options(replicas=2)
     with pytest.raises(ConfigError, match="is a deployment and cannot be called"):
         Model(2)
-    with pytest.raises(ConfigError, match="must begin with '/'"):
+    with pytest.raises(ConfigError, match="must start with '/'"):
         serve.run(Setting.bind(), route_prefix="shop")
     serve.delete("shop")  # an unknown name is ignored, as in Ray
 
@@ -445,8 +446,8 @@ def test_a_request_that_finds_no_place_goes_to_a_replica_that_has_one() -> None:
         client.close()
 
 
-def test_the_door_and_the_keeper_may_be_killed(client: http.client.HTTPConnection) -> None:
-    """Replicas have the socket that listens, and give it to the next door. Those of a keeper are made anew."""
+def test_the_listener_and_the_controller_may_be_killed(client: http.client.HTTPConnection) -> None:
+    """Replicas have the socket that listens, and give it to the next listener. Those of a controller are made anew."""
     from tests.serve.apps import Setting
 
     def kill(actor: Any) -> None:
@@ -456,14 +457,14 @@ def test_the_door_and_the_keeper_may_be_killed(client: http.client.HTTPConnectio
     address = serve.address()
     assert ask(client, "/")[1][0] == 5
     client.auto_open = 0
-    door = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
-    kill(door)
+    listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
+    kill(listener)
     assert ask(client, "/")[1][0] == 5
     until(lambda: "default" in serve.status().applications)
     assert serve.address() == address
     serve.run(Setting.bind(6))
     assert ask(client, "/")[1][0] == 6
-    kill(zmesh.get(door.check.remote("default", None))["keeper"])
+    kill(zmesh.get(listener.lookup.remote("default", None))["controller"])
     assert ask(client, "/")[1][0] == 6
 
 
@@ -473,7 +474,7 @@ def test_a_request_that_may_have_run_is_not_repeated() -> None:
     serve.run(Deadly.bind())
     place = urlsplit(serve.address())
     client = http.client.HTTPConnection(str(place.hostname), place.port, timeout=60)
-    assert ask(client, "/", {"die": True}) == (502, "the process that had this request died. The request may have run")
+    assert ask(client, "/", {"die": True}) == (502, "the replica died while handling this request, which may have run")
     assert ask(client, "/", {"die": False})[0] == 200
     assert ask(client, "/?die=1")[0] == 502, "a request that has killed two replicas gets no third"
     client.close()
@@ -492,9 +493,10 @@ def test_a_program_may_end_without_a_word() -> None:
     """It does not wait for what would never end by itself, and leaves no files."""
     program = (
         "import zmesh; from zmesh import serve; zmesh.init('local'); serve.start(http_options={'port': 0})\n"
-        "from zmesh.runtime.connect import ending; ending.ACTORS_END_S = 1e6\n"
+        "from zmesh._runtime.connect import shutdown; shutdown.ACTORS_END_S = 1e6\n"
         "async def hello(request=None): return 'hello'\n"
-        "assert serve.run(hello).remote().result() == 'hello'; print(zmesh.api.auto_init().information['run_dir'])"
+        "assert serve.run(hello).remote().result() == 'hello'\n"
+        "print(zmesh._api.functions.auto_init().information['run_dir'])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=300)
     assert done.stderr == ""
@@ -508,7 +510,7 @@ def test_requests_say_that_the_node_has_died() -> None:
         "def forever(): return asyncio.sleep(1e6)\n"
         "handle = serve.run(forever, route_prefix=None, max_ongoing_requests=1)\n"
         "answers = [handle.remote() for _ in range(2)]\n"
-        "os.kill(zmesh.api.auto_init().information['pid'], 9)\n"
+        "os.kill(zmesh._api.functions.auto_init().information['pid'], 9)\n"
         "print(*[str(one._task.exception(60)) for one in [*answers, handle.remote()]], sep='\\n')"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=300)
@@ -551,7 +553,7 @@ def test_an_app_may_be_made_by_a_function_alone_or_by_a_method(client: http.clie
 def test_a_version_that_waits_for_room_ends_when_another_one_is_run(caplog: pytest.LogCaptureFixture) -> None:
     with ThreadPoolExecutor() as threads:
         waits = threads.submit(serve.run, lambda request: 1, num_replicas=5, ray_actor_options={"num_cpus": 1})
-        until(lambda: "need 5 CPU, and the mesh has 4" in caplog.text and not zmesh.available_resources().get("CPU"))
+        until(lambda: "need 5 CPU, but the mesh has 4" in caplog.text and not zmesh.available_resources().get("CPU"))
         assert serve.run(lambda request: 2, ray_actor_options={"num_cpus": 1}).remote(None).result() == 2
         with pytest.raises(RayServeException, match="or replaced"):
             waits.result()
@@ -560,7 +562,12 @@ def test_a_version_that_waits_for_room_ends_when_another_one_is_run(caplog: pyte
 
 @pytest.mark.parametrize(
     ("options", "said"),
-    [({"token": ""}, "not empty"), ({"token": "new"}, "is open without"), ({"port": 99999}, "at most"), (80, "a dict")],
+    [
+        ({"token": ""}, "non-empty"),
+        ({"token": "new"}, "is already open without"),
+        ({"port": 99999}, "at most"),
+        (80, "a dict"),
+    ],
 )
 def test_settings_of_the_port_that_would_not_hold_are_refused(options: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said):

@@ -22,21 +22,54 @@ CONVERSATIONS, MUTATIONS = 80, 300  # for each seed
 TARGETS = ("/", "/a/b", "/a%20b/%C3%A4", "/%2F%zz", "//x", "/a;b=c", "/?", "/q?a=1&b=%20?c", "/a#b", "/?a#b", "/../x")
 TARGETS += ("http://host/whole?url=1", "http://host:80/")
 REQUEST_HEADERS = (
-    *(b"Accept: */*", b"X-Empty:", b"X-Twice: 1", b"x-twice: 2", b"X-Latin: \xe4", b"X-Tight:a:b", b"X-Tab: a\tb"),
-    *(b"Cookie: a=b; c=d", b"X-Long: " + b"y" * 5000, b"Connection: keep-alive", b"Expect: something"),
+    b"Accept: */*",
+    b"X-Empty:",
+    b"X-Twice: 1",
+    b"x-twice: 2",
+    b"X-Latin: \xe4",
+    b"X-Tight:a:b",
+    b"X-Tab: a\tb",
+    b"Cookie: a=b; c=d",
+    b"X-Long: " + b"y" * 5000,
+    b"Connection: keep-alive",
+    b"Expect: something",
 )
 RESPONSE_HEADERS = (
-    *((b"Content-Type", b"text/plain"), (b"set-cookie", b"a=1"), (b"set-cookie", b"b=2"), (b"x-empty", b"")),
-    *((b"x-latin", b"\xe4"), (b"x-tab", b"a\tb"), (b"x_odd.name!", b"1")),
+    (b"Content-Type", b"text/plain"),
+    (b"set-cookie", b"a=1"),
+    (b"set-cookie", b"b=2"),
+    (b"x-empty", b""),
+    (b"x-latin", b"\xe4"),
+    (b"x-tab", b"a\tb"),
+    (b"x_odd.name!", b"1"),
 )
 BAD_HEADERS = ((b"a b", b"1"), (b"a:", b"1"), (b"a", b"\0"), (b"a", b"1\r\nb: 2"), (b"a", b"\x7f"))
 FAULTS = ("raise first", "no response", "bad header", "raise midway", "stop midway", "too short")
 OWN_HEADERS = (b"date", b"server", b"x-request-id", b"connection", b"transfer-encoding", b"x-trailer")
 SPLINTERS = (
-    *(b"\r\n", b"\n", b"\r", b"\0", b" ", b":", b"\xff", b"%", b"-1", b"f" * 20, b"0\r\n\r\n", b"*", b"HTTP/2.0"),
-    *(b"Content-Length: 5\r\n", b"Transfer-Encoding: chunked\r\n", b"Content-Length: " + b"0" * 5000 + b"1\r\n"),
-    *(b"Connection: upgrade\r\nUpgrade: h2c\r\n", b"CONNECT ", b"Expect: 100-continue\r\n", b"x-request-id: \xff\r\n"),
-    *(b"serve_multiplexed_model_id: \xff\r\n", b"x-request-timeout-seconds: nan\r\n", b"GET / HTTP/1.1\r\n\r\n"),
+    b"\r\n",
+    b"\n",
+    b"\r",
+    b"\0",
+    b" ",
+    b":",
+    b"\xff",
+    b"%",
+    b"-1",
+    b"f" * 20,
+    b"0\r\n\r\n",
+    b"*",
+    b"HTTP/2.0",
+    b"Content-Length: 5\r\n",
+    b"Transfer-Encoding: chunked\r\n",
+    b"Content-Length: " + b"0" * 5000 + b"1\r\n",
+    b"Connection: upgrade\r\nUpgrade: h2c\r\n",
+    b"CONNECT ",
+    b"Expect: 100-continue\r\n",
+    b"x-request-id: \xff\r\n",
+    b"serve_multiplexed_model_id: \xff\r\n",
+    b"x-request-timeout-seconds: nan\r\n",
+    b"GET / HTTP/1.1\r\n\r\n",
 )
 
 

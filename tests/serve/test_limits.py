@@ -16,17 +16,17 @@ from typing import Any
 import pytest
 
 from zmesh.exceptions import ConfigError
+from zmesh.serve._routing.load_reports import RequestMetrics
+from zmesh.serve._server import failover, journal, request_cycle
+from zmesh.serve._server.admission import ConcurrencyLimiter
+from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN
+from zmesh.serve._server.user_callable import UserCallable
 from zmesh.serve.config import HTTPOptions
 from zmesh.serve.exceptions import DeploymentUnavailableError
-from zmesh.serve.running import adoption, board, exchange
-from zmesh.serve.running.door import LISTEN, NEWS
-from zmesh.serve.running.loads import Counts
-from zmesh.serve.running.places import Places
-from zmesh.serve.running.servable import Servable
 
 pytestmark = pytest.mark.slow  # uvicorn and starlette are in the extra `libraries`
-web = pytest.importorskip("zmesh.serve.running.web", reason="uvicorn is in the extra `libraries`")
-protocol = pytest.importorskip("zmesh.serve.running.protocol")
+web = pytest.importorskip("zmesh.serve._server.http_server", reason="uvicorn is in the extra `libraries`")
+protocol = pytest.importorskip("zmesh.serve._server.connection")
 StreamingResponse = pytest.importorskip("starlette.responses").StreamingResponse
 
 SETTINGS = {"name": "app", "idempotent": False, "backpressure": {"retry_after_s": 7}, "queued_max": 0, "prefix": "/"}
@@ -51,18 +51,28 @@ class App:
 @asynccontextmanager
 async def serving(folder: pathlib.Path, app: Any, asgi: Any = None, **http: Any) -> AsyncIterator[Any]:
     """Run a replica's web server with two places. Gives a function that connects a client."""
-    servable = Servable(app, (), {})
+    servable = UserCallable(app, (), {})
     servable.asgi = asgi or servable.asgi
     path = str(folder / "replica")
-    router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "born": 0.0}})
-    server = web.WebServer(
-        "app", servable, Places(2), router, HTTPOptions(**http), SETTINGS, path, Counts("app", "app")
+    router: Any = SimpleNamespace(table={"app": {"prefix": "/", "sockets": [path], "created_at": 0.0}})
+    server = web.HTTPServer(
+        "app",
+        servable,
+        ConcurrencyLimiter(2),
+        router,
+        HTTPOptions(**http),
+        SETTINGS,
+        path,
+        RequestMetrics("app", "app"),
     )
     await server.start()
-    with socket.create_server(("127.0.0.1", 0)) as listening, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener,
+    ):
         listening.setblocking(False)
-        door.connect(path)
-        socket.send_fds(door, [LISTEN], [listening.fileno()])
+        listener.connect(path)
+        socket.send_fds(listener, [LISTEN], [listening.fileno()])
         clients: list[Client] = []
 
         async def connect() -> Client:
@@ -98,7 +108,7 @@ def test_what_is_too_large_or_too_slow_is_refused(tmp_path: pathlib.Path, monkey
             assert (await ask(await connect(), "GET / HTTP/1.1" + many))[0] == 431
             assert (await ask(await connect(), "GET / HTTP/1.1\r\nx: " + "y" * 200_000))[0] == 431
             assert (await ask(await connect(), "POST / HTTP/1.1", bytes(2000)))[0] == 413
-            monkeypatch.setattr(protocol, "READ_S", 0.05)
+            monkeypatch.setattr(protocol, "READ_TIMEOUT_S", 0.05)
             for half in (b"GET / HT", b"POST / HTTP/1.1\r\ncontent-length: 10\r\n\r\n{"):
                 slow = await connect()
                 slow[1].write(half)
@@ -134,7 +144,7 @@ def test_a_client_that_does_not_read_is_cut_off(tmp_path: pathlib.Path, monkeypa
                 cut.set()
 
         async with serving(tmp_path, endless) as connect:
-            monkeypatch.setattr(protocol, "WRITE_S", 0.05)
+            monkeypatch.setattr(protocol, "WRITE_TIMEOUT_S", 0.05)
             client = await connect()  # whose buffers are full after some MB
             client[1].write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
             await cut.wait()
@@ -175,14 +185,14 @@ def test_a_new_connection_gets_an_answer_from_a_replica_that_ends(
 
     async def clients() -> None:
         servers: list[Any] = []
-        start = web.WebServer.start
-        monkeypatch.setattr(web.WebServer, "start", lambda self: (servers.append(self), start(self))[1])
-        monkeypatch.setattr(protocol, "NEW_S", 60.0)
+        start = web.HTTPServer.start
+        monkeypatch.setattr(web.HTTPServer, "start", lambda self: (servers.append(self), start(self))[1])
+        monkeypatch.setattr(protocol, "FIRST_REQUEST_TIMEOUT_S", 60.0)
         async with serving(tmp_path, App()) as connect:
             known = await connect()
             assert (await ask(known, "GET / HTTP/1.1"))[0] == 200
             client = await connect()
-            while not servers[0]._beginning:  # it was accepted, and is not ready yet
+            while not servers[0]._connecting:  # it was accepted, and is not ready yet
                 await asyncio.sleep(0)
             end = asyncio.create_task(servers[0].stop(60.0, []))
             assert await known[0].read() == b""
@@ -318,14 +328,14 @@ def test_nor_does_a_large_one_or_one_that_waits_to_be_asked_for(begun: int, tmp_
                 one[1].write(b"POST / HTTP/1.1\r\nexpect: 100-continue\r\ncontent-length: %d\r\n\r\n" % len(body))
                 assert await one[0].readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
                 one[1].write(body[:begun])
-            while exchange.Spool.all_bytes < 3 * (begun - protocol.BODY_BYTES_MAX):
+            while request_cycle.Spool.all_bytes < 3 * (begun - protocol.BODY_BYTES_MAX):
                 await asyncio.sleep(0.001)
             assert (await ask(await connect(), "GET / HTTP/1.1"))[2] == b"ok"
             for one in slow[:2]:
                 one[1].write(body[begun:])
                 assert (await answer(one))[2] == b"7"
             slow[2][1].close()
-            while exchange.Spool.all_bytes:
+            while request_cycle.Spool.all_bytes:
                 await asyncio.sleep(0.001)
 
     asyncio.run(clients())
@@ -338,7 +348,7 @@ def test_an_upload_comes_in_pieces_whether_or_not_there_is_room_for_its_file(
     body, spooled = random.Random(0).randbytes(3_000_000), []
 
     async def app(request: Any) -> Any:
-        spooled.append(exchange.Spool.all_bytes)
+        spooled.append(request_cycle.Spool.all_bytes)
         pieces = [piece async for piece in request.stream()]
         return [b"".join(pieces) == body, max(map(len, pieces)) < 500_000]
 
@@ -347,9 +357,9 @@ def test_an_upload_comes_in_pieces_whether_or_not_there_is_room_for_its_file(
             client = await connect()
             for _ in range(2):
                 assert (await ask(client, "POST / HTTP/1.1", body))[2] == b"[true,true]"
-                assert exchange.Spool.all_bytes == 0
+                assert request_cycle.Spool.all_bytes == 0
 
-    monkeypatch.setattr(exchange, "SPOOLED_BYTES_MAX", room)
+    monkeypatch.setattr(request_cycle, "SPOOLED_BYTES_MAX", room)
     asyncio.run(clients())
     assert min(room, len(body)) - 500_000 < spooled[0] <= room
 
@@ -366,7 +376,7 @@ def test_a_body_that_will_be_refused_is_neither_asked_for_nor_kept(tmp_path: pat
                 client = await connect()
                 client[1].write(b"POST / HTTP/1.1\r\n" + rest)
                 assert (await answer(client))[0] == status
-                assert exchange.Spool.all_bytes == 0
+                assert request_cycle.Spool.all_bytes == 0
 
     asyncio.run(clients())
 
@@ -402,12 +412,12 @@ def test_a_client_that_reads_a_stream_slowly_is_not_cut_off(monkeypatch: pytest.
     """The buffer is as full at each look, as the stream fills it again."""
 
     async def reading() -> None:
-        server = SimpleNamespace(loop=asyncio.get_running_loop(), protection=None, buffer=None)
+        server = SimpleNamespace(loop=asyncio.get_running_loop(), failover=None, buffer=None)
         connection, cuts = protocol.Connection(server), []
         connection.transport = SimpleNamespace(get_write_buffer_size=lambda: 70_000, abort=lambda: cuts.append(1))
-        monkeypatch.setattr(protocol, "WRITE_S", 0.0)
+        monkeypatch.setattr(protocol, "WRITE_TIMEOUT_S", 0.0)
         connection.pause_writing()
-        monkeypatch.setattr(protocol, "WRITE_S", 60.0)
+        monkeypatch.setattr(protocol, "WRITE_TIMEOUT_S", 60.0)
         connection.resume_writing()
         connection.pause_writing()
         await asyncio.sleep(0.01)
@@ -472,7 +482,7 @@ def test_only_a_connection_that_has_never_asked_is_closed_early(
 
     async def clients() -> None:
         app = App()
-        monkeypatch.setattr(protocol, "READ_S", 0.05)
+        monkeypatch.setattr(protocol, "READ_TIMEOUT_S", 0.05)
         async with serving(tmp_path, app, keep_alive_timeout_s=1000) as connect, asyncio.timeout(30):
             address = (await connect())[1].get_extra_info("peername")
             used, waiting = await asking(address, "/"), await asking(address, "/wait")
@@ -514,34 +524,34 @@ def test_a_proxy_is_named_by_its_address() -> None:
         HTTPOptions(forwarded_allow_ips="nginx")
 
 
-def test_the_door_hears_of_a_connection_as_it_is_accepted_and_finds_it_on_the_board(
+def test_the_listener_hears_of_a_connection_as_it_is_accepted_and_finds_it_in_the_journal(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A replica that is killed before that takes the connection with it. The next turn of its loop may be far."""
     steps: list[Any] = []
-    accept = web.WebServer._accept
+    accept = web.HTTPServer._accept
 
     def tell(self: Any, kind: bytes, slot: int, *_: Any) -> None:
-        if kind == adoption.KEEP:
-            steps.append(board.read(str(tmp_path / "replica.board"), [slot])[slot].state)
+        if kind == failover.KEEP:
+            steps.append(journal.read(str(tmp_path / "replica.board"), [slot])[slot].state)
 
     async def clients() -> None:
         async with serving(tmp_path, App()) as connect:
             assert (await ask(await connect(), "GET / HTTP/1.1"))[0] == 200
 
-    monkeypatch.setattr(adoption.Protection, "_tell", tell)
-    monkeypatch.setattr(web.WebServer, "_accept", lambda self: (accept(self), steps.append("the loop goes on")))
+    monkeypatch.setattr(failover.FailoverClient, "_notify", tell)
+    monkeypatch.setattr(web.HTTPServer, "_accept", lambda self: (accept(self), steps.append("the loop goes on")))
     asyncio.run(clients())
-    assert steps == [board.WAITS, "the loop goes on"]
+    assert steps == [journal.WAITING, "the loop goes on"]
 
 
 def test_the_files_of_large_requests_have_a_limit_and_end_with_them(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(board, "LARGE_BYTES_MAX", 500_000)
+    monkeypatch.setattr(journal, "LARGE_BYTES_MAX", 500_000)
 
     async def kept(request: Any) -> Any:
-        slot = board.read(str(tmp_path / "replica.board"), [1])[1]
+        slot = journal.read(str(tmp_path / "replica.board"), [1])[1]
         return [slot.state, slot.data.endswith(await request.body())]
 
     async def clients() -> None:
@@ -549,26 +559,26 @@ def test_the_files_of_large_requests_have_a_limit_and_end_with_them(
             client = await connect()
             for size in (400_000, 600_000, 400_000):
                 found = json.loads((await ask(client, "PUT / HTTP/1.1", random.randbytes(size)))[2])
-                assert found == ([board.AGAIN, True] if size < 500_000 else [board.CUT, False])
+                assert found == ([journal.RETRYABLE, True] if size < 500_000 else [journal.INCOMPLETE, False])
                 assert not list(tmp_path.glob("replica.board.*"))
 
     asyncio.run(clients())
 
 
-def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_door_though_that_is_busy(
+def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_listener_though_that_is_busy(
     tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The door is busy when a replica has died, and the others do not know of the death yet."""
+    """The listener is busy when a replica has died, and the others do not know of the death yet."""
 
     def heard() -> list[bytes]:
         kinds = []
         with contextlib.suppress(BlockingIOError):
             while True:
-                kinds.append(door.recv(adoption.MESSAGE_BYTES_MAX)[:1])
+                kinds.append(listener.recv(failover.MESSAGE_BYTES_MAX)[:1])
         return kinds
 
     def refuse(*_: Any) -> None:
-        heard()  # now the door has time again
+        heard()  # now the listener has time again
         refused.set()
         raise ConnectionRefusedError
 
@@ -576,18 +586,18 @@ def test_a_connection_for_a_replica_that_has_just_died_goes_to_the_door_though_t
         async with serving(tmp_path, App()) as connect:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other, contextlib.suppress(BlockingIOError):
                 while True:
-                    other.sendto(b"-", socket.MSG_DONTWAIT, str(tmp_path / NEWS))
+                    other.sendto(b"-", socket.MSG_DONTWAIT, str(tmp_path / FAILOVER_SOCKET))
             client = await connect()
             client[1].write(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
             await refused.wait()
-            assert heard() == [adoption.KEEP, adoption.MOVE]
+            assert heard() == [failover.KEEP, failover.MOVE]
 
     refused = asyncio.Event()
-    monkeypatch.setattr(web, "give", refuse)
-    monkeypatch.setattr(web.WebServer, "elsewhere", lambda self, path: str(tmp_path / "dead"))
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as door:
-        door.bind(str(tmp_path / NEWS))
-        door.setblocking(False)
+    monkeypatch.setattr(web, "send_connection", refuse)
+    monkeypatch.setattr(web.HTTPServer, "other_app_socket", lambda self, path: str(tmp_path / "dead"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(str(tmp_path / FAILOVER_SOCKET))
+        listener.setblocking(False)
         asyncio.run(clients())
 
 

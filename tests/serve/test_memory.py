@@ -7,12 +7,12 @@ from uuid import UUID
 
 import pytest
 
-from zmesh.serve.running.servable import body_of
+from zmesh.serve._server.response_encoding import encode_body
 
 SHARED = """
 import os, zmesh
 from zmesh import serve
-from zmesh.runtime.host.processes import children_of
+from zmesh._system import children_of
 zmesh.init("local", num_cpus=1)
 print("httptools" in open(f"/proc/{children_of(os.getpid())[0]}/maps").read())
 """
@@ -30,9 +30,9 @@ def test_a_private_node_shares_what_serves_with_its_workers() -> None:
 
 @pytest.mark.slow
 def test_a_program_that_serves_does_not_import_what_few_answers_need() -> None:
-    program = "import sys, zmesh.serve.hosts.keeper; print({'decimal', 'uuid', 'shutil'} & {*sys.modules})"
+    program = "import sys, zmesh.serve._controller.controller; print({'decimal', 'uuid'} & {*sys.modules})"
     assert printed(program) == "set()"
 
 
 def test_decimals_and_uuids_are_answers_all_the_same() -> None:
-    assert body_of([Decimal("1.5"), UUID(int=1)])[0] == b'[1.5,"00000000-0000-0000-0000-000000000001"]'
+    assert encode_body([Decimal("1.5"), UUID(int=1)])[0] == b'[1.5,"00000000-0000-0000-0000-000000000001"]'

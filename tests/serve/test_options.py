@@ -20,11 +20,11 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh import serve
-from zmesh.runtime.values import serialization
+from zmesh._runtime.values import serialization
+from zmesh.serve._controller.replica_set import HostContext, ReplicaSet
+from zmesh.serve._system_actors import this_host
 from zmesh.serve.config import DeploymentOptions
 from zmesh.serve.exceptions import RetiredError
-from zmesh.serve.router import this_host
-from zmesh.serve.running.group import Group, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_else")]
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
@@ -78,9 +78,10 @@ def test_http_and_handles_find_a_model_in_the_same_replica(header: str) -> None:
 
 
 def replicas_of(app: str, deployment: str) -> list[Any]:
-    door = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
+    listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
     return [
-        actor for _, actor in zmesh.get(door.table.remote(-1))[1][app]["deployments"][deployment]["replicas"].values()
+        actor
+        for _, actor in zmesh.get(listener.table.remote(-1))[1][app]["deployments"][deployment]["replicas"].values()
     ]
 
 
@@ -88,7 +89,7 @@ def test_a_call_that_comes_late_to_an_old_replica_is_turned_away_and_not_lost() 
     serve.run(serve.deployment(lambda: 1, name="one", graceful_shutdown_wait_loop_s=5).bind(), route_prefix=None)
     (old,) = replicas_of("default", "one")
     serve.run(serve.deployment(lambda: 2, name="one").bind(), route_prefix=None)
-    until(lambda: zmesh.get(old.places.remote()) == 0)
+    until(lambda: zmesh.get(old.free_slots.remote()) == 0)
     for _ in range(100):
         with pytest.raises(RetiredError):
             zmesh.get(old.call.remote("__call__", "", "", False))
@@ -136,7 +137,7 @@ def test_no_host_has_more_replicas_than_it_may() -> None:
     serve.run(endless.options(num_replicas=3, max_replicas_per_node=2).bind())
     told = serve.status().applications["default"].deployments["endless"]
     assert told.replica_states == {"RUNNING": 2}
-    assert told.message == "1 more need another host: max_replicas_per_node=2"
+    assert told.message == "1 replica(s) need another host, because max_replicas_per_node=2"
 
 
 def test_replicas_that_find_no_room_are_told_of_and_go_with_the_load() -> None:
@@ -144,7 +145,9 @@ def test_replicas_that_find_no_room_are_told_of_and_go_with_the_load() -> None:
     handle = serve.run(endless.options(autoscaling_config=scaling, ray_actor_options={"num_cpus": 3}).bind())
     calls = [handle.remote() for _ in range(3)]
     try:
-        until(lambda: "find no room" in serve.status().applications["default"].deployments["endless"].message)
+        until(
+            lambda: "are waiting for resources" in serve.status().applications["default"].deployments["endless"].message
+        )
     finally:
         for call in calls:
             call.cancel()
@@ -202,7 +205,7 @@ def test_an_update_without_room_ends_old_replicas_first_and_brings_them_back_if_
 
 def test_ctrl_c_does_not_end_a_version_that_has_taken_over(monkeypatch: pytest.MonkeyPatch) -> None:
     serve.run(lambda: 1)
-    get, main = zmesh.api.get, threading.current_thread()
+    get, main = zmesh._api.functions.get, threading.current_thread()
 
     def interrupted(refs: Any, **options: Any) -> Any:
         value = get(refs, **options)
@@ -210,10 +213,10 @@ def test_ctrl_c_does_not_end_a_version_that_has_taken_over(monkeypatch: pytest.M
             monkeypatch.undo()
             if serve.get_app_handle("default").remote().result(timeout_s=30) == 2:  # the start has just ended
                 raise KeyboardInterrupt
-            monkeypatch.setattr(zmesh.api, "get", interrupted)
+            monkeypatch.setattr(zmesh._api.functions, "get", interrupted)
         return value
 
-    monkeypatch.setattr(zmesh.api, "get", interrupted)
+    monkeypatch.setattr(zmesh._api.functions, "get", interrupted)
     with pytest.raises(KeyboardInterrupt):
         serve.run(lambda: 2)
     assert serve.status().applications["default"].status == "RUNNING"
@@ -260,9 +263,9 @@ def test_a_replica_has_a_placement_group_for_its_tasks_and_actors_which_ends_wit
     zmesh.kill(replicas_of("default", "Grouped")[0])
     until(lambda: first not in groups())
     second = group()
-    door = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
-    keeper = zmesh.get(door.check.remote("default", None))["keeper"]
-    os.kill(zmesh.get(keeper.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
+    listener = zmesh.get_actor(f"door-{zmesh.get_runtime_context().get_node_id()}", "serve")
+    controller = zmesh.get(listener.lookup.remote("default", None))["controller"]
+    os.kill(zmesh.get(controller.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
     until(lambda: second not in groups())
     third = group()
     serve.run(Grouped.bind(2))  # for which the old group has to make room
@@ -346,16 +349,16 @@ def test_a_replica_that_is_given_up_and_then_wanted_again_has_not_failed() -> No
         changed = asyncio.Event()
         blob = serialization.to_inline(serialization.pack((dict, (), {})))
         options = DeploymentOptions("one", max_ongoing_requests=1)
-        site = Site("app", this_host(), None, None)
-        group = Group(site, (blob, [], []), options, has_web=False, changed=changed.set, successors=list)
+        site = HostContext("app", this_host(), None, None)
+        group = ReplicaSet(site, (blob, [], []), options, serves_http=False, changed=changed.set, successors=list)
         group.adjust(1)
-        while not group.kept:
+        while not group.replicas:
             await asyncio.sleep(0)
         group.adjust(0)
         group.adjust(1)
         await changed.wait()
         assert (group.error, len(group.running)) == (None, 1)
         site.retiring = site.deleted = True
-        await group.end()
+        await group.stop()
 
     asyncio.run(asyncio.wait_for(steps(), 60))

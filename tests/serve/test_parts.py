@@ -12,16 +12,17 @@ from click.testing import CliRunner
 import zmesh
 from zmesh import serve
 from zmesh.exceptions import ConfigError
-from zmesh.serve import config, context, home, schema
+from zmesh.serve import config, context, schema
+from zmesh.serve._controller.autoscaling import Autoscaler
+from zmesh.serve._controller.replica_set import HostContext, ReplicaSet
+from zmesh.serve._routing import event_loop
+from zmesh.serve._server.asgi_app import Lifespan
+from zmesh.serve._server.forwarding import ForwardedRequest
 from zmesh.serve.batching import batch_size_of
 from zmesh.serve.config import AutoscalingConfig, DeploymentOptions
 from zmesh.serve.context import ReplicaContext
 from zmesh.serve.exceptions import RayServeException
-from zmesh.serve.hosts.relay import Answers
-from zmesh.serve.hosts.scaling import Load
-from zmesh.serve.running.group import Group, Site
-from zmesh.serve.running.servable import Lifespan
-from zmesh_cli.serving import shutdown
+from zmesh_cli.serve import shutdown
 
 
 class Recorder:
@@ -99,60 +100,60 @@ def test_a_list_of_another_length_is_an_error_for_each_caller() -> None:
     async def calls() -> None:
         one = Recorder()
         found = await asyncio.gather(one.wrong(1), one.wrong(2), return_exceptions=True)
-        assert ["got 2 calls and returned 1 values" in str(error) for error in found] == [True, True]
+        assert ["got 1 results for 2 calls" in str(error) for error in found] == [True, True]
         assert [step async for step in one.steps(5)] == [0, 5]
 
     asyncio.run(calls())
 
 
 def test_replicas_come_at_once_and_go_late() -> None:
-    load = Load(AutoscalingConfig(min_replicas=0, max_replicas=4, upscale_delay_s=1, downscale_delay_s=10))
-    assert load.wanted(0, 0.0) == (0, False), "nothing to do, nothing to look at"
-    load.note("a", 1)
-    assert load.wanted(0, 0.0) == (1, True), "the first request does not wait for a delay"
-    load.note("b", 99)
-    assert load.wanted(1, 0.1) == (1, True)
-    assert load.wanted(1, 1.2) == (4, True)
-    load.note("a", 0)
-    load.note("b", 3)
-    assert load.wanted(4, 2.0) == (4, True)
+    load = Autoscaler(AutoscalingConfig(min_replicas=0, max_replicas=4, upscale_delay_s=1, downscale_delay_s=10))
+    assert load.desired(0, 0.0) == (0, False), "nothing to do, nothing to look at"
+    load.record("a", 1)
+    assert load.desired(0, 0.0) == (1, True), "the first request does not wait for a delay"
+    load.record("b", 99)
+    assert load.desired(1, 0.1) == (1, True)
+    assert load.desired(1, 1.2) == (4, True)
+    load.record("a", 0)
+    load.record("b", 3)
+    assert load.desired(4, 2.0) == (4, True)
     load.forget("b")
-    assert load.wanted(4, 11.0) == (4, True)
-    assert load.wanted(4, 12.5) == (2, True), "the peak of the time counts"
+    assert load.desired(4, 11.0) == (4, True)
+    assert load.desired(4, 12.5) == (2, True), "the peak of the time counts"
 
 
 def test_requests_that_waited_in_a_killed_process_count_for_a_while() -> None:
-    load = Load(AutoscalingConfig(min_replicas=0, max_replicas=4, upscale_delay_s=0, downscale_delay_s=0))
-    load.note("program", 8, until=10.0)
-    assert load.wanted(4, 10.0) == (4, True)
-    assert load.wanted(4, 10.1)[0] == 0
+    load = Autoscaler(AutoscalingConfig(min_replicas=0, max_replicas=4, upscale_delay_s=0, downscale_delay_s=0))
+    load.record("program", 8, until=10.0)
+    assert load.desired(4, 10.0) == (4, True)
+    assert load.desired(4, 10.1)[0] == 0
 
 
-def at_once(**given: Any) -> Load:
+def at_once(**given: Any) -> Autoscaler:
     limits = {"min_replicas": 0, "max_replicas": 10, "target_ongoing_requests": 1}
-    return Load(AutoscalingConfig(**limits, upscale_delay_s=0, downscale_delay_s=0, **given))
+    return Autoscaler(AutoscalingConfig(**limits, upscale_delay_s=0, downscale_delay_s=0, **given))
 
 
 def test_the_load_is_the_mean_of_the_period_that_is_looked_back() -> None:
     load = at_once(look_back_period_s=10)
-    load.note("a", 10)
-    assert load.wanted(0, 100.0) == (1, True), "the first request does not wait for the mean"
-    assert [load.wanted(1, now)[0] for now in (101.0, 105.0, 110.0, 200.0)] == [1, 5, 10, 10]
+    load.record("a", 10)
+    assert load.desired(0, 100.0) == (1, True), "the first request does not wait for the mean"
+    assert [load.desired(1, now)[0] for now in (101.0, 105.0, 110.0, 200.0)] == [1, 5, 10, 10]
     load.forget("a")
-    assert load.wanted(10, 200.0) == (10, True), "the mean will fall"
-    assert [load.wanted(10, now)[0] for now in (205.0, 210.0)] == [5, 0]
-    assert load.wanted(0, 211.0) == (0, False)
+    assert load.desired(10, 200.0) == (10, True), "the mean will fall"
+    assert [load.desired(10, now)[0] for now in (205.0, 210.0)] == [5, 0]
+    assert load.desired(0, 211.0) == (0, False)
 
 
 def test_the_load_is_read_once_in_its_interval() -> None:
     load = at_once(metrics_interval_s=10)
-    load.note("a", 2)
-    assert load.wanted(2, 0.0)[0] == 2
-    load.note("a", 5)
-    assert [load.wanted(2, now)[0] for now in (9.0, 10.0)] == [2, 5]
+    load.record("a", 2)
+    assert load.desired(2, 0.0)[0] == 2
+    load.record("a", 5)
+    assert [load.desired(2, now)[0] for now in (9.0, 10.0)] == [2, 5]
     load.forget("a")
-    assert [load.wanted(5, now) for now in (19.0, 20.0)] == [(5, True), (0, True)]
-    assert load.wanted(0, 21.0) == (0, False)
+    assert [load.desired(5, now) for now in (19.0, 20.0)] == [(5, True), (0, True)]
+    assert load.desired(0, 21.0) == (0, False)
 
 
 def test_a_deployment_tells_its_options() -> None:
@@ -199,18 +200,18 @@ def test_a_replica_that_has_ended_does_not_count_though_its_last_word_comes_late
         return []
 
     options = DeploymentOptions("Model", autoscaling_config=AutoscalingConfig())
-    site = Site("app", "host", None, None)
-    group = Group(site, (b"", [], []), options, has_web=False, changed=list, successors=successors)
-    group.loaded("Model#1", 4)
-    group.loaded("a caller", 2)
-    assert group.load is not None
-    assert group.load.total(but="") == 2
+    site = HostContext("app", "host", None, None)
+    group = ReplicaSet(site, (b"", [], []), options, serves_http=False, changed=list, successors=successors)
+    group.report_load("Model#1", 4)
+    group.report_load("a caller", 2)
+    assert group.autoscaler is not None
+    assert group.autoscaler.total(excluding="") == 2
 
 
 def test_a_configuration_is_changed_in_a_copy_and_checked_when_it_is_used() -> None:
     two = AutoscalingConfig().copy(update={"min_replicas": 2})
     assert two.copy(update={"max_replicas": 3}) == AutoscalingConfig(min_replicas=2, max_replicas=3)
-    with pytest.raises(ConfigError, match="max_replicas must be a whole number from 2 on"):
+    with pytest.raises(ConfigError, match="max_replicas must be an integer of at least 2"):
         DeploymentOptions(autoscaling_config=two)
 
 
@@ -248,7 +249,7 @@ def test_apps_run_inline() -> None:
         with pytest.raises(TypeError):
             serve.get_deployment_handle("Inner").add.remote("a", 1).result()
         serve.delete("default")
-        with pytest.raises(RayServeException, match="there is no application"):
+        with pytest.raises(RayServeException, match="application 'default' does not exist"):
             serve.get_app_handle("default")
 
 
@@ -275,13 +276,15 @@ def test_a_file_changes_options_of_what_a_module_binds(tmp_path: pathlib.Path, m
     _, (oven,) = schema.read({"proxy_location": "EveryNode", "applications": [given]})
     assert oven.target.args == (8,), "arguments become the pydantic model that the function names"
     assert oven.target.deployment._options.ray_actor_options == {"runtime_env": {"env_vars": {"A": "1"}}}
-    door = {"default": {"source": oven.target.source, "config": (0, ("/", {"Oven": oven.target.deployment._options}))}}
-    assert schema.read(schema.running(door, serve.HTTPOptions()))[1][0].target.args == (8,)
+    listener = {
+        "default": {"source": oven.target.source, "config": (0, ("/", {"Oven": oven.target.deployment._options}))}
+    }
+    assert schema.read(schema.running(listener, serve.HTTPOptions()))[1][0].target.args == (8,)
     told["applications"][0]["deployments"].append({"name": "Till"})
     for wrong, text in (
         (told, "has no deployment 'Till'"),
-        ({"applications": [{"import_path": "bakery:nothing"}]}, "'bakery:nothing' cannot be imported"),
-        ({"applications": [{"path": "bakery:app"}]}, "unknown entry 'path'"),
+        ({"applications": [{"import_path": "bakery:nothing"}]}, "cannot import 'bakery:nothing'"),
+        ({"applications": [{"path": "bakery:app"}]}, "unknown key 'path'"),
         ({"applications": [{"import_path": "bakery:warm", "args": {"heat": "hot"}}]}, "arguments: invalid literal"),
         ([], "must be a mapping"),
     ):
@@ -307,7 +310,7 @@ def test_the_app_of_a_client_of_another_host_hears_at_once_that_it_left(steps: i
             await send({"type": "http.response.body", "body": b"%d" % number, "more_body": True})
 
     async def leave() -> None:
-        answers = Answers(app, {}, {})
+        answers = ForwardedRequest(app, {}, {})
         await answers.next()
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -324,8 +327,8 @@ def live(app: Any) -> dict[str, Any]:
 
     async def steps() -> dict[str, Any]:
         lifespan = Lifespan(app)
-        await lifespan.tell("startup")
-        await lifespan.tell("shutdown")
+        await lifespan.send_event("startup")
+        await lifespan.send_event("shutdown")
         return lifespan.state
 
     return asyncio.run(steps())
@@ -412,27 +415,32 @@ def test_an_inherited_batch_counts_for_the_places_of_a_replica() -> None:
 
 def test_a_plain_function_that_raises_stop_iteration_fails_its_request() -> None:
     with pytest.raises(RuntimeError, match="StopIteration"):
-        asyncio.run(asyncio.wait_for(home.in_thread(next, iter(())), 5))
+        asyncio.run(asyncio.wait_for(event_loop.in_thread(next, iter(())), 5))
 
 
 def test_only_the_last_replica_has_the_delay_to_zero() -> None:
-    load = Load(AutoscalingConfig(min_replicas=0, max_replicas=4, downscale_delay_s=1, downscale_to_zero_delay_s=100))
-    assert [load.wanted(4, now)[0] for now in (0.0, 1.0)] == [4, 1]
-    assert [load.wanted(1, now)[0] for now in (1.0, 100.0, 101.0)] == [1, 1, 0]
+    load = Autoscaler(
+        AutoscalingConfig(min_replicas=0, max_replicas=4, downscale_delay_s=1, downscale_to_zero_delay_s=100)
+    )
+    assert [load.desired(4, now)[0] for now in (0.0, 1.0)] == [4, 1]
+    assert [load.desired(1, now)[0] for now in (1.0, 100.0, 101.0)] == [1, 1, 0]
 
 
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"name": 3}, "name must be a text"),
+        ({"name": 3}, "name must be a string"),
         ({"ray_actor_options": 3}, "ray_actor_options must be a dict"),
-        ({"backpressure_config": {"retry_after_s": "soon"}}, "retry_after_s must be a number"),
-        ({"autoscaling_config": {"initial_replicas": 3, "max_replicas": 2}}, "max_replicas must be .* from 3 on"),
-        ({"rolling_update_percentage": 20}, "from above 0 to 1"),
-        ({"autoscaling_config": {"look_back_period_s": 0}}, "look_back_period_s must be a number above 0"),
-        ({"placement_group_strategy": "PACK"}, "needs placement_group_bundles"),
+        ({"backpressure_config": {"retry_after_s": "soon"}}, "retry_after_s must be a non-negative number"),
+        (
+            {"autoscaling_config": {"initial_replicas": 3, "max_replicas": 2}},
+            "max_replicas must be an integer of at least 3",
+        ),
+        ({"rolling_update_percentage": 20}, "greater than 0 and at most 1"),
+        ({"autoscaling_config": {"look_back_period_s": 0}}, "look_back_period_s must be a number greater than 0"),
+        ({"placement_group_strategy": "PACK"}, "requires placement_group_bundles"),
         ({"placement_group_bundles": [{"CPU": 1}], "placement_group_strategy": "TIGHT"}, "strategy must be one of"),
-        ({"placement_group_bundles": [{"CPU": 1}], "ray_actor_options": {"num_cpus": 2}}, "not fit into bundle 0"),
+        ({"placement_group_bundles": [{"CPU": 1}], "ray_actor_options": {"num_cpus": 2}}, "not fit in bundle 0"),
     ],
 )
 def test_an_option_of_the_wrong_kind_is_named(given: dict[str, Any], told: str) -> None:
@@ -455,7 +463,7 @@ def test_a_surge_is_accepted_with_one_warning(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_background_work_for_a_client_of_another_host_outlives_the_response():
-    from zmesh.serve.hosts import relay
+    from zmesh.serve._server import forwarding
 
     async def main():
         finished = asyncio.Event()
@@ -465,7 +473,7 @@ def test_background_work_for_a_client_of_another_host_outlives_the_response():
             await asyncio.sleep(0.05)
             finished.set()
 
-        answers = relay.Answers(app, {}, None)
+        answers = forwarding.ForwardedRequest(app, {}, None)
         await answers.next()
         answers.close()
         await asyncio.wait_for(finished.wait(), 60)

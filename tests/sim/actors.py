@@ -12,11 +12,11 @@ from typing import Any
 
 import msgpack
 
-from zmesh.core import effects as fx
-from zmesh.core.records import Entry, Handle, Inputs, Task
-from zmesh.wire import messages as m
-from zmesh.wire.ids import PeerID
-from zmesh.wire.messages.actors import NAME_TAKE, Outlive
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry, Handle, Inputs, Task
+from zmesh._wire import messages as m
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.actors import NAME_TAKE, Outlive
 
 FAILURE = m.ERROR, ("ActorDiedError", "it has ended", {})
 
@@ -48,7 +48,7 @@ class ActorCode:
         inputs: Inputs | None = None,
         node: bytes = b"",
     ) -> Task:
-        """Have a detached actor made, by an owner as runtime/session/detached.py has it.
+        """Have a detached actor made, by an owner as _runtime/session/detached.py has it.
 
         The call gives [whether it was made, its ActorID]. What it needs must be promoted.
 
@@ -223,7 +223,7 @@ class ActorCode:
         core = process.core
         stored = [(value, key) for status, value, key in call.deps if status == m.STORED]
         if any(self._is_gone(process, value[0]) for value, _ in stored):
-            core.call_finished(call, m.ERROR, ("ObjectLostError", "its bytes are gone", {}), [], 10, self.now)
+            core.call_finished(call, m.ERROR, ("ObjectLostError", "its data is lost", {}), [], 10, self.now)
             self.carry_out_all(process)
             return
         closings = [self._open(process, call, value, key) for value, key in stored]

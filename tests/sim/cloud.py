@@ -1,4 +1,4 @@
-"""Pools of simulated hosts: the real core/growth/ on each node, and a cloud that starts and stops hosts by command.
+"""Pools of simulated hosts: the real autoscaler on each node, and a cloud that starts and stops hosts by command.
 
 Nodes hear of deaths after a while, and messages to those that a cut separates are lost, as with links that were reset.
 """
@@ -8,14 +8,14 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from zmesh._dataclass import dataclass
-from zmesh.core.effects import Effect, LeaveNow, RunCommand, Send
-from zmesh.core.growth.pools import Pools
-from zmesh.core.timers import Timers
-from zmesh.wire.codec import checked, encode
-from zmesh.wire.ids import NodeID, PeerID
-from zmesh.wire.messages import UNIT
-from zmesh.wire.messages.pools import Pool, PoolReply, PoolRequest
+from zmesh._base.dataclass import dataclass
+from zmesh._core.autoscaling.autoscaler import Autoscaler
+from zmesh._core.effects import Effect, LeaveNow, RunCommand, Send
+from zmesh._core.timers import Timers
+from zmesh._wire.codec import checked, encode
+from zmesh._wire.ids import NodeID, PeerID
+from zmesh._wire.messages import UNIT
+from zmesh._wire.messages.pools import Pool, PoolReply, PoolRequest
 
 WALL_S = 1_800_000_000.0
 CLIENT = b"client.."
@@ -28,7 +28,7 @@ class Node:
 
     id: NodeID
     name: str
-    core: Pools
+    core: Autoscaler
     effects: list[Effect]
     timers: Timers
     slots: int
@@ -66,7 +66,7 @@ class Cloud:
     def join(self, name: str, slots: int = SLOTS) -> None:
         """A node starts, and is known everywhere soon."""
         node, effects, timers = self.rng.randbytes(8), [], Timers()  # type: ignore[var-annotated]
-        core = Pools(
+        core = Autoscaler(
             node, effects, timers, members=lambda: self._rows(node), clock=lambda: WALL_S,
             others=lambda: [one for (looks, one), state in self.views.items() if looks == node and state == "alive"],
         )  # fmt: skip
@@ -85,7 +85,7 @@ class Cloud:
             rows.append({
                 "node": one.hex(), "name": host.name, "state": state,
                 "labels": {}, "total": {"CPU": host.slots} if host.slots else {}, "store": [0, 1], "work": work,
-                "available": {}, "groups": self.groups if host.name == "seed0" else [],
+                "available": {}, "kept": {}, "stalled": [], "groups": self.groups if host.name == "seed0" else [],
                 "busy": len(self.tasks) > 0 or not host.slots, "address": host.name,
             })  # fmt: skip
         return rows

@@ -14,10 +14,10 @@ from tests.sim.members import Members
 from tests.sim.simulator import NODE, Host, Process, Simulation
 from tests.sim.store_users import StoreUsers
 from tests.sim.stores import Stores
-from zmesh.core import effects as fx
-from zmesh.core.actors.names import Names
-from zmesh.core.records import Entry, Task
-from zmesh.wire import messages as m
+from zmesh._core import effects as fx
+from zmesh._core.actors.names import Names
+from zmesh._core.records import Entry, Task
+from zmesh._wire import messages as m
 
 DEATHS = ("sender", "sender after", "receiver")
 LOSSES = ("parcel", "acknowledgement", "both", "gossip", "disk write", "disk read")  # of the last two: they fail

@@ -3,8 +3,9 @@
 from typing import Any
 
 from tests.sim.simulator import Process, Simulation
-from zmesh.core.records import BUNDLE, Entry, Spec, Task
-from zmesh.wire import messages as m
+from zmesh._core.records import Entry, Spec, Task
+from zmesh._core.shapes import BUNDLE
+from zmesh._wire import messages as m
 
 
 class Group:

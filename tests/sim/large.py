@@ -10,9 +10,9 @@ from collections import Counter
 from tests.sim.mesh import Mesh
 from tests.sim.programs import program
 from tests.sim.simulator import Simulation, node_id
-from zmesh.core import effects as fx
-from zmesh.wire import messages as m
-from zmesh.wire.gossip import GOSSIP_CODEC
+from zmesh._core import effects as fx
+from zmesh._wire import messages as m
+from zmesh._wire.gossip import GOSSIP_CODEC
 
 decode = functools.lru_cache(1024)(GOSSIP_CODEC.decode)  # all subscribers get the same frame
 

@@ -13,11 +13,11 @@ import msgpack
 
 from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation
-from zmesh.core.objects.holds import LOOK_S
-from zmesh.core.records import Entry, Inputs
-from zmesh.core.store import copies
-from zmesh.runtime.node.table_sizes import table_sizes
-from zmesh.wire import messages as m
+from zmesh._core.objects.holds import LOOK_S
+from zmesh._core.records import Entry, Inputs
+from zmesh._core.store import copies
+from zmesh._runtime.node.table_sizes import table_sizes
+from zmesh._wire import messages as m
 
 # What may differ at the end: {table: why}.
 KEPT = {

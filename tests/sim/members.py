@@ -1,7 +1,7 @@
 """Hosts that come and go in the fault simulator: one that joins, and one that leaves as `zmesh down` makes it.
 
 `Members` is the part of Faulty (faults.py) for that. A node that joins knows all others at once, from its seed; they
-hear of it at different times, the seed first. A node that leaves does what runtime/node/main.py does: it takes no more
+hear of it at different times, the seed first. A node that leaves does what _runtime/node/main.py does: it takes no more
 work, has what lies there copied, says that it leaves, and ends.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tests.sim.simulator import NODE, Host
-from zmesh.core.records import Limits
+from zmesh._core.records import Limits
 
 DRAIN_S = 30.0
 EVACUATE_S = 30.0

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
-from zmesh.core import effects as fx
-from zmesh.core.members.limits import GossipLimits
-from zmesh.core.members.member_table import BaseTable
-from zmesh.core.members.membership import Membership
-from zmesh.core.timers import Timers
-from zmesh.wire.gossip import ALIVE, GOSSIP_CODEC, GOSSIP_MAJOR, GUEST_ADDRESS, Row
+from zmesh._core import effects as fx
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.member_table import BaseTable
+from zmesh._core.members.membership import Membership
+from zmesh._core.timers import Timers
+from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, GOSSIP_MAJOR, GUEST_ADDRESS, Row
 
 CLUSTER = b"cluster!"
 OVERHEAD_BYTES = 101  # ZMTP, CURVE, TCP, IP and Ethernet around one frame

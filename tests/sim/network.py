@@ -7,8 +7,8 @@ other for dead; when it heals each is told that the other is there. Either may h
 from collections.abc import Callable
 from typing import Any
 
-from zmesh.core import effects as fx
-from zmesh.wire.codec import decode
+from zmesh._core import effects as fx
+from zmesh._wire.codec import decode
 
 
 class Network:

@@ -9,8 +9,8 @@ from typing import Any
 import msgpack
 
 from tests.sim.actors import ActorCode
-from zmesh.core.records import Entry
-from zmesh.wire import messages as m
+from zmesh._core.records import Entry
+from zmesh._wire import messages as m
 
 
 def program(kind: str, **fields: Any) -> bytes:
@@ -30,10 +30,10 @@ SIGKILL = 9
 
 
 def describe_status(status: int) -> tuple[int | None, str | None, str]:
-    """Return what runtime/worker/forkserver.py says of a status."""
+    """Return what _runtime/worker/forkserver.py says of a status."""
     if status == SIGKILL:
         return None, "SIGKILL", "was killed by SIGKILL"
-    return status >> 8, None, f"ended with exit code {status >> 8}"
+    return status >> 8, None, f"exited with code {status >> 8}"
 
 
 class Reader:

@@ -9,9 +9,9 @@ from tests.sim.faults import EndedError, Faulty, Scenario
 from tests.sim.groups import Group
 from tests.sim.programs import Reader, program
 from tests.sim.simulator import NODE, Host, Process
-from zmesh.core.records import Entry, Handle, Inputs, Spec
-from zmesh.wire import messages as m
-from zmesh.wire.messages.actors import NAME_FIND, NAME_TAKE
+from zmesh._core.records import Entry, Handle, Inputs, Spec
+from zmesh._wire import messages as m
+from zmesh._wire.messages.actors import NAME_FIND, NAME_TAKE
 
 DIED = ("WorkerDiedError", "NodeDiedError")
 GONE = ("OwnerDiedError", "ObjectLostError")

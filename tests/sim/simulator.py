@@ -1,6 +1,6 @@
 """Hosts in one thread: the real cores of nodes, workers and drivers, with a heap for a network and a seed for fate.
 
-The shell around each core is the same five lines as in runtime/: tick, receive, take effects, carry them out, sleep
+The shell around each core is the same five lines as in _runtime/: tick, receive, take effects, carry them out, sleep
 until the next deadline. What is simulated: links (FIFO each, any order between them, delays, loss of what a dying
 process had just sent), processes (fork, death, SIGSTOP), shared memory (which process maps what), and user code, as a
 little language of programs. Every step runs check() on the cores it touched; a broken invariant names the seed.
@@ -17,18 +17,18 @@ import msgpack
 
 from tests.sim.network import Network
 from tests.sim.programs import SIGKILL, UserCode, describe_status
-from zmesh.core import effects as fx
-from zmesh.core.actors.names import SURE_S
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.links.direct_links import LINK_NAME
-from zmesh.core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.roles.worker import WorkerCore
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import node_peer
+from zmesh._core import effects as fx
+from zmesh._core.actors.names import SURE_S
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.links.direct_links import LINK_NAME
+from zmesh._core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.roles.worker import WorkerCore
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import node_peer
 
 NODE = b"simnode."
 UNIT = m.UNIT
@@ -56,7 +56,7 @@ class Process:
     opening: dict[int, int] = field(default_factory=dict)  # {segment: times it is about to be mapped}
     wake: float = -1.0
     slot: int = -1
-    exited: bool = False  # it ended in good order
+    exited: bool = False  # it exited normally
     spec: Spec | None = None
 
 
@@ -378,7 +378,7 @@ class Simulation(UserCode, Network):
                     if maker in effect.producers and segment not in used:
                         self.written.pop(segment, None)
                         del self.makers[segment]
-            case fx.Unseen():
+            case fx.UnhandledError():
                 pass  # programs let go of refs as they like
             case fx.Warn() if self.warnings is not None:
                 self.warnings.append(effect.text)

@@ -3,8 +3,8 @@
 from tests.sim.faults import Faulty, Scenario
 from tests.sim.programs import program
 from tests.sim.scenarios import DIED, GONE, borrow, on, other, roles
-from zmesh.core.records import Entry, Inputs
-from zmesh.wire import messages as m
+from zmesh._core.records import Entry, Inputs
+from zmesh._wire import messages as m
 
 
 def _put(sim: Faulty) -> Entry | None:

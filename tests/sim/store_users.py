@@ -10,10 +10,10 @@ import msgpack
 
 from tests.sim.simulator import Host, Process
 from tests.sim.stores import FULL_ERROR, NBYTES, Store, Stores
-from zmesh.core import effects as fx
-from zmesh.core.records import Entry
-from zmesh.core.store.spilling import GONE
-from zmesh.wire import messages as m
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry
+from zmesh._core.store.spilling import GONE
+from zmesh._wire import messages as m
 
 
 class StoreUsers(Stores):

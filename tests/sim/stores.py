@@ -1,7 +1,7 @@
 """Stores with a limit in the simulator: the real ledger of each host, a disk that answers later, and what is mapped.
 
 `Stores` is the part of Faulty (faults.py) for that, used only by scenarios that give the stores a size. It does what
-runtime/store/server.py, spill_files.py and bulk.py do at the node, and runtime/store/client.py in its clients. Every
+_runtime/store/server.py, spill_files.py and bulk.py do at the node, and _runtime/store/client.py in its clients. Every
 segment has one size. Its content is the number of times it was written: a process that maps a segment must find there
 what was written last, and no process may write into pages that the node has let go of. Each word to a store and each
 deed of its disk is numbered like a message, so that faults fall between them.
@@ -13,19 +13,10 @@ from itertools import count
 from typing import Any
 
 from tests.sim.simulator import Host, Process, Simulation
-from zmesh.core import effects as fx
-from zmesh.core.store.spilling import (
-    RESIDENT,
-    AskUnmap,
-    DropFile,
-    Evict,
-    Order,
-    ReadBack,
-    Spilling,
-    WriteOut,
-)
-from zmesh.wire import messages as m
-from zmesh.wire.messages.store import Unmap
+from zmesh._core import effects as fx
+from zmesh._core.store.spilling import RESIDENT, AskUnmap, DropFile, Evict, Order, ReadBack, Spilling, WriteOut
+from zmesh._wire import messages as m
+from zmesh._wire.messages.store import Unmap
 
 NBYTES = 100_000  # of each segment
 FULL_WAIT_S = 1.0  # a producer asks again for so long

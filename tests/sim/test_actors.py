@@ -7,9 +7,9 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
-from zmesh.core.actors.caller import RETIRE_S
-from zmesh.core.records import Inputs, Task
-from zmesh.wire import messages as m
+from zmesh._core.actors.caller import RETIRE_S
+from zmesh._core.records import Inputs, Task
+from zmesh._wire import messages as m
 
 SEEDS = range(20)
 ACTOR = program("actor")

@@ -8,9 +8,9 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
-from zmesh.core.records import Entry, Inputs, Task
-from zmesh.wire import messages as m
-from zmesh.wire.messages.actors import NAME_FIND
+from zmesh._core.records import Entry, Inputs, Task
+from zmesh._wire import messages as m
+from zmesh._wire.messages.actors import NAME_FIND
 
 SEEDS = range(20)
 ACTOR = program("actor")

@@ -8,7 +8,7 @@ from tests.sim.groups import Group, balance, idle
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Simulation, value_of
 from tests.sim.test_hosts import other, started_on
-from zmesh.wire import messages as m
+from zmesh._wire import messages as m
 
 SEEDS = range(12)
 

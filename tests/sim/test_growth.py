@@ -11,9 +11,9 @@ import pytest
 from tests.sim.groups import Group
 from tests.sim.programs import program
 from tests.sim.simulator import Simulation, node_id
-from zmesh.core.records import Inputs
-from zmesh.wire import messages as m
-from zmesh.wire.messages.actors import NAME_FIND, NAME_TAKE
+from zmesh._core.records import Inputs
+from zmesh._wire import messages as m
+from zmesh._wire.messages.actors import NAME_FIND, NAME_TAKE
 
 N = 20
 
@@ -45,7 +45,7 @@ def count_lines(action):
         return trace
 
     before = sys.gettrace()
-    sys.settrace(lambda frame, event, argument: trace if "zmesh/core" in frame.f_code.co_filename else None)
+    sys.settrace(lambda frame, event, argument: trace if "zmesh/_core" in frame.f_code.co_filename else None)
     try:
         action()
     finally:

@@ -5,10 +5,10 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
-from zmesh.core.effects import Send
-from zmesh.core.records import Entry, Inputs
-from zmesh.core.store import copies
-from zmesh.wire import messages as m
+from zmesh._core.effects import Send
+from zmesh._core.records import Entry, Inputs
+from zmesh._core.store import copies
+from zmesh._wire import messages as m
 
 SEEDS = range(12)
 
@@ -415,7 +415,7 @@ def test_a_direct_link_of_a_dead_driver_is_forgotten(seed: int) -> None:
 
 
 def _leave(sim: Simulation, index: int) -> bytes:
-    """Have a host leave in good order, as runtime/node/main.py does; returns its ID."""
+    """Have a host leave in good order, as _runtime/node/main.py does; returns its ID."""
     host = sim.hosts[other(index)]
     host.core.foreign_work.drain(sim.now)
     sim.carry_out_all(host.process)

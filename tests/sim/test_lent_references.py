@@ -8,8 +8,8 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation
-from zmesh.core.records import Entry, Inputs
-from zmesh.wire import messages as m
+from zmesh._core.records import Entry, Inputs
+from zmesh._wire import messages as m
 
 
 def other(index: int) -> bytes:

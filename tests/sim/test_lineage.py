@@ -6,10 +6,10 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation, value_of
-from zmesh.core.effects import Send
-from zmesh.core.records import Entry, Inputs, Spec, Task
-from zmesh.core.store import copies
-from zmesh.wire import messages as m
+from zmesh._core.effects import Send
+from zmesh._core.records import Entry, Inputs, Spec, Task
+from zmesh._core.store import copies
+from zmesh._wire import messages as m
 
 SEEDS = range(12)
 
@@ -360,7 +360,7 @@ def test_replicas_are_made_anew_elsewhere_and_go_with_the_object(seed: int) -> N
         sim.run_until(lambda: any(oid in h.copies and h.process.alive for h in sim.hosts.values()), 20.0)
         assert left
     second, (count, why) = replicate(sim, owner, 5)
-    assert (count, why) == (2, "the mesh has no further node")
+    assert (count, why) == (2, "the mesh has no more nodes")
     ends_clean(sim, [(owner, entry), (owner, second)])
 
 

@@ -7,8 +7,20 @@ import pytest
 
 from tests.sim.mesh import CLUSTER, Mesh, Node
 from zmesh._version import __version__
-from zmesh.wire import gossip
-from zmesh.wire.gossip import ALIVE, DEAD, GOSSIP_CODEC, GOSSIP_MAJOR, INC_MAX, ROW, SUSPECT, Heartbeat, Join, News, Row
+from zmesh._wire import gossip
+from zmesh._wire.gossip import (
+    ALIVE,
+    DEAD,
+    GOSSIP_CODEC,
+    GOSSIP_MAJOR,
+    INC_MAX,
+    ROW,
+    SUSPECT,
+    Heartbeat,
+    Join,
+    News,
+    Row,
+)
 
 
 def joined(seed: int, size: int, **options: float) -> Mesh:

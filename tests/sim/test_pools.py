@@ -5,10 +5,13 @@ import pytest
 from tests.sim.cloud import Cloud
 from tests.sim.faults import Faulty, at_rest
 from tests.sim.programs import program
-from tests.sim.simulator import NODE, value_of
-from zmesh.core.records import Inputs
-from zmesh.wire import messages as m
-from zmesh.wire.messages import UNIT
+from tests.sim.simulator import NODE, Simulation, value_of
+from zmesh._core.autoscaling.policy import Member, Stall, review
+from zmesh._core.records import Inputs
+from zmesh._wire import messages as m
+from zmesh._wire.gossip import parse_load
+from zmesh._wire.messages import UNIT
+from zmesh._wire.messages.pools import Pool
 
 POOL = {
     "name": "spot", "start": "start {id} {up}", "stop": "stop {id}", "resources": {"CPU": 4 * UNIT}, "most": 10,
@@ -202,7 +205,7 @@ def test_a_pool_whose_hosts_do_not_come_says_why_none_is_ordered() -> None:
     cloud = Cloud(1, boot_s=1e9)
     cloud.ask("seed0", **POOL)
     cloud.tasks = [1000.0] * 60
-    assert cloud.until(lambda: "did not come" in cloud.ask("seed0")[0].why, 500.0)
+    assert cloud.until(lambda: "did not join" in cloud.ask("seed0")[0].why, 500.0)
 
 
 def test_one_that_joins_hears_of_pools_also_after_most_have_died() -> None:
@@ -233,3 +236,70 @@ def test_a_host_whose_stop_command_fails_stays_listed_until_it_is_stopped(remove
     cloud.run(10.0)
     for number in range(5):
         assert [(pool.why, len(pool.hosts)) for pool in cloud.ask(f"seed{number}")] == ([] if removed else [("", 0)])
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("case", ["stop fails", "removed", "dead"])
+def test_hosts_without_a_node_are_stopped_though_all_keepers_die(case, seed):
+    cloud = Cloud(seed, 7 if seed % 2 else 3)
+    cloud.ask("seed0", **POOL | {"least": 1})
+    cloud.run(100.0)
+    (name,) = cloud.running
+    cloud._failing = 1.0
+    if case == "dead":
+        cloud.die(next(node for node in cloud.nodes.values() if node.name == name))
+    cloud.ask("seed0", **POOL | {"removed": case == "removed"})
+    cloud.join("other", 0)
+    cloud.run(100.0)
+    for keeper in cloud.ask("seed0")[0].keepers:
+        cloud.die(cloud.nodes[keeper])
+    cloud.run(10.0)
+    assert name in cloud.running
+    cloud._failing = 0.0
+    assert cloud.until(lambda: not cloud.running, 2000.0)
+
+
+def hosts_for_stalls(sim):
+    """Return how many hosts of one CPU a pool orders for the stalls that the node reports."""
+    load = parse_load(sim.node.status.load(), 600)
+    stalls = [Stall(*one) for one in load.get("stalled", ())]
+    pool = Pool("p", "", "", {"CPU": UNIT}, 10, boot_s=20.0, number=1)
+    return len(review(pool, [Member(NODE, "seed", True, {"CPU": UNIT})], [], 1000, stalls=stalls).hosts)
+
+
+@pytest.mark.parametrize("holder", ["actor", "task of another program", "own task that used to be short"])
+@pytest.mark.parametrize(("waiting", "hosts"), [("tasks", 1), ("actors", 3)])
+def test_work_that_waits_behind_other_work_gets_hosts(holder, waiting, hosts):
+    sim = Simulation(0, 1)
+    driver, other = sim.driver("d"), sim.driver("other")
+    spec, late_s = sim.spec(driver), 0.0
+    if holder == "actor":
+        sim.create(driver, program("actor", lends=False))
+    elif holder == "task of another program":
+        sim.submit(other, sim.spec(other), program("work", seconds=1000.0))
+    else:
+        sim.submit(driver, spec, program("work", seconds=0.01))
+        sim.submit(driver, spec, program("work", seconds=1000.0))
+        late_s = 60.0
+    sim.run(2.0)
+    assert sim.node.status.load().get("kept") == ({"CPU": 1} if holder == "actor" else None)
+    for _ in range(3):
+        if waiting == "tasks":
+            sim.submit(driver, spec, program("work"))
+        else:
+            sim.create(driver, program("actor", lends=False))
+    sim.run(15.0 + late_s)
+    assert hosts_for_stalls(sim) == 0
+    sim.run(30.0 + late_s)
+    assert hosts_for_stalls(sim) == hosts
+
+
+def test_a_queue_that_moves_is_not_stalled():
+    sim = Simulation(0, 1)
+    driver = sim.driver("d")
+    spec = sim.spec(driver)
+    for _ in range(5):
+        sim.submit(driver, spec, program("work", seconds=40.0))
+    for second in range(5, 220, 5):
+        sim.run(second)
+        assert "stalled" not in sim.node.status.load()

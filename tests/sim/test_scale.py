@@ -12,8 +12,8 @@ import pytest
 
 from tests.sim.large import LargeMesh
 from tests.sim.programs import program
-from zmesh.core.members.loads import Loads
-from zmesh.wire import messages as m
+from zmesh._core.members.loads import Loads
+from zmesh._wire import messages as m
 
 SMALL, SEEDS = 40, range(6)
 

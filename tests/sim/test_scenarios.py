@@ -10,8 +10,8 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation, value_of
-from zmesh.core.records import Inputs, Limits, Task
-from zmesh.wire import messages as m
+from zmesh._core.records import Inputs, Limits, Task
+from zmesh._wire import messages as m
 
 SEEDS = range(20)
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation
-from zmesh.core.records import Creation, Inputs, Spec, Task
-from zmesh.wire import messages as m
+from zmesh._core.records import Creation, Inputs, Spec, Task
+from zmesh._wire import messages as m
 
 SEEDS = range(8)
 HOSTS_AND_COUNTS = [(2, 3), (3, 6), (3, 7), (5, 5), (5, 12)]

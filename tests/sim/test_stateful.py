@@ -8,8 +8,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tests.sim.programs import program
 from tests.sim.simulator import Simulation
-from zmesh.core.records import Inputs, Task
-from zmesh.wire import messages as m
+from zmesh._core.records import Inputs, Task
+from zmesh._wire import messages as m
 
 LEAVES = [program("work", value=1, seconds=0.001), program("work", value=2, seconds=0.02)]
 

@@ -7,7 +7,7 @@ from tests.sim.scenarios import on, other
 from tests.sim.simulator import Simulation, value_of
 from tests.sim.test_actors import rest
 from tests.sim.test_lineage import borrow, ends_clean, get
-from zmesh.wire import messages as m
+from zmesh._wire import messages as m
 
 SEEDS = range(15)
 

@@ -6,11 +6,11 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import Process, Simulation
-from zmesh.core.effects import Send
-from zmesh.core.records import Entry, Inputs
-from zmesh.core.waiting.stalls import LOOK_S, LOOKS
-from zmesh.wire import messages as m
-from zmesh.wire.messages.waiting import AskWhy
+from zmesh._core.effects import Send
+from zmesh._core.records import Entry, Inputs
+from zmesh._core.waiting.stalls import LOOK_S, LOOKS
+from zmesh._wire import messages as m
+from zmesh._wire.messages.waiting import AskWhy
 
 SEEDS = range(4)
 LONG_S = (LOOKS + 1) * LOOK_S
@@ -106,7 +106,7 @@ def test_an_actor_says_what_it_runs(sim: Simulation) -> None:
     assert explained(sim, driver, busy).startswith("A.m runs, for 10 s")
     assert explained(sim, driver, behind).startswith("A.m waits for A.m, which its actor runs first")
     sim.stop(sim.processes[handle.actor.peer], 20.0)
-    assert "has not answered" in explained(sim, driver, busy)
+    assert "has not responded" in explained(sim, driver, busy)
 
 
 def test_a_call_does_not_wait_for_others_while_its_actor_has_places(sim: Simulation) -> None:
@@ -146,7 +146,7 @@ def test_an_actor_that_calls_itself_and_actors_that_call_each_other_are_told_onc
     calls(b, a, first)
     sim.run(sim.now + 5 * LONG_S)
     (told,) = sim.warnings or []
-    assert "an actor that waits for this one in turn" in told
+    assert "an actor that waits for this one: they are deadlocked" in told
     assert held[0].status == m.PENDING
 
 
@@ -166,4 +166,4 @@ def test_a_host_that_does_not_answer_is_named_to_the_program_that_waits_for_byte
     sim.partition(here, there, 9 * LONG_S, noticed=(False, False))
     sim.run(sim.now + 8 * LONG_S)
     (told,) = sim.warnings or []
-    assert f"bytes of an object lie on node {there.id.hex()}, which has not answered" in told
+    assert f"bytes of an object are stored on node {there.id.hex()}, which has not responded" in told

@@ -7,11 +7,11 @@ import pytest
 
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, Process, Simulation
-from zmesh.core.records import Inputs
-from zmesh.core.watching import client_answers
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages.watching import Look, Seen
+from zmesh._core.monitoring import client_reports
+from zmesh._core.records import Inputs
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages.monitoring import Look, Seen
 
 DAY_S = 86_400.0
 
@@ -67,7 +67,7 @@ def test_what_waits_is_counted_with_its_reason(sim: Watched) -> None:
 
 
 def test_a_long_queue_is_estimated_by_its_ends(sim: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_answers, "COUNTED_MAX", 10)
+    monkeypatch.setattr(client_reports, "COUNTED_MAX", 10)
     driver = sim.driver("d")
     spec = sim.spec(driver)
     for _ in range(100):

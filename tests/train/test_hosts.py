@@ -21,15 +21,15 @@ PROGRAM = """
 import os, sys, time
 import zmesh
 from zmesh import train
-from zmesh.tune.record import keepers
+from zmesh.tune._storage import backups
 
 node, go, results = sys.argv[1:]
-keepers.LOOK_S = float("inf")
+backups.DISCOVERY_INTERVAL_S = float("inf")
 
 class KeepFromStep4:
     def after_report(self, run_context, metrics, checkpoint):
         if metrics[0]["step"] == 4:
-            keepers.LOOK_S = 0.1
+            backups.DISCOVERY_INTERVAL_S = 0.1
 
 def loop():
     checkpoint = train.get_checkpoint()

@@ -92,9 +92,15 @@ def test_the_trainer_of_transformers_finds_its_ranks_and_reports_when_it_saves(t
         from zmesh.train.huggingface.transformers import RayTrainReportCallback, prepare_trainer
 
         settings = transformers.TrainingArguments(
-            str(tmp_path), max_steps=4, save_strategy="steps", save_steps=2, logging_steps=2, use_cpu=True,
-            report_to=[], disable_tqdm=True,
-        )  # fmt: skip
+            str(tmp_path),
+            max_steps=4,
+            save_strategy="steps",
+            save_steps=2,
+            logging_steps=2,
+            use_cpu=True,
+            report_to=[],
+            disable_tqdm=True,
+        )
         trainer = transformers.Trainer(Model(), settings, train_dataset=Batches())
         trainer.add_callback(RayTrainReportCallback())
         prepare_trainer(trainer).train()

@@ -22,7 +22,7 @@ from tests.until import until
 from zmesh import train, tune
 from zmesh.exceptions import ActorDiedError, PlacementGroupUnschedulableError, SerializationError, WorkerGroupError
 from zmesh.train import DataParallelTrainer, FailureConfig, RunConfig, ScalingConfig
-from zmesh.train.execution import driver
+from zmesh.train._execution import controller
 
 TWO = ScalingConfig(num_workers=2)
 
@@ -67,7 +67,7 @@ def test_a_killed_rank_ends_all_and_they_go_on_from_the_last_checkpoint(
     assert [one["step"] for one in result.reports] == [0, 1, 2, 3]
     assert list(heard[0]) == [1]
     assert heard[0][1].signal_name == "SIGKILL"
-    assert "all ranks start anew from the checkpoint of report 2, as rank 1 of 2 has failed" in caplog.text
+    assert "restarting all ranks from the checkpoint of report 2 because rank 1 of 2 failed" in caplog.text
     with pytest.raises(WorkerGroupError, match=r"rank 1 of 2: ActorDiedError.*SIGKILL") as caught:
         DataParallelTrainer(count, train_loop_config=config, scaling_config=TWO).fit()
     assert isinstance(caught.value.worker_failures[1], ActorDiedError)
@@ -140,9 +140,11 @@ def test_a_checkpoint_may_be_larger_than_shared_memory(tmp_path: pathlib.Path) -
 
 def test_more_ranks_than_there_is_room_for_are_an_error(mesh: None) -> None:
     trainer = DataParallelTrainer(lambda: None, scaling_config=ScalingConfig(num_workers=5))
-    with pytest.raises(PlacementGroupUnschedulableError, match=r"room for 2 ranks .*, not for 5.*num_workers=2"):
+    with pytest.raises(
+        PlacementGroupUnschedulableError, match=r"can fit 2 ranks .*, but the run needs 5.*num_workers=2"
+    ):
         trainer.fit()
-    with pytest.raises(PlacementGroupUnschedulableError, match=r"not for 5.*num_workers=2"):  # not trial by trial
+    with pytest.raises(PlacementGroupUnschedulableError, match=r"needs 5.*num_workers=2"):  # not trial by trial
         tune.minimize(trainer, {"train_loop_config": tune.grid_search([{}] * 9)}, metric="loss")
     results = tune.minimize(trainer, {"scaling_config": {"num_workers": tune.grid_search([5, 1])}})
     assert [type(result.error) for result in results] == [PlacementGroupUnschedulableError, type(None)]
@@ -155,7 +157,7 @@ def test_a_gang_survives_a_host_and_grows_with_a_new_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Three hosts; one that does not run the program is killed, and later another one joins."""
-    monkeypatch.setattr(driver, "LOOK_S", 1.0)
+    monkeypatch.setattr(controller, "CAPACITY_CHECK_INTERVAL_S", 1.0)
     for _ in range(3):
         nodes.start()
     nodes.await_members(nodes.all[0], 3)
@@ -192,7 +194,7 @@ def test_a_gang_grows_though_tasks_wait_for_the_new_host(
     nodes: Nodes,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver, "LOOK_S", 1.0)
+    monkeypatch.setattr(controller, "CAPACITY_CHECK_INTERVAL_S", 1.0)
     zmesh.init(nodes.start().name)
     busy = []
 
@@ -258,7 +260,7 @@ def test_a_killed_program_goes_on_from_its_last_checkpoint(tmp_path: pathlib.Pat
 
 def test_ranks_that_cannot_be_spread_are_an_error_that_names_the_strategy(mesh: None) -> None:
     scaling = ScalingConfig(num_workers=2, placement_strategy="STRICT_SPREAD")
-    with pytest.raises(PlacementGroupUnschedulableError, match=r"not as STRICT_SPREAD.*another placement_strategy="):
+    with pytest.raises(PlacementGroupUnschedulableError, match=r"with STRICT_SPREAD.*different placement_strategy"):
         DataParallelTrainer(lambda: None, scaling_config=scaling).fit()
 
 

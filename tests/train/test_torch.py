@@ -13,8 +13,8 @@ import pytest
 
 import zmesh
 from zmesh import train
+from zmesh._runs.metrics import plain
 from zmesh.exceptions import ConfigError, WorkerGroupError
-from zmesh.runs.metrics import plain
 from zmesh.train import ScalingConfig
 from zmesh.train.torch import TorchConfig, TorchTrainer, prepare_data_loader, prepare_model
 
@@ -134,7 +134,7 @@ def test_without_workers_it_runs_here_and_under_torchrun(launcher: list[str], tm
 def test_wrong_settings_are_refused_in_the_program() -> None:
     with pytest.raises(ConfigError, match="backend must be one of gloo, nccl"):
         TorchConfig(backend="glue")
-    with pytest.raises(ConfigError, match="timeout_s must be above 0"):
+    with pytest.raises(ConfigError, match="timeout_s must be positive"):
         TorchConfig(timeout_s=0)
     with pytest.raises(ConfigError, match='"ddp", "fsdp" or None'):
         prepare_model(torch.nn.Linear(1, 1), parallel_strategy="both")

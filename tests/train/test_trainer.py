@@ -12,13 +12,13 @@ import pytest
 import zmesh
 import zmesh.testing
 from zmesh import train, tune
+from zmesh._runs import checkpoints
+from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, WorkerGroupError
-from zmesh.runs import checkpoints
-from zmesh.runs.storage import Storage
 from zmesh.train import CheckpointConfig, DataParallelTrainer, RunConfig, ScalingConfig, context
 from zmesh.train.datasets import Datasets
+from zmesh.tune._storage.backups import StudyBackup
 from zmesh.tune.integration.ray_train import TuneReportCallback
-from zmesh.tune.record.keepers import Keeper
 
 TWO = ScalingConfig(num_workers=2)
 
@@ -47,12 +47,12 @@ def test_a_large_checkpoint_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_other_hosts_keep_the_files_of_checkpoints_that_the_program_has_on_disk(tmp_path: pathlib.Path) -> None:
-    keeper, checkpoint = Keeper(), save("state", "1")
-    keeper.write([], {0: {1: copy.copy(checkpoint)}})
+    backup, checkpoint = StudyBackup(), save("state", "1")
+    backup.write([], {0: {1: copy.copy(checkpoint)}})
     checkpoint.keep(str(tmp_path / "checkpoint"))
     checkpoint.release()
-    keeper.write([], {0: {1: copy.copy(checkpoint)}})
-    (kept,) = keeper.read()[1][0].values()
+    backup.write([], {0: {1: copy.copy(checkpoint)}})
+    (kept,) = backup.read()[1][0].values()
     assert kept.is_shared
     assert not checkpoint.is_shared
 
@@ -107,7 +107,7 @@ def test_a_run_that_failed_goes_on_under_its_name_and_one_that_finished_begins_a
         settings: dict[str, Any] = {"scaling_config": TWO, "run_config": RunConfig(name="run")}
         return DataParallelTrainer(epochs, train_loop_config={"epochs": 4} | config, **settings).fit()
 
-    with pytest.raises(WorkerGroupError, match=r"rank . of 2: ValueError: epoch 2. To go on .* name 'run'") as caught:
+    with pytest.raises(WorkerGroupError, match=r"rank . of 2: ValueError: epoch 2. To resume .* name 'run'") as caught:
         fit(fails_at=2)
     assert isinstance(caught.value.worker_failures[0], ValueError)
     assert isinstance(caught.value.__cause__, ValueError)
@@ -193,12 +193,12 @@ def test_parts_of_plain_data_are_equally_long_and_of_the_same_type(dataset: Any,
     ("datasets", "names", "text"),
     [
         ([1, 2], "all", 'must be a dict such as {"train":'),
-        ({"train": "data.csv"}, "all", "'train' must be a list, an array.* not a str"),
-        ({"train": {"x": [1]}}, "all", "not a dict"),
-        ({"train": {1, 2}}, "all", "not a set"),
+        ({"train": "data.csv"}, "all", "'train' must be a list, an array.* got str"),
+        ({"train": {"x": [1]}}, "all", "got dict"),
+        ({"train": {1, 2}}, "all", "got set"),
         ({"train": (np.ones(3), np.ones(3))}, "all", "is a tuple of arrays"),
-        ({"train": iter([1])}, "all", "can be read only once, as it is a list_iterator: give a list"),
-        ({"train": [1]}, ["valid"], "datasets_to_split names valid; datasets= has train"),
+        ({"train": iter([1])}, "all", "is a list_iterator, which can be read only once. Pass a list"),
+        ({"train": [1]}, ["valid"], "unknown names: valid; the trainer's datasets are: train"),
         ({"train": [1]}, "train", 'must be "all" or a list of names'),
     ],
 )
@@ -211,7 +211,7 @@ def test_of_the_dicts_of_all_ranks_the_first_is_kept_with_a_warning() -> None:
     def shard() -> None:
         train.report({}, train.Checkpoint.from_dict({"rank": train.get_context().get_world_rank()}))
 
-    with pytest.warns(UserWarning, match="only the first is kept"):
+    with pytest.warns(UserWarning, match="only the first dict is kept"):
         result = DataParallelTrainer(shard, scaling_config=train.ScalingConfig(num_workers=2)).fit()
     assert result.checkpoint is not None
     assert result.checkpoint.to_dict() == {"rank": 0}
@@ -230,7 +230,7 @@ def test_a_script_runs_by_itself_and_in_a_search() -> None:
     train.report({"loss": 1})
     assert train.get_checkpoint() is None
     assert train.get_context().get_world_size() == 1
-    with pytest.raises(ConfigError, match="no dataset 'train'"):
+    with pytest.raises(ConfigError, match="unknown dataset 'train'"):
         train.get_dataset_shard()
 
     def trial(config: dict[str, Any]) -> None:
@@ -242,14 +242,14 @@ def test_a_script_runs_by_itself_and_in_a_search() -> None:
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"num_workers": -1}, "num_workers must be a whole number"),
-        ({"num_workers": 1.5}, "not 1.5"),
-        ({"num_workers": (0, 2)}, "two of them"),
-        ({"num_workers": (3, 2)}, "two of them"),
+        ({"num_workers": -1}, "num_workers must be a positive integer"),
+        ({"num_workers": 1.5}, "got 1.5"),
+        ({"num_workers": (0, 2)}, r"\(min, max\) pair"),
+        ({"num_workers": (3, 2)}, r"\(min, max\) pair"),
         ({"placement_strategy": "TIGHT"}, "placement_strategy must be one of PACK"),
         ({"resources_per_worker": {"CPU": -1}}, "CPU in resources_per_worker"),
-        ({"resources_per_worker": {"GPU": 1}}, "say use_gpu=True"),
-        ({"resources_per_worker": {"CPU": 0}}, "must need something"),
+        ({"resources_per_worker": {"GPU": 1}}, "requires use_gpu=True"),
+        ({"resources_per_worker": {"CPU": 0}}, "must reserve some resource"),
         ({"resources_per_worker": 2}, "must be a dict"),
     ],
 )
@@ -261,12 +261,12 @@ def test_wrong_scaling_is_refused_with_what_would_do(settings: dict[str, Any], t
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"run_config": "night"}, r"run_config must be a RunConfig\(name"),
-        ({"scaling_config": 2}, r"must be a ScalingConfig\(num_workers=2\), not 2"),
-        ({"resume_from_checkpoint": "/tmp"}, r"must be a Checkpoint\(path\), not '/tmp'"),
-        ({"run_config": RunConfig(stop={"epoch": 3})}, "stop= .* for searches"),
+        ({"run_config": "night"}, r"run_config must be a RunConfig, such as RunConfig\(name"),
+        ({"scaling_config": 2}, r"such as ScalingConfig\(num_workers=2\); got 2"),
+        ({"resume_from_checkpoint": "/tmp"}, r"such as Checkpoint\(path\); got '/tmp'"),
+        ({"run_config": RunConfig(stop={"epoch": 3})}, "stop= apply only to Tune"),
         ({"run_config": RunConfig(checkpoint_config=CheckpointConfig(checkpoint_frequency=2))}, "checkpoint_frequency"),
-        ({"run_config": RunConfig(callbacks=[3])}, "must be objects of a UserCallback"),
+        ({"run_config": RunConfig(callbacks=[3])}, "must be instances of train.UserCallback"),
     ],
 )
 def test_wrong_settings_are_refused_before_a_rank_starts(settings: dict[str, Any], text: str) -> None:
@@ -277,7 +277,7 @@ def test_wrong_settings_are_refused_before_a_rank_starts(settings: dict[str, Any
 def test_wrong_functions_are_refused_before_a_rank_starts() -> None:
     with pytest.raises(TypeError, match="takes a, b"):
         DataParallelTrainer(lambda a, b: None)
-    with pytest.raises(TypeError, match="without yield"):
+    with pytest.raises(TypeError, match="must not be a generator"):
         DataParallelTrainer(lambda: (yield))
     with pytest.raises(TypeError, match="must be a function"):
         DataParallelTrainer(3)  # type: ignore[arg-type]  # as a newcomer may do
@@ -288,7 +288,7 @@ def test_wrong_functions_are_refused_before_a_rank_starts() -> None:
 def test_a_folder_of_a_search_is_not_that_of_a_training() -> None:
     path = tune.minimize(lambda config: 1, {}, name="same").experiment_path
     for folder in (path, f"{path}-none"):
-        with pytest.raises(ConfigError, match=r"there is no training run in .*same"):
+        with pytest.raises(ConfigError, match=r"no training run found in .*same"):
             train.Result.from_path(folder)
     tuner = DataParallelTrainer(epochs, train_loop_config={"epochs": 1}, run_config=RunConfig(name="same"))
     assert tuner.fit().return_value == 0  # the search had ended, so its folder has another name now
@@ -328,7 +328,7 @@ def test_a_search_takes_a_trainer_and_changes_its_config() -> None:
     (result,) = tune.Tuner(trainer, param_space={"scaling_config": {"num_workers": tune.choice([1])}}).fit()
     assert not pathlib.Path(result.checkpoint.path, "rank-1").exists()
     assert trainer.as_trainable().needs == {"CPU": 2 * TWO.bundle["CPU"]}
-    with pytest.raises(ConfigError, match=r'not \'epochs\': {"train_loop_config": {"epochs": ...}}'):
+    with pytest.raises(ConfigError, match=r'got \'epochs\'\. Use {"train_loop_config": {"epochs": ...}}'):
         tune.Tuner(trainer, param_space={"epochs": 2})
 
 
@@ -376,7 +376,7 @@ def test_a_rank_may_hold_a_checkpoint_while_it_reports_others(workers: int) -> N
 
 def test_a_score_that_reports_lack_is_mentioned() -> None:
     run = RunConfig(checkpoint_config=CheckpointConfig(checkpoint_score_attribute="los"))
-    with pytest.warns(UserWarning, match="'los': this report has only 'loss'"):
+    with pytest.warns(UserWarning, match="'los' is missing from the report, which contains 'loss'"):
         DataParallelTrainer(lambda: train.report({"loss": 1}, save("a", "b")), run_config=run).fit()
 
 
@@ -396,5 +396,5 @@ def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.
 
 
 def test_a_rank_that_reports_to_tune_is_told_so() -> None:
-    with pytest.raises(WorkerGroupError, match=r"it reports by train\.report"):
+    with pytest.raises(WorkerGroupError, match=r"Call train\.report\(\) on every rank"):
         DataParallelTrainer(lambda: tune.report({"loss": 1})).fit()

@@ -17,9 +17,9 @@ import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.until import until
 from zmesh.exceptions import ConfigError
-from zmesh.tune.record import keepers
-from zmesh.tune.record.keepers import Keepers
-from zmesh.tune.record.study_file import Record
+from zmesh.tune._storage import backups
+from zmesh.tune._storage.backups import BackupManager
+from zmesh.tune._storage.study_db import StudyDB
 from zmesh.util.placement_group import placement_group
 
 pytestmark = pytest.mark.slow
@@ -28,10 +28,10 @@ PROGRAM = """
 import os, pathlib, sys, tempfile, time
 import zmesh
 from zmesh import tune
-from zmesh.tune.record import keepers
+from zmesh.tune._storage import backups
 
 node, log, results = sys.argv[1:]
-keepers.LOOK_S = 0.1
+backups.DISCOVERY_INTERVAL_S = 0.1
 
 def train(config):
     checkpoint = tune.get_checkpoint()
@@ -132,9 +132,9 @@ def test_a_host_of_trials_dies_and_they_go_on_elsewhere(mesh: Nodes, tmp_path: p
     running = program(tmp_path, mesh.all[0].name)
     with zmesh.init(mesh.all[1].name):
         until(lambda: is_kept(tmp_path))
-        with pytest.raises(ConfigError, match="now, on host 127"):
+        with pytest.raises(ConfigError, match="already running on host 127"):
             # As a second program does, which does not see the first one's lock.
-            Keepers(str(tmp_path / "results" / "study"))
+            BackupManager(str(tmp_path / "results" / "study"))
     os.kill(mesh.all[2].pid, signal.SIGKILL)
     (tmp_path / "log.go").touch()
     output, _ = running.communicate()
@@ -143,16 +143,16 @@ def test_a_host_of_trials_dies_and_they_go_on_elsewhere(mesh: Nodes, tmp_path: p
     assert [step for _, step in begun(tmp_path) if step != "0"] == ["4"], "it went on from its checkpoint"
 
 
-def test_keepers_get_the_rows_without_waiting_for_the_next_look_for_hosts(
+def test_backups_get_the_rows_without_waiting_for_the_next_look_for_hosts(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with zmesh.init(mesh.all[0].name), contextlib.closing(Record(str(tmp_path), is_shared=True)) as record:
-        monkeypatch.setattr(keepers, "LOOK_S", 0.0)
-        record.tend()
-        monkeypatch.setattr(keepers, "LOOK_S", 3600.0)
+    with zmesh.init(mesh.all[0].name), contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as record:
+        monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 0.0)
+        record.maintain()
+        monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 3600.0)
 
         def has_rows() -> bool:
-            record.tend()
+            record.maintain()
             with contextlib.suppress(
                 zmesh.exceptions.ActorNotFoundError, zmesh.exceptions.ActorError
             ):  # it is replaced
@@ -168,70 +168,70 @@ def test_a_new_search_ignores_a_copy_of_one_that_has_ended(
 ) -> None:
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):
-        with contextlib.closing(Record(str(folder))) as record:
-            record.note(mark=1)
-            content = keepers.snapshot(record._base)
+        with contextlib.closing(StudyDB(str(folder))) as record:
+            record.set_metadata(mark=1)
+            content = backups.snapshot(record._connection)
         shutil.rmtree(folder)
-        stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{folder}:0", num_cpus=0).remote()
-        zmesh.get(stale.begin.remote(content, {}))
-        with contextlib.closing(Record(str(folder), is_shared=True, is_new=is_new)) as record:
-            assert record.facts().get("mark") == found
+        stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
+        zmesh.get(stale.initialize.remote(content, {}))
+        with contextlib.closing(StudyDB(str(folder), is_shared=True, is_new=is_new)) as record:
+            assert record.metadata().get("mark") == found
 
 
 def test_a_copy_of_an_earlier_search_does_not_replace_the_one_that_is_there(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also if the earlier one went on more often. Its keeper was cut off when it ended."""
+    """Also if the earlier one went on more often. Its backup was cut off when it ended."""
     folder = tmp_path / "study"
     with zmesh.init(mesh.all[0].name):
         with monkeypatch.context() as patch:
             yesterday = time.time() - 86_400
             patch.setattr(time, "time", lambda: yesterday)
-            earlier = Record(str(folder))
+            earlier = StudyDB(str(folder))
         with contextlib.closing(earlier):
-            earlier.note(mark="earlier")
-            earlier.begin()
-            content = keepers.snapshot(earlier._base)
+            earlier.set_metadata(mark="earlier")
+            earlier.increment_version()
+            content = backups.snapshot(earlier._connection)
         shutil.rmtree(folder)
-        with contextlib.closing(Record(str(folder))) as record:
-            record.note(mark="later")
-        stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{folder}:0", num_cpus=0).remote()
-        zmesh.get(stale.begin.remote(content, {}))
-        with contextlib.closing(Record(str(folder), is_shared=True)) as record:
-            assert record.facts()["mark"] == "later"
+        with contextlib.closing(StudyDB(str(folder))) as record:
+            record.set_metadata(mark="later")
+        stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{folder}:0", num_cpus=0).remote()
+        zmesh.get(stale.initialize.remote(content, {}))
+        with contextlib.closing(StudyDB(str(folder), is_shared=True)) as record:
+            assert record.metadata()["mark"] == "later"
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-def test_a_keeper_that_comes_back_during_a_search_is_replaced_or_ended(
+def test_a_backup_that_comes_back_during_a_search_is_replaced_or_ended(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch, goes_on: bool
 ) -> None:
     with zmesh.init(mesh.all[0].name):
-        with contextlib.closing(Record(str(tmp_path), is_shared=True)) as record:
-            stale = zmesh.remote(keepers.Keeper).options(name=f"tune:{tmp_path}:0", num_cpus=0).remote()
+        with contextlib.closing(StudyDB(str(tmp_path), is_shared=True)) as record:
+            stale = zmesh.remote(backups.StudyBackup).options(name=f"tune:{tmp_path}:0", num_cpus=0).remote()
             zmesh.get(stale.read.remote())
-            monkeypatch.setattr(keepers, "LOOK_S", 0.2)
+            monkeypatch.setattr(backups, "DISCOVERY_INTERVAL_S", 0.2)
 
             def has_rows() -> bool:
-                record.tend()
+                record.maintain()
                 with contextlib.suppress(zmesh.exceptions.MeshError):
                     return bool(zmesh.get(zmesh.get_actor(f"tune:{tmp_path}:0").read.remote())[0])
                 return False
 
             until(lambda: not goes_on or has_rows())
-        until(lambda: not keepers.has_keepers(str(tmp_path)))
+        until(lambda: not backups.has_backups(str(tmp_path)))
 
 
 def test_the_name_of_a_search_is_asked_for_again_if_the_host_that_had_it_does_not_answer(
     mesh: Nodes, tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def silent(*arguments: Any, **options: Any) -> None:
-        monkeypatch.setattr(keepers, "placement_group", placement_group)
+        monkeypatch.setattr(backups, "placement_group", placement_group)
         raise zmesh.exceptions.GetTimeoutError("no answer")
 
-    monkeypatch.setattr(keepers, "placement_group", silent)
+    monkeypatch.setattr(backups, "placement_group", silent)
     with (
         zmesh.init(mesh.all[0].name),
-        contextlib.closing(Record(str(tmp_path), is_shared=True)),
-        pytest.raises(ConfigError, match="another program runs this search now, on host"),
+        contextlib.closing(StudyDB(str(tmp_path), is_shared=True)),
+        pytest.raises(ConfigError, match="is already running on host"),
     ):
-        Keepers(str(tmp_path))
+        BackupManager(str(tmp_path))

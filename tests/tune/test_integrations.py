@@ -123,9 +123,7 @@ def test_each_validation_of_lightning_is_a_report_with_a_checkpoint() -> None:
 
         quiet: dict[str, Any] = {"enable_progress_bar": False, "enable_model_summary": False, "logger": False}
         callback = TuneReportCheckpointCallback({"loss": "off"}, filename="line")
-        trainer = pl.Trainer(
-            max_epochs=2, accelerator="cpu", callbacks=[callback], enable_checkpointing=False, **quiet
-        )  # fmt: skip
+        trainer = pl.Trainer(max_epochs=2, accelerator="cpu", callbacks=[callback], enable_checkpointing=False, **quiet)
         loader = torch.utils.data.DataLoader(torch.linspace(-1, 1, 64).reshape(-1, 1), batch_size=8)
         torch.manual_seed(0)  # with some first weights the slow trial is ahead after the first epoch
         trainer.fit(Line(config["rate"]), loader, loader)

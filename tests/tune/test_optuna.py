@@ -93,7 +93,7 @@ def test_domains_in_a_choice_are_proposed_and_learned_from_too() -> None:
         model = result.config["model"]
         inside = {"model": model} if model == "none" else {f"model/{key}": value for key, value in model.items()}
         assert found.params == inside
-    with pytest.raises(ConfigError, match="none of its choices"):
+    with pytest.raises(ConfigError, match="not one of its choices"):
         OptunaSearch(points_to_evaluate=[{"model": "all"}]).set_search_properties("loss", "min", space)
 
 
@@ -242,3 +242,47 @@ def test_a_storage_of_the_user_has_the_curves_of_the_trials() -> None:
     searcher = OptunaSearch(storage=optuna.storages.InMemoryStorage())
     tune.run(train, config={"x": tune.uniform(0, 1)}, metric="loss", mode="min", search_alg=searcher)
     assert searcher.study.trials[0].intermediate_values == {1: 3, 2: 2, 3: 1}
+
+
+@pytest.mark.parametrize(
+    ("directions", "mode"),
+    [
+        (["minimize"], "max"),
+        (["maximize"], "min"),
+        (["minimize", "minimize"], "min"),
+        (["minimize"] * 2, ["min", "max"]),
+    ],
+)
+def test_an_existing_study_with_other_directions_is_refused(directions, mode):
+    storage = optuna.storages.InMemoryStorage()
+    study = optuna.create_study(storage=storage, study_name="s", directions=directions)
+    searcher = OptunaSearch(storage=storage, study_name="s", metric="a" if len(mode) == 3 else ["a", "b"], mode=mode)
+    with pytest.raises(ConfigError, match="was created to"):
+        Tuner(
+            lambda config: 1, param_space={"x": tune.uniform(0, 1)}, tune_config=TuneConfig(search_alg=searcher)
+        ).fit()
+    assert not study.trials
+
+
+def conditional(trial):
+    if trial.suggest_categorical("kind", ["deep", None]) == "deep":
+        trial.suggest_int("net/layers", 1, 4)
+    trial.suggest_float("x", 1e-3, 1, log=True)
+
+
+DISTRIBUTIONS = {
+    "x": optuna.distributions.FloatDistribution(1e-3, 1, log=True),
+    "bias": optuna.distributions.CategoricalDistribution([True, False]),
+}
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+@pytest.mark.parametrize("space", [conditional, DISTRIBUTIONS])
+def test_the_exported_study_has_the_parameters_of_the_searchers_own_space(space, is_limited):
+    searcher = OptunaSearch(space, seed=0)
+    used = tune.search.ConcurrencyLimiter(searcher, 1) if is_limited else searcher
+    settings = TuneConfig(num_samples=6, metric="m", mode="max", search_alg=used)
+    results = Tuner(lambda config: {"m": config["x"]}, tune_config=settings).fit()
+    study = results.to_optuna()
+    assert study.best_params == results.get_best_result().config
+    assert [one.distributions for one in study.trials] == [one.distributions for one in searcher.study.trials]

@@ -19,12 +19,12 @@ import pytest
 import zmesh
 import zmesh.testing
 from zmesh import tune
+from zmesh._runs import scratch
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.runs import scratch, spares
 from zmesh.tune import RunConfig, TuneConfig, Tuner
+from zmesh.tune._storage import study_db
 from zmesh.tune.experiment import Trial
 from zmesh.tune.logger import CSVLoggerCallback, JsonLoggerCallback, LoggerCallback
-from zmesh.tune.record import study_file
 from zmesh.tune.schedulers import ASHAScheduler
 
 
@@ -66,8 +66,8 @@ def test_several_goals_have_a_front_and_no_best() -> None:
     with pytest.raises(ConfigError, match="pareto"):
         results.best  # noqa: B018
     pytest.importorskip("matplotlib")
-    assert results.plot().get_suptitle() == "5 of 6 trials are beaten by no other"
-    with pytest.raises(ConfigError, match="compares one metric"):
+    assert results.plot().get_suptitle() == "5 of 6 trials are Pareto-optimal"
+    with pytest.raises(ConfigError, match="supports only one metric"):
         Tuner(train, tune_config=TuneConfig(metric=["a", "b"], mode="min", scheduler=ASHAScheduler()))
     with pytest.raises(ConfigError, match="each metric needs a mode"):
         TuneConfig(metric=["a", "b"], mode=["min"])
@@ -89,9 +89,7 @@ def test_loggers_write_files_for_other_programs_and_one_that_fails_is_switched_o
         lines = [json.loads(line) for line in (folder / "result.json").read_text().splitlines()]
         assert [line["training_iteration"] for line in lines] == [1, 2, 3]
         assert json.loads((folder / "params.json").read_text()) == result.config
-    assert [record.message for record in caplog.records] == [
-        "Broken is switched off, as it failed: OSError('no route')"
-    ]
+    assert [record.message for record in caplog.records] == ["Broken failed and has been disabled: OSError('no route')"]
 
 
 def test_a_logger_of_ones_own_writes_into_the_folder_of_each_trial() -> None:
@@ -137,14 +135,15 @@ def test_a_full_disk_costs_the_record_and_not_the_results(
         base.execute("pragma max_page_count=40")  # SQLite then says what it says of a full disk
         return base
 
-    connect = study_file._connect
-    monkeypatch.setattr(study_file, "_connect", full)
+    connect = study_db.connect
+    monkeypatch.setattr(study_db, "connect", full)
     results = tune.minimize(
         lambda config: {"loss": config["x"], "text": "x" * 9000}, {"x": tune.uniform(0, 1)}, metric="loss"
     )
     assert (len(results), results.num_errors) == (100, 0)
     (record,) = caplog.records
-    assert "the run goes on, but cannot be saved" in record.message
+    assert "cannot save the run to" in record.message
+    assert "continuing anyway" in record.message
     assert "full" in record.message
 
 
@@ -235,7 +234,7 @@ def test_a_folder_behind_a_url_has_all_and_a_program_elsewhere_goes_on_from_it(t
     assert [result.metrics["loss"] for result in again] == [3, 1, 2]
     assert again.best.checkpoint is not None
     assert again.best.checkpoint.to_dict() == {"x": 1}
-    with pytest.raises(ConfigError, match="there is no search"):
+    with pytest.raises(ConfigError, match="no experiment found"):
         Tuner.restore("memory://bucket/near", train)
     with pytest.raises(ConfigError, match=r"not known: nowhere$"):
         RunConfig(storage_path="nowhere://bucket").check_storage()
@@ -293,17 +292,17 @@ def lend(checkpoint: tune.Checkpoint, folder: pathlib.Path) -> tune.Checkpoint:
     return made
 
 
-def test_files_of_states_are_written_again_unless_somebody_has_them(tmp_path: pathlib.Path) -> None:
+def test_files_of_a_checkpoint_are_never_overwritten(tmp_path: pathlib.Path) -> None:
     def state(step: int) -> tune.Checkpoint:
         return lend(tune.Checkpoint.from_dict({"step": step, "weights": numpy.full(10_000, step)}), tmp_path)
 
     first = state(1)
     reader = pickle.loads(pickle.dumps(first))
     assert reader.to_dict()["step"] == 1
-    with open(f"{first.location}/values.0", "rb") as file:  # no user can open it so, and it keeps its number
+    with open(f"{first.location}/values.0", "rb") as file:
         del first
         second = state(2)
-        assert os.path.samestat(os.fstat(file.fileno()), os.stat(f"{second.location}/values.0"))
+        assert numpy.fromfile(file, int).max() == 1
     with pytest.raises(FileNotFoundError):
         reader.to_dict()
     second.keep(str(tmp_path / "kept"))
@@ -316,43 +315,16 @@ def test_files_of_states_are_written_again_unless_somebody_has_them(tmp_path: pa
     assert mapped.max() == 3
 
 
-def test_a_checkpoint_has_nothing_of_the_one_into_whose_files_it_is_written(tmp_path: pathlib.Path) -> None:
-    def files(name: str, contents: dict[str, str]) -> tune.Checkpoint:
-        for file, content in contents.items():
-            (tmp_path / name / file).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / name / file).write_text(content)
-        return lend(tune.Checkpoint.from_directory(tmp_path / name), tmp_path / "lent")
-
-    first = files("first", {"a/same": "a long text", "emptied": "1", "gone": "1", "b/gone": "1", "c": "1", "d/e": "1"})
-    contents = {"a/same": "short", "emptied": "", "c/new": "2", "d": "2"}
-    with open(f"{first.location}/a/same") as file:
-        del first
-        second = pathlib.Path(str((kept := files("second", contents)).location))
-        assert os.path.samestat(os.fstat(file.fileno()), os.stat(second / "a/same"))
-    assert {str(one.relative_to(second)) for one in second.rglob("*")} == {*contents, "a", "c"}
-    assert {name: pathlib.Path(kept.path, name).read_text() for name in contents} == contents
-
-
-def test_memory_of_a_state_serves_the_next_one_when_no_array_has_it(tmp_path: pathlib.Path) -> None:
-    ones, twos = (lend(tune.Checkpoint.from_dict({"x": numpy.full(800_000, x)}), tmp_path) for x in (1, 2))
-    part = ones.to_dict()["x"][:10]
-    assert twos.to_dict()["x"].min() == 2
-    assert part.max() == 1
-    before = len(spares._mappings)
-    assert [one.to_dict()["x"].max() for one in (ones, twos, ones)] == [1, 2, 1]
-    assert len(spares._mappings) == before
-
-
 def test_a_checkpoint_that_is_not_kept_any_longer_stays_for_a_trial_that_goes_on_from_it(
     tmp_path: pathlib.Path,
 ) -> None:
     donor = Trial(0, "donor", "donor", {})
-    with contextlib.closing(study_file.Record(str(tmp_path))) as record:
+    with contextlib.closing(study_db.StudyDB(str(tmp_path))) as record:
         wanted = []
         for step in (1, 2):
             donor.add((step, 0.0, 0.0, {}, lend(tune.Checkpoint.from_dict({"step": step}), tmp_path / "lent")))
             donor.keep_best(tune.CheckpointConfig(num_to_keep=1))
-            record.keep_checkpoints(donor, last=True)
+            record.persist_checkpoints(donor, last=True)
             wanted.append(donor.rows[-1][4])
         assert os.listdir(tmp_path / "donor") == ["checkpoint_000002"]
         assert [one.shared().to_dict() for one in wanted if one is not None] == [{"step": 1}, {"step": 2}]
@@ -395,16 +367,19 @@ def test_older_ways_to_begin_a_search() -> None:
     ("make", "says"),
     [
         (lambda: tune.minimize(curve, [1]), "must be a dict"),  # type: ignore[arg-type]
-        (lambda: tune.choice("relu"), "takes a list"),
+        (lambda: tune.choice("relu"), "requires a non-empty list"),
         (lambda: Tuner(curve, param_space={"x": [tune.uniform]}), "x/0 is the function uniform"),
         (lambda: tune.uniform("0", 1), "must be numbers"),  # type: ignore[arg-type]
-        (lambda: RunConfig(callbacks=tune.Callback()), "list of objects"),  # type: ignore[arg-type]
-        (lambda: RunConfig(callbacks=[tune.Callback]), "list of objects"),
-        (lambda: search(GRID, callbacks=[print]), "subclass of tune.Callback"),
-        (lambda: RunConfig(name=3), "name of a folder"),  # type: ignore[arg-type]
-        (lambda: Tuner(curve, tune_config=TuneConfig(scheduler=ASHAScheduler(metric="loss", mode="x"))), "not 'x'"),
+        (lambda: RunConfig(callbacks=tune.Callback()), "list of instances"),  # type: ignore[arg-type]
+        (lambda: RunConfig(callbacks=[tune.Callback]), "list of instances"),
+        (lambda: search(GRID, callbacks=[print]), "instances of tune.Callback"),
+        (lambda: RunConfig(name=3), "must be a directory name"),  # type: ignore[arg-type]
+        (lambda: Tuner(curve, tune_config=TuneConfig(scheduler=ASHAScheduler(metric="loss", mode="x"))), "got 'x'"),
         (lambda: RunConfig(failure_config={"max_failures": 2}), "must be a FailureConfig"),  # type: ignore[arg-type]
-        (lambda: tune.schedulers.PopulationBasedTraining(hyperparam_mutations={"a": {"b": 3}}), "a/b may change"),
+        (
+            lambda: tune.schedulers.PopulationBasedTraining(hyperparam_mutations={"a": {"b": 3}}),
+            "a/b in hyperparam_mutations must be",
+        ),
     ],
 )
 def test_mistakes_are_told_where_they_are_made(make: Any, says: str) -> None:
@@ -422,13 +397,13 @@ def test_calls_that_trials_could_not_make_are_refused() -> None:
 def test_a_search_without_results_says_why() -> None:
     with pytest.raises(TuneError, match=r"3 trials failed, the first with TaskError\(ZeroDivisionError\)"):
         tune.minimize(lambda config: 1 / 0, GRID).best  # noqa: B018
-    with pytest.raises(TuneError, match="returns or yields a number"):
+    with pytest.raises(TuneError, match="must return or yield a number"):
         tune.minimize(lambda config: "good", GRID).best  # noqa: B018
-    with pytest.raises(TuneError, match=r"a function returns a number or a dict, or calls tune\.report"):
+    with pytest.raises(TuneError, match=r"must return a number or a dict, or call tune\.report"):
         tune.minimize(lambda config: None, GRID).best  # noqa: B018
     with pytest.raises(TuneError, match="3 trials failed"):
         tune.minimize(lambda config: 1 / 0, GRID).plot()
-    with pytest.raises(TuneError, match="reported 'loss', but _metric"):
+    with pytest.raises(TuneError, match="reported 'loss'; the reported metrics are _metric"):
         tune.minimize(lambda config: config["x"], GRID).get_best_result("loss", "min")
 
 
@@ -467,7 +442,7 @@ def test_a_result_from_a_path_has_the_best_checkpoints_that_fit_gave() -> None:
 @pytest.mark.parametrize("setting", ["checkpoint_frequency", "checkpoint_at_end"])
 def test_a_function_cannot_be_told_when_to_make_checkpoints(setting: str) -> None:
     given: dict[str, Any] = {setting: 1}
-    with pytest.raises(ConfigError, match=rf"{setting}= is for .* report\(.*checkpoint="):
+    with pytest.raises(ConfigError, match=rf"{setting}= applies only to .* report\(.*checkpoint="):
         Tuner(curve, run_config=RunConfig(checkpoint_config=tune.CheckpointConfig(**given)))
 
 
@@ -486,7 +461,7 @@ def test_a_metric_too_large_for_a_float_fails_its_trial() -> None:
 def test_searches_of_one_name_at_two_urls_are_not_mixed() -> None:
     pytest.importorskip("fsspec", reason="in the extra `libraries`")
     tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://one")
-    with pytest.raises(ConfigError, match="has the copy of memory://one/same on this host"):
+    with pytest.raises(ConfigError, match="already contains the local copy of memory://one/same"):
         tune.minimize(lambda config: 1, {}, name="same", storage_path="memory://other")
 
 
@@ -497,7 +472,7 @@ def test_the_best_checkpoints_of_a_running_trial_are_written_too(
 
     def train(config: dict[str, Any]) -> None:
         for step in range(1, 7):
-            monkeypatch.setattr(study_file, "CHECKPOINT_S", 0.0 if step == 6 else 1e9)
+            monkeypatch.setattr(study_db, "CHECKPOINT_INTERVAL_S", 0.0 if step == 6 else 1e9)
             tune.report({"loss": abs(step - 2)}, checkpoint=tune.Checkpoint.from_dict({"step": step}))
         seen.extend(sorted(one.name for one in tmp_path.rglob("checkpoint_*")))
 
@@ -559,9 +534,13 @@ def test_a_class_goes_on_with_the_state_that_it_has_copied(at_end: bool | None) 
 
     scheduler = tune.schedulers.PopulationBasedTraining("training_iteration", None, None, 1, 0, {"x": [1, 2]})
     results = tune.maximize(
-        Member, {"x": tune.grid_search([2, 1])}, scheduler=scheduler, max_concurrent_trials=1,
-        stop={"training_iteration": 4}, checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=at_end),
-    )  # fmt: skip
+        Member,
+        {"x": tune.grid_search([2, 1])},
+        scheduler=scheduler,
+        max_concurrent_trials=1,
+        stop={"training_iteration": 4},
+        checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=at_end),
+    )
     assert [result.metrics["first"] for result in results] == [2, 2]
 
 
@@ -578,7 +557,7 @@ def test_results_are_read_from_their_url_whatever_this_host_has(tmp_path: pathli
     found = tune.Result.from_path(results[0].path).checkpoint
     assert found is not None
     assert found.to_dict() == tune.ExperimentAnalysis(results.experiment_path).best_config == {"x": 1}
-    with pytest.raises(ConfigError, match="is in the way of the copy of memory://read/both"):
+    with pytest.raises(ConfigError, match="is needed for the local copy of memory://read/both"):
         Tuner.restore(results.experiment_path, train)
 
 

@@ -24,7 +24,7 @@ from tests.until import until
 from zmesh import tune
 from zmesh.exceptions import ActorDiedError, TaskUnschedulableError
 from zmesh.tune import FailureConfig, RunConfig, TuneConfig, Tuner
-from zmesh.tune.execution import driver, slots
+from zmesh.tune._execution import controller, slots
 from zmesh.tune.schedulers import ASHAScheduler, PopulationBasedTraining
 
 
@@ -103,7 +103,7 @@ def test_what_has_run_when_the_time_is_over_is_a_result(
 ) -> None:
     """A trial that does not report is interrupted, and killed if that does not help."""
     if how == "sleeps":
-        monkeypatch.setattr(driver, "GRACE_S", 0.1)
+        monkeypatch.setattr(controller, "GRACE_S", 0.1)
 
     def train(config: dict[str, Any]) -> None:
         tune.report({"step": 1})
@@ -379,11 +379,11 @@ KEEPS_TWO = """
 import os, signal, sys
 import zmesh
 from zmesh import tune
-from zmesh.tune.execution import driver
-from zmesh.tune.record import study_file
+from zmesh.tune._execution import controller
+from zmesh.tune._storage import study_db
 
-driver.SAVE_S = 0.0
-study_file.CHECKPOINT_S = float(sys.argv[2])
+controller.SAVE_INTERVAL_S = 0.0
+study_db.CHECKPOINT_INTERVAL_S = float(sys.argv[2])
 
 def train(config):
     for step in range(1, 10):
@@ -435,20 +435,20 @@ DIES_AFTER_A_COMPARISON = """
 import os, signal, sys
 import zmesh
 from zmesh import tune
-from zmesh.tune.record.study_file import Record
+from zmesh.tune._storage.study_db import StudyDB
 
 def train(config):
     saved = tune.get_checkpoint()
     for step in range(saved.to_dict()["step"] + 1 if saved else 1, 4):
         tune.report({"step": step}, tune.Checkpoint.from_dict({"step": step}))
 
-def save(record, trials, goals, real=Record.save):
+def save(record, trials, goals, real=StudyDB.save):
     trials = list(trials)
     real(record, trials, goals)
     if any(trial.pruned for trial in trials):
         os.kill(os.getpid(), signal.SIGKILL)
 
-Record.save = save
+StudyDB.save = save
 zmesh.init("local", num_cpus=1)
 scheduler = tune.schedulers.HyperBandScheduler(max_t=3)
 config = tune.TuneConfig(metric="step", mode="max", num_samples=3, scheduler=scheduler)

@@ -7,7 +7,7 @@ import pytest
 import zmesh
 from tests import s3
 from zmesh import train, tune
-from zmesh._urls import join
+from zmesh._base.urls import join
 from zmesh.exceptions import ConfigError
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 

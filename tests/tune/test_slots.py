@@ -11,9 +11,9 @@ import pytest
 from tests.until import until
 from zmesh import tune
 from zmesh.tune import reporting
-from zmesh.tune.execution import slots
-from zmesh.tune.execution.slots import ENDED, Slot
-from zmesh.tune.reporting import IDLE, PAUSED, REPORTED, Given, Running
+from zmesh.tune._execution import session, slots
+from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest, TrialSession
+from zmesh.tune._execution.slots import ENDED, Slot
 
 
 def train(config: dict[str, Any]) -> None:
@@ -31,7 +31,7 @@ class Late(Slot):
         if state == REPORTED:
             trial = self._trial
             assert trial is not None
-            until(lambda: trial.waits or trial.iteration == 3)
+            until(lambda: trial.is_waiting or trial.iteration == 3)
         return state
 
 
@@ -42,7 +42,7 @@ def test_a_trial_that_waits_is_named_though_its_reports_were_told_before(
     monkeypatch.setattr(slots, "DELIVER_S", 0.0)
     monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
     slot = Late({}, {}, ("elsewhere", 0), str(tmp_path))
-    events, state = slot.begin([Given("t", "t", {}, str(tmp_path / "t"), until=2)], 60.0)
+    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=2)], 60.0)
     if state == REPORTED:  # else the trial was faster than the slot
         assert [row[0] for row in events[0][1]] == [1, 2]
         events, state = slot.advance()
@@ -72,7 +72,7 @@ def test_threads_of_a_trial_wait_for_their_decisions_in_turn(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
     slot = Threads({}, {}, ("elsewhere", 0), str(tmp_path))
-    events, state = slot.begin([Given("t", "t", {}, str(tmp_path / "t"), until=0)], 60.0)
+    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"), until=0)], 60.0)
     while state != IDLE:
         more, state = slot.advance("t" if state == PAUSED else "", 0)
         events += more
@@ -103,8 +103,10 @@ def train_and_save(config: dict[str, Any]) -> None:
 def test_checkpoints_that_would_not_be_kept_are_gone_before_the_driver_hears_of_them(
     keeps: Any, wanted: list[int], tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reporting, "UNSAVED_S_MAX", math.inf)
-    trial = Running(Given("t", "t", {}, str(tmp_path)), {}, math.inf, SimpleQueue(), 1, str(tmp_path), keeps)
+    monkeypatch.setattr(session, "UNSAVED_S_MAX", math.inf)
+    trial = TrialSession(
+        TrialRequest("t", "t", {}, str(tmp_path)), {}, math.inf, SimpleQueue(), 1, str(tmp_path), keeps
+    )
     monkeypatch.setattr(reporting, "current", trial)
     train_and_save({})
     rows = trial.take_rows()

@@ -9,7 +9,7 @@ import pytest
 from zmesh import tune
 from zmesh.exceptions import ConfigError
 from zmesh.tune.search import BasicVariantGenerator
-from zmesh.tune.search.variants import classes, draw, grid_points
+from zmesh.tune.search._variants import classes, draw, grid_points
 
 DRAWS = 500
 

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from zmesh import tune
+from zmesh._runs.checkpoints import Checkpoint
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.runs.checkpoints import Checkpoint
+from zmesh.tune._execution.session import Row
+from zmesh.tune._study import MAX_HOST_LOSSES, Study, StudyConfig
 from zmesh.tune.experiment import ERROR, TERMINATED, Trial
-from zmesh.tune.reporting import Row
 from zmesh.tune.schedulers import (
     ASHAScheduler,
     FIFOScheduler,
@@ -27,7 +28,6 @@ from zmesh.tune.stopper import (
     TimeoutStopper,
     TrialPlateauStopper,
 )
-from zmesh.tune.study import LOST_MAX, Rules, Study
 
 
 def study_of(samples: int, **rules: Any) -> Study:
@@ -36,7 +36,7 @@ def study_of(samples: int, **rules: Any) -> Study:
     given = {"searcher": searcher, "metric": "loss", "mode": "min", "samples": samples} | rules
     scheduler = given.get("scheduler", FIFOScheduler())
     scheduler.set_search_properties("loss", "min")
-    return Study(Rules(**given), "s")
+    return Study(StudyConfig(**given), "s")
 
 
 STATE = Checkpoint("/state")
@@ -50,23 +50,23 @@ def play(study: Study, length: int, slots: int = 8, fails: tuple[int, ...] = (),
     """Run trials, in turns, on curves that fall to their x, until about `most` reports; return how many there were."""
     reports = 0
     running: list[tuple[Trial, int]] = []
-    while not study.over and reports < most:
-        while len(running) < slots and (taken := study.take()) is not None:
+    while not study.is_finished and reports < most:
+        while len(running) < slots and (taken := study.next_trial()) is not None:
             running.append((taken, len(taken.rows)))
         trial, done = running.pop(0)
         if trial.number in fails:
-            study.failed(trial, ValueError())
+            study.on_failed(trial, ValueError())
             continue
-        due = min(study.until(trial), length)
+        due = min(study.next_decision_at(trial), length)
         rows = [row(step, trial.config["x"] + 1 / step, STATE) for step in range(done + 1, int(due) + 1)]
         reports += len(rows)
-        decision = study.reported(trial, rows)
+        decision = study.on_reports(trial, rows)
         if decision == TrialScheduler.CONTINUE and due < length:
             running.append((trial, int(due)))
         elif decision == TrialScheduler.PAUSE:
-            study.paused(trial)
+            study.on_paused(trial)
         else:
-            study.ended(trial)
+            study.on_finished(trial)
     study.check()
     return reports
 
@@ -124,103 +124,103 @@ def test_hyperband_does_not_wait_for_a_bracket_that_no_trial_will_fill(slots: in
 
 def test_asha_compares_with_those_that_were_at_the_rung_before() -> None:
     study = study_of(9, scheduler=ASHAScheduler(max_t=16, grace_period=4, reduction_factor=2))
-    trials = [study.take() for _ in range(4)]
+    trials = [study.next_trial() for _ in range(4)]
     decisions = []
     for trial, loss in zip(trials, [0.5, 0.7, 0.4, 0.6], strict=True):
         assert trial is not None
-        assert study.until(trial) == 4
-        decisions.append(study.reported(trial, [row(step, loss) for step in range(1, 5)]))
+        assert study.next_decision_at(trial) == 4
+        decisions.append(study.on_reports(trial, [row(step, loss) for step in range(1, 5)]))
     # The first goes on; later ones if they are at least as good as the median of those before.
     assert decisions == ["CONTINUE", "STOP", "CONTINUE", "STOP"]
     assert trials[0] is not None
-    assert study.until(trials[0]) == 8
-    assert study.reported(trials[0], [row(step, 0.1) for step in range(5, 17)]) == "STOP", "max_t"
+    assert study.next_decision_at(trials[0]) == 8
+    assert study.on_reports(trials[0], [row(step, 0.1) for step in range(5, 17)]) == "STOP", "max_t"
 
 
 def test_the_median_rule_ends_a_trial_that_is_worse_than_most() -> None:
     rule = MedianStoppingRule(time_attr="training_iteration", grace_period=2, min_samples_required=2)
     study = study_of(3, scheduler=rule)
     for loss, decision in ((0.1, "CONTINUE"), (0.2, "CONTINUE"), (0.9, "STOP")):
-        trial = study.take()
+        trial = study.next_trial()
         assert trial is not None
-        assert study.reported(trial, [row(1, loss)]) == "CONTINUE", "the grace period"
-        assert study.reported(trial, [row(2, loss)]) == decision
+        assert study.on_reports(trial, [row(1, loss)]) == "CONTINUE", "the grace period"
+        assert study.on_reports(trial, [row(2, loss)]) == decision
 
 
 def test_a_failed_trial_goes_on_from_its_checkpoint_and_then_ends() -> None:
     study = study_of(1, max_failures=1)
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
-    study.reported(trial, [row(1, 0.5), row(2, 0.4, Checkpoint("/two")), row(3, 0.3)])
-    study.failed(trial, ValueError("first"))
+    study.on_reports(trial, [row(1, 0.5), row(2, 0.4, Checkpoint("/two")), row(3, 0.3)])
+    study.on_failed(trial, ValueError("first"))
     study.check()
-    again = study.take()
+    again = study.next_trial()
     assert again is trial
     assert [one[0] for one in trial.rows] == [1, 2], "report 3 comes again"
-    study.failed(trial, ValueError("second"))
-    assert study.take() is None
-    assert study.over
+    study.on_failed(trial, ValueError("second"))
+    assert study.next_trial() is None
+    assert study.is_finished
     assert trial.status == ERROR
     assert str(trial.error) == "second"
 
 
 def test_a_host_that_leaves_is_not_a_failure_of_its_trials() -> None:
     study = study_of(1)
-    for _ in range(LOST_MAX):
-        trial = study.take()
+    for _ in range(MAX_HOST_LOSSES):
+        trial = study.next_trial()
         assert trial is not None
-        study.lost(trial, ConnectionError())
+        study.on_host_lost(trial, ConnectionError())
         assert not trial.failures
-    last = study.take()
+    last = study.next_trial()
     assert last is not None
-    study.lost(last, ConnectionError())
+    study.on_host_lost(last, ConnectionError())
     assert last.status == ERROR
 
 
 def test_a_report_without_the_metric_fails_its_trial_and_names_the_keys() -> None:
     study = study_of(2)
-    first, second = study.take(), study.take()
+    first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
-    assert study.reported(first, [(1, 0.0, 0.0, {"acc": 1, "epoch": 2}, None)]) == "STOP"
-    study.ended(first)
+    assert study.on_reports(first, [(1, 0.0, 0.0, {"acc": 1, "epoch": 2}, None)]) == "STOP"
+    study.on_finished(first)
     assert isinstance(first.error, TuneError)
     assert "'loss'" in str(first.error)
     assert "'acc', 'epoch'" in str(first.error)
-    study.reported(second, [row(1, "low")])
-    study.ended(second)
+    study.on_reports(second, [row(1, "low")])
+    study.on_finished(second)
     assert "must be a number" in str(second.error)
     study.check()
 
 
 def test_a_report_without_the_time_of_the_scheduler_fails_its_trial() -> None:
     study = study_of(1, scheduler=ASHAScheduler(time_attr="epoch", metric="loss", mode="min"))
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
-    assert study.reported(trial, [row(1, 0.5)]) == "STOP"
+    assert study.on_reports(trial, [row(1, 0.5)]) == "STOP"
     assert "'epoch'" in str(trial.error)
 
 
 def test_the_only_number_that_is_reported_is_the_metric() -> None:
     study = study_of(1, metric=None, infer=True)
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
-    study.reported(trial, [(1, 0.0, 0.0, {"error": 3.0, "note": "x"}, None)])
+    study.on_reports(trial, [(1, 0.0, 0.0, {"error": 3.0, "note": "x"}, None)])
     assert study.metric == "error"
     other = study_of(1, metric=None, infer=True)
-    trial = other.take()
+    trial = other.next_trial()
     assert trial is not None
     with pytest.raises(ConfigError, match="metric='loss'"):
-        other.reported(trial, [(1, 0.0, 0.0, {"a": 3.0, "b": 1}, None)])
+        other.on_reports(trial, [(1, 0.0, 0.0, {"a": 3.0, "b": 1}, None)])
 
 
 def test_nan_never_is_the_best() -> None:
     study = study_of(3)
     for loss in (float("nan"), 0.5, float("-inf")):
-        trial = study.take()
+        trial = study.next_trial()
         assert trial is not None
-        study.reported(trial, [row(1, loss)])
-        study.ended(trial)
+        study.on_reports(trial, [row(1, loss)])
+        study.on_finished(trial)
     best = study.best()
     assert best is not None
     assert best[1] == 0.5
@@ -228,14 +228,14 @@ def test_nan_never_is_the_best() -> None:
 
 def test_a_trial_that_is_paused_needs_a_checkpoint() -> None:
     study = study_of(2)
-    first, second = study.take(), study.take()
+    first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
-    study.reported(first, [row(1, 0.5, Checkpoint("/one"))])
-    study.paused(first)
-    study.paused(second)
+    study.on_reports(first, [row(1, 0.5, Checkpoint("/one"))])
+    study.on_paused(first)
+    study.on_paused(second)
     study.check()
-    assert study.take() is first
+    assert study.next_trial() is first
     assert second.status == ERROR
     assert "checkpoint" in str(second.error)
 
@@ -245,13 +245,13 @@ def test_a_population_without_checkpoints_is_an_error_though_all_members_run() -
         "training_iteration", perturbation_interval=2, hyperparam_mutations={"x": [1, 2]}
     )
     study = study_of(2, scheduler=population)
-    first, second, third = study.take(), study.take(), study.take()
+    first, second, third = study.next_trial(), study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
     assert third is None
-    assert study.reported(first, [row(2, 1)]) == "CONTINUE"
-    assert study.reported(second, [row(2, 2)]) == "PAUSE"
-    study.paused(second)
+    assert study.on_reports(first, [row(2, 1)]) == "CONTINUE"
+    assert study.on_reports(second, [row(2, 2)]) == "PAUSE"
+    study.on_paused(second)
     assert "checkpoint" in str(second.error)
 
 
@@ -267,17 +267,17 @@ def test_stoppers_end_trials_and_the_study() -> None:
             return self.seen >= 3
 
     study = study_of(9, stopper=CombinedStopper(MaximumIterationStopper(2), Enough()))
-    first, second = study.take(), study.take()
+    first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
-    assert study.until(first) == 0, "each report needs a decision"
-    assert study.reported(first, [row(1, 1)]) == "CONTINUE"
-    assert study.reported(first, [row(2, 1)]) == "STOP"
-    study.ended(first)
-    assert study.reported(second, [row(1, 1)]) == "STOP"
-    study.ended(second)
-    assert study.over
-    assert study.take() is None
+    assert study.next_decision_at(first) == 0, "each report needs a decision"
+    assert study.on_reports(first, [row(1, 1)]) == "CONTINUE"
+    assert study.on_reports(first, [row(2, 1)]) == "STOP"
+    study.on_finished(first)
+    assert study.on_reports(second, [row(1, 1)]) == "STOP"
+    study.on_finished(second)
+    assert study.is_finished
+    assert study.next_trial() is None
 
 
 def test_a_plateau_ends_a_trial() -> None:
@@ -316,65 +316,65 @@ class Counting(Searcher):
 def test_a_limiter_holds_the_searcher_back(batch: bool) -> None:
     searcher = Counting()
     study = study_of(3, searcher=ConcurrencyLimiter(searcher, 2, batch=batch), space={"size": 5})
-    first, second = study.take(), study.take()
+    first, second = study.next_trial(), study.next_trial()
     assert first is not None
     assert second is not None
     assert first.config == {"size": 5, "x": 1}
-    assert study.take() is None
-    assert not study.over
-    study.reported(first, [row(1, 0.5)])
-    study.ended(first)
-    third = study.take()
+    assert study.next_trial() is None
+    assert not study.is_finished
+    study.on_reports(first, [row(1, 0.5)])
+    study.on_finished(first)
+    third = study.next_trial()
     assert (third is None) == batch
-    study.reported(second, [row(1, 0.5)])
-    study.ended(second)
-    third = third or study.take()
+    study.on_reports(second, [row(1, 0.5)])
+    study.on_finished(second)
+    third = third or study.next_trial()
     assert third is not None
-    study.failed(third, ValueError())
-    assert study.take() is None
-    assert study.over
+    study.on_failed(third, ValueError())
+    assert study.next_trial() is None
+    assert study.is_finished
     assert len(searcher.ended) == 3
 
 
 def test_only_the_best_checkpoints_and_the_latest_are_kept() -> None:
     kept = tune.CheckpointConfig(num_to_keep=1, checkpoint_score_attribute="loss", checkpoint_score_order="min")
     study = study_of(1, checkpoints=kept)
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
-    study.reported(trial, [row(step, loss, Checkpoint(f"/{step}")) for step, loss in enumerate([3, 1, 2, 4], 1)])
+    study.on_reports(trial, [row(step, loss, Checkpoint(f"/{step}")) for step, loss in enumerate([3, 1, 2, 4], 1)])
     assert [trial.rows[index][0] for _, index in trial.checkpoints()] == [2, 4]
 
 
 def test_a_study_goes_on_though_a_trial_had_not_reported_the_metric() -> None:
     study = study_of(1, scheduler=ASHAScheduler())
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
-    study.reported(trial, [(1, 0.0, 0.0, {"acc": 1}, None)])
-    study.ended(trial)
+    study.on_reports(trial, [(1, 0.0, 0.0, {"acc": 1}, None)])
+    study.on_finished(trial)
     again = study_of(1, scheduler=ASHAScheduler())
     again.resume([trial], errored="resume")
-    assert again.take() is trial
+    assert again.next_trial() is trial
     assert not trial.rows
     again.check()
 
 
 def test_a_study_goes_on_with_the_trials_of_an_earlier_program() -> None:
     before = study_of(3)
-    ended, running = before.take(), before.take()
+    ended, running = before.next_trial(), before.next_trial()
     assert ended is not None
     assert running is not None
-    before.reported(ended, [row(1, 0.5)])
-    before.ended(ended)
-    before.reported(running, [row(1, 0.5, Checkpoint("/one")), row(2, 0.4)])
+    before.on_reports(ended, [row(1, 0.5)])
+    before.on_finished(ended)
+    before.on_reports(running, [row(1, 0.5, Checkpoint("/one")), row(2, 0.4)])
     study = study_of(3, scheduler=ASHAScheduler())
     study.resume(before.trials)
     study.check()
     assert ended.status == TERMINATED
-    assert study.take() is running
+    assert study.next_trial() is running
     assert [one[0] for one in running.rows] == [1]
     smaller = study_of(1, total=1)
     smaller.resume(before.trials, unfinished="skip")
-    assert smaller.over
+    assert smaller.is_finished
 
 
 def test_a_trial_that_falls_behind_goes_on_with_the_state_of_a_better_one() -> None:
@@ -383,13 +383,13 @@ def test_a_trial_that_falls_behind_goes_on_with_the_state_of_a_better_one() -> N
         "training_iteration", perturbation_interval=2, hyperparam_mutations=mutations, resample_probability=0
     )
     study = study_of(4, scheduler=population)
-    trials = [study.take() for _ in range(4)]
-    assert study.take() is None
+    trials = [study.next_trial() for _ in range(4)]
+    assert study.next_trial() is None
     decisions = []
     for trial, loss in zip(trials, [1, 2, 3, 4], strict=True):
         assert trial is not None
-        assert study.until(trial) == 2
-        decisions.append(study.reported(trial, [row(1, 9), row(2, loss, Checkpoint(f"/{loss}"))]))
+        assert study.next_decision_at(trial) == 2
+        decisions.append(study.on_reports(trial, [row(1, 9), row(2, loss, Checkpoint(f"/{loss}"))]))
     assert decisions == ["CONTINUE", "PAUSE", "PAUSE", "PAUSE"], "each was the worst of those before"
     best, *_, worst = trials
     assert best is not None
@@ -398,23 +398,23 @@ def test_a_trial_that_falls_behind_goes_on_with_the_state_of_a_better_one() -> N
     assert worst.config["x"] / best.config["x"] in (pytest.approx(1.2), pytest.approx(0.8))
     places = {kind: "abc".index(kind) for kind in "abc"}
     assert abs(places[worst.config["kind"]] - places[best.config["kind"]]) <= 1
-    study.paused(worst)
+    study.on_paused(worst)
     study.check()
-    assert study.take() is worst
+    assert study.next_trial() is worst
 
 
 def test_a_trial_that_gets_an_older_state_counts_on_from_there() -> None:
     study = study_of(2)
-    trials = [trial for _ in range(2) if (trial := study.take()) is not None]
+    trials = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
     for trial, steps in zip(trials, (3, 1), strict=True):
-        study.reported(trial, [row(step, step, Checkpoint(f"/{trial.number}")) for step in range(1, steps + 1)])
-        study.paused(trial)
+        study.on_reports(trial, [row(step, step, Checkpoint(f"/{trial.number}")) for step in range(1, steps + 1)])
+        study.on_paused(trial)
     ahead, behind = trials
     old, new = ahead.config, {"x": "new"}
     ahead.copy_from(behind, new)
-    assert study.take() is ahead
+    assert study.next_trial() is ahead
     assert ahead.last_result["training_iteration"] == 3, "until it has other reports"
-    study.reported(ahead, [row(2, 0)])
+    study.on_reports(ahead, [row(2, 0)])
     reports = [ahead.result(at) for at in range(len(ahead.rows))]
     assert [(one["training_iteration"], one["config"]) for one in reports] == [(1, old), (2, new)]
     assert [one["iterations_since_restore"] for one in reports] == [1, 1]
@@ -425,13 +425,13 @@ def test_a_trial_that_ends_before_it_goes_on_with_the_state_of_another_keeps_its
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": tune.uniform(0, 1)}
     )
     study = study_of(4, scheduler=population)
-    trials = [trial for _ in range(4) if (trial := study.take()) is not None]
+    trials = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
     before = [trial.config for trial in trials]
     for trial in trials:
-        study.reported(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))])
+        study.on_reports(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))])
     assert trials[3].config != before[3]
     for trial in trials:
-        study.ended(trial)  # by `stop=`
+        study.on_finished(trial)  # by `stop=`
     assert [trial.config for trial in trials] == before
     assert [trial.checkpoint.path for trial in trials if trial.checkpoint] == ["/0", "/1", "/2", "/3"]
 
@@ -440,11 +440,11 @@ def test_no_trial_copies_from_one_that_has_ended() -> None:
     """With that state its function has nothing left to do, and what was to come would be missing."""
     population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
     study = study_of(2, scheduler=population)
-    best, worst = [trial for _ in range(2) if (trial := study.take()) is not None]
-    assert study.take() is None
-    study.reported(best, [row(1, 0, Checkpoint("/best"))])
-    study.ended(best)
-    assert study.reported(worst, [row(1, 1, Checkpoint("/worst"))]) == "CONTINUE"
+    best, worst = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
+    assert study.next_trial() is None
+    study.on_reports(best, [row(1, 0, Checkpoint("/best"))])
+    study.on_finished(best)
+    assert study.on_reports(worst, [row(1, 1, Checkpoint("/worst"))]) == "CONTINUE"
     assert worst.checkpoint is not None
     assert worst.checkpoint.path == "/worst"
 
@@ -455,11 +455,11 @@ def test_a_trial_that_always_has_the_first_turn_is_compared_with_all() -> None:
     )
     study = study_of(6, scheduler=population)
     for _ in range(7):
-        trial = study.take()
+        trial = study.next_trial()
         assert trial is not None
         before = trial.checkpoint
-        study.reported(trial, [row(len(trial.rows) + 1, -trial.number, Checkpoint(f"/{trial.number}"))])
-        study.paused(trial)
+        study.on_reports(trial, [row(len(trial.rows) + 1, -trial.number, Checkpoint(f"/{trial.number}"))])
+        study.on_paused(trial)
     assert trial.number == 0
     assert before is not None
     assert (before.path, trial.checkpoint.path if trial.checkpoint else "") == ("/0", "/5")
@@ -470,12 +470,12 @@ def test_a_population_larger_than_the_workers_takes_turns() -> None:
     study = study_of(3, scheduler=population)
     order = []
     for _ in range(6):
-        trial = study.take()
+        trial = study.next_trial()
         assert trial is not None
         order.append(trial.number)
         step = len(trial.rows) + 1
-        assert study.reported(trial, [row(step, 1, Checkpoint("/c"))]) == "PAUSE"
-        study.paused(trial)
+        assert study.on_reports(trial, [row(step, 1, Checkpoint("/c"))]) == "PAUSE"
+        study.on_paused(trial)
     assert order == [0, 1, 2, 0, 1, 2]
 
 
@@ -484,29 +484,29 @@ def test_with_synch_a_population_waits_for_all_and_reports_keep_the_config_that_
         "training_iteration", perturbation_interval=1, hyperparam_mutations={"x": tune.uniform(0, 1)}, synch=True
     )
     study = study_of(4, scheduler=population)
-    trials = [trial for _ in range(4) if (trial := study.take()) is not None]
+    trials = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
     before = [trial.config for trial in trials]
     for trial in trials:
-        assert study.take() is None, "those that wait go on together"
-        assert study.reported(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))]) == "PAUSE"
-        study.paused(trial)
-    again = [trial for _ in range(4) if (trial := study.take()) is not None]
+        assert study.next_trial() is None, "those that wait go on together"
+        assert study.on_reports(trial, [row(1, trial.number, Checkpoint(f"/{trial.number}"))]) == "PAUSE"
+        study.on_paused(trial)
+    again = [trial for _ in range(4) if (trial := study.next_trial()) is not None]
     assert again == trials
-    assert study.take() is None
+    assert study.next_trial() is None
     assert [trial.checkpoint.path for trial in trials if trial.checkpoint] == ["/0", "/1", "/2", "/0"]
     worst = trials[3]
-    study.reported(worst, [row(2, 0)])
+    study.on_reports(worst, [row(2, 0)])
     assert [worst.result(at)["config"] for at in (0, 1)] == [before[3], worst.config]
     assert worst.config != before[3]
 
 
 def test_users_may_name_trials_and_their_folders() -> None:
     study = study_of(2, name_of=lambda trial: f"t-{trial.number}", folder_of=lambda trial: f"{trial.config['x'] < 2}")
-    trial = study.take()
+    trial = study.next_trial()
     assert trial is not None
     assert (str(trial), trial.folder) == ("t-0", "True")
-    with pytest.raises(ConfigError, match="which s_00000 has"):
-        study.take()
+    with pytest.raises(ConfigError, match="already used by s_00000"):
+        study.next_trial()
 
 
 def test_with_synch_trials_that_are_ahead_after_a_restore_wait_for_the_others() -> None:
@@ -518,24 +518,24 @@ def test_with_synch_trials_that_are_ahead_after_a_restore_wait_for_the_others() 
     ahead.add(row(1, 1.0, STATE))
     study.resume([ahead, behind])
     for trial, iteration in ((ahead, 2), (behind, 1)):
-        assert study.take() is trial
-        study.reported(trial, [row(iteration, 1 / iteration, STATE)])
-        study.paused(trial)
-    assert [study.take(), study.take()] == [behind, None]
+        assert study.next_trial() is trial
+        study.on_reports(trial, [row(iteration, 1 / iteration, STATE)])
+        study.on_paused(trial)
+    assert [study.next_trial(), study.next_trial()] == [behind, None]
     assert behind.reached[0] == 1, "it has not copied a trial that had more time"
 
 
 def test_a_trial_that_gets_the_state_of_one_that_is_through_goes_on_with_its_own() -> None:
     population = PopulationBasedTraining("training_iteration", perturbation_interval=1, hyperparam_mutations={"x": [1]})
     study = study_of(2, scheduler=population)
-    best, worst = [trial for _ in range(2) if (trial := study.take()) is not None]
+    best, worst = [trial for _ in range(2) if (trial := study.next_trial()) is not None]
     config, own = worst.config, Checkpoint("/worst")
-    study.reported(best, [row(step, 0, Checkpoint("/best")) for step in (1, 2, 3)])
-    assert study.reported(worst, [row(1, 1, own)]) == "PAUSE"
-    study.paused(worst)
-    assert study.take() is worst
+    study.on_reports(best, [row(step, 0, Checkpoint("/best")) for step in (1, 2, 3)])
+    assert study.on_reports(worst, [row(1, 1, own)]) == "PAUSE"
+    study.on_paused(worst)
+    assert study.next_trial() is worst
     assert worst.reached[0] == 3
-    study.ended(worst)  # its function has found nothing left to do
-    assert study.take() is worst
+    study.on_finished(worst)  # its function has found nothing left to do
+    assert study.next_trial() is worst
     assert (worst.checkpoint, worst.config, worst.reached[0]) == (own, config, 1)
     study.check()

@@ -9,7 +9,7 @@ import pytest
 
 import zmesh.testing
 from zmesh import tune
-from zmesh.tune.record import disks
+from zmesh._system import linux
 
 
 def search(folder, space):
@@ -34,7 +34,7 @@ def test_there_is_no_write_ahead_log_on_a_network_disk(tmp_path, monkeypatch, ki
     device = tmp_path.stat().st_dev
     mounts = f"9 1 999:1 / /other rw - nfs a:/ rw\n30 1 {os.major(device)}:{os.minor(device)} / / rw - {kind} b:/ rw\n"
     (tmp_path / "mountinfo").write_text(mounts)
-    monkeypatch.setattr(disks, "MOUNTS", str(tmp_path / "mountinfo"))
+    monkeypatch.setattr(linux, "_MOUNTS", str(tmp_path / "mountinfo"))
     results = search(tmp_path, {"x": 1})
     with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as base:
         assert base.execute("pragma journal_mode").fetchone() == (mode,)

@@ -68,5 +68,5 @@ def test_the_first_error_is_shown_while_the_search_runs(tmp_path: pathlib.Path) 
     window = Window(sys.executable, str(script))
     told = window.read_until(b"!").decode()
     window.close()
-    assert told.count("has failed, and the search goes on") == 1
+    assert told.count("failed; the experiment continues") == 1
     assert told.index("1 / 0") < told.index("3 of 3 trials")

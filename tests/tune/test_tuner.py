@@ -192,7 +192,7 @@ def test_large_values_are_given_once_and_resources_are_checked() -> None:
 
     trainable = tune.with_resources(tune.with_parameters(train, data=np.ones(1000)), {"cpu": 2, "special": 0})
     assert tune.minimize(trainable, {"x": 1}).best.metrics["_metric"] == 1001
-    with pytest.raises(ConfigError, match="at least 0"):
+    with pytest.raises(ConfigError, match="cpu must be a non-negative number"):
         tune.with_resources(train, {"cpu": -1})
 
 
@@ -220,7 +220,7 @@ def test_a_searcher_of_ones_own_learns_from_each_trial() -> None:
     results = Tuner(train, param_space={"goal": 3}, tune_config=TuneConfig(search_alg=searcher, num_samples=-1)).fit()
     assert len(results) == 7
     assert abs(results.best.config["x"] - 3) < 0.1
-    with pytest.raises(ConfigError, match="of its own"):
+    with pytest.raises(ConfigError, match="has its own search space"):
         Tuner(train, param_space={"x": tune.uniform(0, 1)}, tune_config=TuneConfig(search_alg=Halves()))
 
 
@@ -297,11 +297,11 @@ def test_a_scheduler_of_ones_own_decides_at_each_report() -> None:
         ({"time_budget_s": timedelta(0)}, "time_budget_s"),
         ({"search_alg": "fast"}, "random, variant_generator"),
         ({"search_alg": Searcher}, "Searcher"),
-        ({"time_budget_s": "10"}, "seconds above 0"),
+        ({"time_budget_s": "10"}, "a positive number of seconds"),
         ({"scheduler": ASHAScheduler()}, "ASHA|AsyncHyperBand"),
-        ({"scheduler": ASHAScheduler(metric="a", mode="min"), "metric": "b"}, "named twice"),
-        ({"search_alg": ConcurrencyLimiter(Halves(), 2), "max_concurrent_trials": 3}, "one place"),
-        ({"search_alg": BasicVariantGenerator(max_concurrent=2), "max_concurrent_trials": 3}, "one place"),
+        ({"scheduler": ASHAScheduler(metric="a", mode="min"), "metric": "b"}, "conflicting values for metric"),
+        ({"search_alg": ConcurrencyLimiter(Halves(), 2), "max_concurrent_trials": 3}, "Specify only one"),
+        ({"search_alg": BasicVariantGenerator(max_concurrent=2), "max_concurrent_trials": 3}, "Specify only one"),
     ],
 )
 def test_settings_that_cannot_be_are_refused_before_the_first_trial(settings: Any, says: str) -> None:
@@ -315,7 +315,7 @@ def test_mistakes_in_the_trainable_are_told_before_the_first_trial() -> None:
         Tuner(lambda: 1)
     with pytest.raises(ConfigError, match="must be a RunConfig"):
         Tuner(curve, run_config={"name": "a"})  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="no setting 'samples'"):
+    with pytest.raises(TypeError, match="unknown setting 'samples'"):
         tune.minimize(curve, {}, samples=3)
     with pytest.raises(SerializationError):
         tune.minimize(tune.with_parameters(curve, data=lock), {})
@@ -340,7 +340,7 @@ def test_a_stop_may_name_what_only_some_reports_have() -> None:
         for step in range(10):
             tune.report({"step": step} | ({"accuracy": step / 10} if step % 2 else {}))
 
-    with pytest.warns(UserWarning, match="this report has only 'step'"):
+    with pytest.warns(UserWarning, match="missing from the report, which contains 'step'"):
         (result,) = Tuner(train, run_config=RunConfig(stop={"accuracy": 0.4})).fit()
     assert result.metrics["accuracy"] == 0.5
 
@@ -353,7 +353,7 @@ def test_metric_and_mode_may_be_named_in_different_places() -> None:
     assert results.get_best_result("loss").config == {"x": 1}
     assert results.get_best_result("loss", "max").config == {"x": 2}
     assert len(tuner.get_results()) == 2
-    with pytest.raises(ConfigError, match="not 'maximum'"):
+    with pytest.raises(ConfigError, match="got 'maximum'"):
         results.get_best_result("loss", "maximum")
 
 
@@ -436,7 +436,7 @@ def test_configs_may_hold_refs_and_a_search_goes_on_if_its_space_has_them(is_dra
     else:
         results = again.fit()
         assert [result.metrics["_metric"] for result in results] == [41, 42]
-        with pytest.raises(ConfigError, match="give param_space="):
+        with pytest.raises(ConfigError, match="param_space is required"):
             Tuner.restore(results.experiment_path, train)
         assert len(Tuner.restore(results.experiment_path, train, param_space=space).fit()) == 2
 
@@ -591,7 +591,7 @@ def test_a_search_does_not_go_on_with_other_ranges_or_grids() -> None:
     path = Tuner(squares, param_space=space).fit().experiment_path
     changes = {"x": tune.grid_search([3, 1, 2]), "y": tune.loguniform(0.1, 1), "z": 1, "new": tune.randn()}
     for name, part in changes.items():
-        with pytest.raises(ConfigError, match=f"another space, which differs in {name}:"):
+        with pytest.raises(ConfigError, match=f"a search space that differs in {name}\\."):
             Tuner.restore(path, squares, param_space=space | {name: part}).fit()
     same = space | {"y": tune.uniform(0.0, 1.0), "z": tune.choice([object(), {"a": 1}])}
     assert len(Tuner.restore(path, squares, param_space=same).fit()) == 2
@@ -620,7 +620,7 @@ def test_domains_are_drawn_in_other_kinds_of_dicts_and_tuples() -> None:
     space = {"opt": collections.OrderedDict(rate=tune.choice([1])), "pair": Pair(0, tune.choice([2]))}
     config = Tuner(lambda config: 0, param_space=space).fit()[0].config
     assert (type(config["opt"]), config["opt"]["rate"], config["pair"].high) == (collections.OrderedDict, 1, 2)
-    with pytest.raises(ConfigError, match="x/k: a grid_search cannot be in what is drawn"):
+    with pytest.raises(ConfigError, match="x/k: grid_search cannot be nested in a sampled value"):
         Tuner(lambda config: 0, param_space={"x": tune.choice([{"k": tune.grid_search([1, 2])}])}).fit()
 
 
@@ -639,5 +639,5 @@ def test_a_trial_that_ignores_its_checkpoint_is_warned() -> None:
         tune.report({"x": 1}, checkpoint=tune.Checkpoint.from_dict({}))
         raise ValueError("again")
 
-    with pytest.warns(UserWarning, match="should go on from tune.get_checkpoint"):
+    with pytest.warns(UserWarning, match="without calling tune.get_checkpoint"):
         Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()

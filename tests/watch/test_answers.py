@@ -7,36 +7,48 @@ from typing import Any
 
 import pytest
 
+from zmesh._jobs.record import Order, Record, monitoring_row
+from zmesh._wire.runs import DIED, FAILED, FINISHED, RUN, RUNS
 from zmesh.exceptions import ConfigError
-from zmesh.jobs.record import Order, Record, told
-from zmesh.watch.answers import JobRow
-from zmesh.watch.filters import check_filters, passes
-from zmesh.watch.first_screen import first_screen
-from zmesh.watch.ids import told_apart
+from zmesh.watch._filters import check_filters, passes
+from zmesh.watch._ids import unique_names
+from zmesh.watch._libraries import operator_rows, search_rows, served_rows
+from zmesh.watch._overview import overview
+from zmesh.watch._processes import host_rows, job_rows
+from zmesh.watch._profiles import speedscope
+from zmesh.watch._recent import RecentRuns
+from zmesh.watch._tasks import task_rows
+from zmesh.watch._trace import chrome_trace
 from zmesh.watch.metrics import exposition, families
-from zmesh.watch.processes import host_rows, job_rows, operator_rows, search_rows, served_rows
-from zmesh.watch.profiles import speedscope
-from zmesh.watch.recent import RecentRuns
-from zmesh.watch.tasks import task_rows
-from zmesh.watch.trace import chrome_trace
-from zmesh.wire.runs import DIED, FAILED, FINISHED, RUN, RUNS
+from zmesh.watch.schema import JobRow
 
 NODE, OWNER, JOB = b"n" * 8, b"o" * 16, b"j" * 16
 CLOCK, NOW = 1.8e9, 1.8e9 + 1000.0
-MEMBERS = [{"node": NODE.hex(), "name": "a", "state": "alive", "total": {"CPU": 4.0}, "available": {"CPU": 3.0},
-            "store": [1, 2], "labels": {}}]  # fmt: skip
+MEMBERS = [
+    {
+        "node": NODE.hex(),
+        "name": "a",
+        "state": "alive",
+        "total": {"CPU": 4.0},
+        "available": {"CPU": 3.0},
+        "store": [1, 2],
+        "labels": {},
+    }
+]
 
 
 def test_hosts_with_one_name_are_told_apart_by_their_addresses() -> None:
     hosts = [("default", "10.0.0.1", "10.0.0.1:1"), ("default", "10.0.0.2", "10.0.0.2:1"), ("big", "10.0.0.3", "")]
-    assert told_apart(hosts) == ["10.0.0.1", "10.0.0.2", "big"]
-    assert told_apart([("a", "::1", "[::1]:1"), ("a", "::1", "[::1]:4"), ("", "", "")]) == ["[::1]:1", "[::1]:4", ""]
+    assert unique_names(hosts) == ["10.0.0.1", "10.0.0.2", "big"]
+    assert unique_names([("a", "::1", "[::1]:1"), ("a", "::1", "[::1]:4"), ("", "", "")]) == ["[::1]:1", "[::1]:4", ""]
 
 
 def worker(pid: int, *runs: tuple[int, float, float, int], count: int = 1) -> list[Any]:
     """Return the row of a worker that ran (seq, start, end, outcome), in seconds before NOW."""
-    data = b"".join(RUN.pack(OWNER, seq, 1000.0 - start, 1000.0 - end, start - end, count, 0, 0, 0, outcome, 0, 0)
-                    for seq, start, end, outcome in runs)  # fmt: skip
+    data = b"".join(
+        RUN.pack(OWNER, seq, 1000.0 - start, 1000.0 - end, start - end, count, 0, 0, 0, outcome, 0, 0)
+        for seq, start, end, outcome in runs
+    )
     return [
         "runs",
         (NODE, pid, pid.to_bytes(16, "big"), JOB),
@@ -53,7 +65,7 @@ def waits(count: int, since: float, why: str = "slot 1 is held by tasks g (1, fo
 
 
 def screen(*rows: list[Any]) -> Any:
-    return first_screen(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
+    return overview(rows, [], MEMBERS, version="1", now=NOW, since=NOW - 30)
 
 
 def test_the_parts_of_the_last_minute_add_up_and_waiting_is_not_idling() -> None:
@@ -82,8 +94,9 @@ def test_runs_that_travel_once_are_all_there_after_each_look() -> None:
     recent.add(
         [worker(1, (1, 70.0, 65.0, FINISHED), (2, 50.0, 40.0, FINISHED), (3, 39.0, 30.0, RUNS))], NOW - 90, NOW - 30
     )
-    rows = recent.add([worker(1, (2, 50.0, 20.0, FINISHED), (3, 39.0, 10.0, FAILED)), worker(2, (9, 3, 2, FINISHED))],
-                      NOW - 60, NOW)  # fmt: skip
+    rows = recent.add(
+        [worker(1, (2, 50.0, 20.0, FINISHED), (3, 39.0, 10.0, FAILED)), worker(2, (9, 3, 2, FINISHED))], NOW - 60, NOW
+    )
     found = {row[1][1]: [(run[1], 1000.0 - run[3], run[9]) for run in RUN.iter_unpack(row[5])] for row in rows}
     assert found == {1: [(2, 20.0, FINISHED), (3, 10.0, FAILED)], 2: [(9, 2.0, FINISHED)]}
     assert recent.add([], NOW, NOW) == []
@@ -122,12 +135,16 @@ def test_what_an_owner_has_sent_and_a_worker_runs_is_counted_once() -> None:
 
 
 def test_rows_of_tasks_begin_with_failures_and_join_what_owner_and_worker_know() -> None:
-    rows = task_rows([
-        worker(7, (1, 9.0, 8.0, FINISHED), (2, 8.0, 7.0, FAILED), (3, 7.0, 6.0, DIED), (4, 5.0, 0.0, RUNS)),
-        ["task", (OWNER, 4), 0, "f", "SENT", NOW - 6.0, "", (OWNER, 1), b"", "a.py:9", b""],
-        ["task", (OWNER, 5), 0, "f", "QUEUED", NOW - 6.0, "f is queued", (), b"", "a.py:9", b""],
-        ["origin", (OWNER, 1), NOW - 9.5], ["call", OWNER, "f", "a.py:9"],
-    ], {NODE.hex(): "a"})  # fmt: skip
+    rows = task_rows(
+        [
+            worker(7, (1, 9.0, 8.0, FINISHED), (2, 8.0, 7.0, FAILED), (3, 7.0, 6.0, DIED), (4, 5.0, 0.0, RUNS)),
+            ["task", (OWNER, 4), 0, "f", "SENT", NOW - 6.0, "", (OWNER, 1), b"", "a.py:9", b""],
+            ["task", (OWNER, 5), 0, "f", "QUEUED", NOW - 6.0, "f is queued", (), b"", "a.py:9", b""],
+            ["origin", (OWNER, 1), NOW - 9.5],
+            ["call", OWNER, "f", "a.py:9"],
+        ],
+        {NODE.hex(): "a"},
+    )
     assert [row["state"] for row in rows] == ["FAILED", "FAILED", "RUNNING", "QUEUED", "FINISHED"]
     running, finished = rows[2], rows[4]
     assert (running["submitted_s"], running["parent_id"][-1], running["pid"]) == (NOW - 6.0, "1", 7)
@@ -181,15 +198,23 @@ def test_searches_are_rows_of_the_numbers_that_their_programs_count() -> None:
     rows = [counted("trials", 7.0, state="ended"), counted("trials", 20.0, state="planned")]
     rows += [counted("best", 0.5, metric="loss", mode="min"), ["metric", "gauge", "others", "", "", {}, 1.0, NOW]]
     (one,) = search_rows(rows)
-    assert one == {"name": "digits", "ended": 7, "failed": 0, "running": 0, "planned": 20, "metric": "loss",
-                   "mode": "min", "best": 0.5}  # fmt: skip
+    assert one == {
+        "name": "digits",
+        "ended": 7,
+        "failed": 0,
+        "running": 0,
+        "planned": 20,
+        "metric": "loss",
+        "mode": "min",
+        "best": 0.5,
+    }
 
 
 def test_of_a_job_that_several_hosts_know_the_latest_state_counts() -> None:
     order = Order("job-1", "night", "train", submitted_s=NOW - 9)
     old = Record(order, node=NODE.hex(), state="RUNNING", started_s=NOW - 8)
     new = old.changed(state="FAILED", over="ended", ended_s=NOW, exit_code=3, output=b"no room\n")
-    rows = [["told", "job", json.dumps(told(record))] for record in (old, new, old)]
+    rows = [["told", "job", json.dumps(monitoring_row(record))] for record in (old, new, old)]
     (one,) = job_rows(rows, {NODE.hex(): "a"})
     assert (one["state"], one["exit_code"], one["tail"], one["node_name"]) == ("FAILED", 3, "no room\n", "a")
     assert set(one) == set(JobRow.__annotations__)
@@ -205,8 +230,15 @@ def test_deployments_are_rows_of_the_numbers_that_their_replicas_count() -> None
     rows += [counted("request_seconds", number, part) for part, number in (("0.1", 3), ("0.01", 6), ("sum", 1))]
     rows += [counted("replicas", 0.0, node="a", deployment="Old")]
     (one,) = served_rows(rows)
-    assert one == {"application": "shop", "deployment": "Model", "replicas": 3, "hosts": 2, "answered": 9, "failed": 2,
-                   "times": [(0.01, 6), (0.1, 3)]}  # fmt: skip
+    assert one == {
+        "application": "shop",
+        "deployment": "Model",
+        "replicas": 3,
+        "hosts": 2,
+        "answered": 9,
+        "failed": 2,
+        "times": [(0.01, 6), (0.1, 3)],
+    }
 
 
 def test_operators_of_datasets_are_rows_too() -> None:

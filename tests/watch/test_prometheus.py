@@ -1,5 +1,6 @@
 """Metrics as Prometheus needs them: counters that never fall, distinct series, and text that promtool accepts."""
 
+import contextlib
 import os
 import random
 import shutil
@@ -9,10 +10,12 @@ import sys
 import pytest
 
 import zmesh
+from tests.mesh.test_hosts import nodes_in
+from tests.until import until
 from tests.watch.test_answers import MEMBERS, NODE
-from zmesh.core.watching.rows import merge
+from zmesh._core.monitoring.rows import merge
 from zmesh.util.metrics import Counter, Gauge, Histogram
-from zmesh.watch.counters import Counters
+from zmesh.watch._counters import Counters
 from zmesh.watch.metrics import exposition, families
 from zmesh.watch.watch import Watch
 
@@ -51,6 +54,82 @@ def test_a_users_counter_survives_the_end_or_the_silence_of_one_of_its_programs(
         rows = [["metric", "counter", "rows", "", "", {}, float(value), 0.0]]
         shown.append(scrape(rows, counters, [NODE.hex()] * is_silent)['rows_total{node="a"}'])
     assert shown == [10, 10, 11, 11, 13]
+
+
+def test_counters_go_on_when_a_node_is_restarted_under_its_name():
+    counters, shown = Counters(), []
+    for node, value in (("1", 8), ("2", 2), ("2", 3), ("3", 0), ("3", 1), ("4", 20)):
+        rows = [
+            ["metric", "counter", "k", "", "", {}, float(value), 0.0],
+            ["metric", "histogram", "h", "", "+Inf", {}, float(value), 0.0],
+            ["function", "f", value, 0, 0, 0, 0.0, 0.0, 0],
+        ]
+        members = [MEMBERS[0] | {"node": node}]
+        found = samples(exposition(families({node: rows if value else []}, members, "1", "3.11", counters)))
+        done = found['zmesh_tasks_total{function="f",outcome="succeeded",node="a"}']
+        assert found['k_total{node="a"}'] == found['h_count{node="a"}'] == done
+        shown.append(done)
+    assert shown == [8, 10, 11, 11, 12, 32]
+
+
+def test_beyond_the_limit_the_same_whole_series_are_left_out():
+    rows = [
+        ["metric", "histogram", name, "", part, {}, 1.0, float(at)]
+        for at, name in enumerate(["c", "zmesh_serve", "b", "a"])
+        for part in ("1", "+Inf", "sum")
+    ]
+    for some in (rows, [[*row[:7], 9 - row[7]] for row in rows]):
+        kept, left = merge(some, 7)
+        assert ([row[2] for row in kept], left) == (["zmesh_serve"] * 3 + ["a"] * 3, 6)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        lambda: Histogram("refused").observe(float("nan")),
+        lambda: Histogram("refused").observe(1, times=-1),
+        lambda: Histogram("refused", boundaries=[float("nan")]),
+        lambda: Counter("refused").inc(float("inf")),
+    ],
+)
+def test_values_that_would_corrupt_a_series_are_refused(record):
+    with pytest.raises(ValueError, match=r"(?i)nan|inf|-1"):
+        record()
+
+
+PROGRAM = """
+import sys, zmesh
+from zmesh.util.metrics import Counter, Gauge, Histogram
+rows, sizes = Counter("rows"), Histogram("sizes", boundaries=[1])
+@zmesh.remote(max_calls=1)
+def fill(name):
+    many = Counter(name, tag_keys=("i",))
+    for i in range(600):
+        many.inc(tags={"i": str(i)})
+zmesh.init(sys.argv[1])
+zmesh.get([fill.remote("first"), fill.remote("second")])
+rows.inc(5), sizes.observe(3), Gauge("level").set(1)
+zmesh.shutdown()
+zmesh.init(sys.argv[1])
+rows.inc(2)
+"""
+
+
+@pytest.mark.slow
+def test_a_node_keeps_the_counts_of_programs_that_ended_before_any_scrape(tmp_path):
+    with nodes_in(tmp_path) as nodes:
+        name = nodes.start().name
+        subprocess.run([sys.executable, "-c", PROGRAM, name], check=True, timeout=120)
+        with contextlib.closing(Watch(name)) as watch:
+
+            def totals():
+                return {one["name"]: [value for *_, value in one["samples"]] for one in watch.metrics()}
+
+            until(lambda: "zmesh_jobs" not in totals())
+            found = totals()
+    assert (found["rows_total"], found["sizes"]) == ([7], [0, 1, 3, 1])
+    assert sum(found["first_total"]) == sum(found["second_total"]) == 600
+    assert "level" not in found
 
 
 @pytest.fixture(scope="module")

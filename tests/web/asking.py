@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import MutableMapping
 from typing import Any
 
-from zmesh.web.guard import Application
+from zmesh._dashboard.guard import Application
 
 TOKEN = "secret-of-this-start"
 

@@ -1,6 +1,6 @@
 """A mesh that does not exist, for looking at the page: `python -m tests.web.simulated million` serves it.
 
-`Simulated` answers as `zmesh.watch.answers.Source` says. What it answers follows from the scene, a seed and the clock.
+`Simulated` answers as `zmesh.watch.schema.Source` says. What it answers follows from the scene, a seed and the clock.
 With a clock that stands still, pictures are the same from run to run.
 """
 
@@ -50,8 +50,17 @@ SCENES: dict[str, Callable[[], Scene]] = {
         kinds=[
             Kind("parse_columns", 0.42, 10_000, 5.0, done=6_120, failed=11),
             Kind("summarize", 1.3, 400, 2.0, done=96),
-            Kind("fetch", 3.1, 64, 1.0, done=60, failed=2, error="TimeoutError",
-                 says="no answer from 10.0.0.7:5432 within 30 s", at="source.py:88"),
+            Kind(
+                "fetch",
+                3.1,
+                64,
+                1.0,
+                done=60,
+                failed=2,
+                error="TimeoutError",
+                says="no answer from 10.0.0.7:5432 within 30 s",
+                at="source.py:88",
+            ),
         ],
         copying=0.04,
     ),
@@ -67,8 +76,17 @@ SCENES: dict[str, Callable[[], Scene]] = {
         hosts=12,
         cpus=32,
         kinds=[
-            Kind("simulate", 0.031, 1_000_000, 7.0, done=612_480, failed=3, error="ZeroDivisionError",
-                 says="float division by zero", at="model.py:204"),
+            Kind(
+                "simulate",
+                0.031,
+                1_000_000,
+                7.0,
+                done=612_480,
+                failed=3,
+                error="ZeroDivisionError",
+                says="float division by zero",
+                at="model.py:204",
+            ),
             Kind("score", 0.12, 40_000, 2.0, done=24_100),
             Kind("Buffer.append", 0.004, 600_000, 1.0, done=371_000),
             *(Kind(f"stage_{number:02}", 0.5, 300, 0.25, done=140) for number in range(12)),
@@ -91,18 +109,26 @@ SCENES: dict[str, Callable[[], Scene]] = {
     "hostile": lambda: Scene(
         hosts=2,
         kinds=[
-            Kind("<img src=x onerror=alert(1)>", 1.0, 50, done=7, failed=3, error="<b>Error</b>",
-                 says="</script><script>document.title='owned'</script>\n\x1b[31m" + "long " * 2_000, at='"><i>.py:1'),
+            Kind(
+                "<img src=x onerror=alert(1)>",
+                1.0,
+                50,
+                done=7,
+                failed=3,
+                error="<b>Error</b>",
+                says="</script><script>document.title='owned'</script>\n\x1b[31m" + "long " * 2_000,
+                at='"><i>.py:1',
+            ),
             Kind("n" * 10_000, 0.5, 50, done=9),
             Kind("zwei\nZeilen\u202e und rechts", 0.5, 50, done=9),
             *(Kind(f"lambda_{number}", 0.5, 5, 0.02, done=1) for number in range(400)),
         ],
     ),
-}  # fmt: skip
+}
 
 
 class Simulated:
-    """Answers for a scene; see zmesh.watch.answers.Source."""
+    """Answers for a scene; see zmesh.watch.schema.Source."""
 
     def __init__(self, scene: str = "failures", clock: Callable[[], float] = time.time, seed: int = 1) -> None:
         self.scene = SCENES[scene]()
@@ -204,8 +230,13 @@ class Simulated:
         total = {key: sum(row[key] for row in functions) for key in ("done", "failed", "running", "queued", "waiting")}
         cores, hosts = self.scene.hosts * self.scene.cpus, self.scene.hosts
         spent = self._spent(now)
-        per_s = sum(part["seconds"] / 60 / kind.seconds for part in spent["parts"] if part["kind"] == "function"
-                    for kind in self.scene.kinds if kind.name == part["name"])  # fmt: skip
+        per_s = sum(
+            part["seconds"] / 60 / kind.seconds
+            for part in spent["parts"]
+            if part["kind"] == "function"
+            for kind in self.scene.kinds
+            if kind.name == part["name"]
+        )
         busy = sum(part["seconds"] for part in spent["parts"] if part["kind"] == "function") / 60
         return {
             "cursor": str(now),
@@ -432,9 +463,18 @@ class Simulated:
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "time_s": now}
 
     def logs(
-        self, *, job: str = "", task: str = "", actor: str = "", function: str = "", node: str = "", grep: str = "",
-        since_s: float | None = None, tail: int = 200, cursor: str = "",
-    ) -> dict[str, Any]:  # fmt: skip
+        self,
+        *,
+        job: str = "",
+        task: str = "",
+        actor: str = "",
+        function: str = "",
+        node: str = "",
+        grep: str = "",
+        since_s: float | None = None,
+        tail: int = 200,
+        cursor: str = "",
+    ) -> dict[str, Any]:
         now = self.clock()
         first = max(int(now * 2) - tail, int(float(cursor)) if cursor else 0)
         rows = []
@@ -488,34 +528,62 @@ class Simulated:
                 if self.scene.kinds
             ],
             "pools": [
-                {"name": "spot", "min": 0, "max": 60, "states": {"ordered": 2, "up": 5, "leaving": 1},
-                 "said": "InsufficientInstanceCapacity: no c7i.4xlarge in this zone",
-                 "why": ""}
+                {
+                    "name": "spot",
+                    "min": 0,
+                    "max": 60,
+                    "states": {"ordered": 2, "up": 5, "leaving": 1},
+                    "said": "InsufficientInstanceCapacity: no c7i.4xlarge in this zone",
+                    "why": "",
+                }
             ][: self.scene.jobs - 1],
             "searches": [
-                {"name": f"digits-{number}", "ended": 40 * number + int(now) % 40, "failed": number, "running": 8,
-                 "planned": 200 if number else None, "metric": "loss", "mode": "min", "best": 1 / (1 + now % 40)}
+                {
+                    "name": f"digits-{number}",
+                    "ended": 40 * number + int(now) % 40,
+                    "failed": number,
+                    "running": 8,
+                    "planned": 200 if number else None,
+                    "metric": "loss",
+                    "mode": "min",
+                    "best": 1 / (1 + now % 40),
+                }
                 for number in range(self.scene.jobs - 1)
             ],
             "served": [
-                {"application": "shop", "deployment": name, "replicas": 4, "hosts": 2, "answered": int(now) * 100,
-                 "failed": 3, "times": [(0.001, int(now) * 60), (0.01, int(now) * 39), (0.1, int(now))]}
+                {
+                    "application": "shop",
+                    "deployment": name,
+                    "replicas": 4,
+                    "hosts": 2,
+                    "answered": int(now) * 100,
+                    "failed": 3,
+                    "times": [(0.001, int(now) * 60), (0.01, int(now) * 39), (0.1, int(now))],
+                }
                 for name in ("Front", "Model")[: self.scene.jobs - 1]
             ],
             "operators": [
                 {"name": name, "done": int(now) % 40, "running": 2, "waiting": number}
                 for number, name in enumerate(("read_images", "map_batches(Model)")[: self.scene.jobs])
             ],
-        }  # fmt: skip
+        }
 
     def timeline(self, *, last_s: float = 60.0) -> dict[str, Any]:
         now = self.clock()
         events = [
-            {"ph": "X", "cat": "task", "name": self.scene.kinds[kind].name, "pid": 1, "tid": 4100 + worker,
-             "ts": int(start * 1e6), "dur": int((end - start) * 1e6), "args": {"task_id": task_id}}
+            {
+                "ph": "X",
+                "cat": "task",
+                "name": self.scene.kinds[kind].name,
+                "pid": 1,
+                "tid": 4100 + worker,
+                "ts": int(start * 1e6),
+                "dur": int((end - start) * 1e6),
+                "args": {"task_id": task_id},
+            }
             for worker in range(min(LANES_MAX, self.scene.hosts * self.scene.cpus))
             for start, end, kind, _, _, task_id in self._lane(worker, now)
-        ]  # fmt: skip
+        ]
         return {"traceEvents": events, "displayTimeUnit": "ms"}
 
     def stack(self, *, node: str, pid: int) -> dict[str, Any]:
@@ -528,14 +596,25 @@ class Simulated:
         return {
             "$schema": "https://www.speedscope.app/file-format-schema.json",
             "shared": {"frames": [{"name": name, "file": "model.py", "line": 7 * at} for at, name in enumerate(names)]},
-            "profiles": [{"type": "sampled", "name": function or "all workers", "unit": "seconds", "startValue": 0,
-                          "endValue": sum(weights), "samples": stacks, "weights": weights}],
-        }  # fmt: skip
+            "profiles": [
+                {
+                    "type": "sampled",
+                    "name": function or "all workers",
+                    "unit": "seconds",
+                    "startValue": 0,
+                    "endValue": sum(weights),
+                    "samples": stacks,
+                    "weights": weights,
+                }
+            ],
+        }
 
     def metrics(self, *, node: str = "") -> list[Any]:
-        ended = [("", {"function": row["function"], "outcome": outcome, "node": "node-a"}, float(row[key]))
-                 for row in self._functions(self.clock())
-                 for outcome, key in (("succeeded", "done"), ("failed", "failed"))]  # fmt: skip
+        ended = [
+            ("", {"function": row["function"], "outcome": outcome, "node": "node-a"}, float(row[key]))
+            for row in self._functions(self.clock())
+            for outcome, key in (("succeeded", "done"), ("failed", "failed"))
+        ]
         alive = self.scene.hosts - self.scene.dead
         return [
             {"name": "zmesh_tasks_total", "kind": "counter", "help": "Runs that ended.", "samples": ended},
@@ -552,7 +631,7 @@ class Simulated:
 
 
 if __name__ == "__main__":
-    from zmesh.web import server
+    from zmesh._dashboard import server
 
     scene, port = [*sys.argv[1:], *("failures", "0")[len(sys.argv) - 1 :]]
     server.serve(

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.web.asking import TOKEN, ask
-from zmesh.web.guard import Guard, Receive, Scope, Send
+from zmesh._dashboard.guard import Guard, Receive, Scope, Send
 
 
 async def _page(scope: Scope, receive: Receive, send: Send) -> None:

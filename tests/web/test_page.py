@@ -45,7 +45,7 @@ class Served:
     def __init__(self, source: Any) -> None:
         import uvicorn
 
-        from zmesh.web import server
+        from zmesh._dashboard import server
 
         listener = server.listen("127.0.0.1", 0)
         self.port = listener.getsockname()[1]
@@ -72,7 +72,7 @@ def test_every_screen_of_every_mesh_shows_without_a_complaint(scene: str, tab: B
         tab.open(served.address)
         for screen in SCREENS:
             tab.run(f"location.hash = '#/{screen}'")
-            tab.gone("Asking the mesh")
+            tab.gone("Loading from the mesh")
             for width, dark in ((1280, False), (400, True)):
                 tab.look(width, 800, dark=dark)
                 wide = tab.run("document.documentElement.scrollWidth - innerWidth")
@@ -103,7 +103,7 @@ def test_three_clicks_lead_from_a_failure_to_what_its_task_printed(tab: Browser)
         tab.run("document.querySelector('details summary').click()")
         tab.until("Open one of them")
         tab.run("[...document.querySelectorAll('a')].find((a) => a.innerText === 'Open one of them').click()")
-        tab.until("What it printed")
+        tab.until("Output")
         assert "number(one) for one in column" in tab.text()
 
 
@@ -111,12 +111,12 @@ def test_the_keyboard_reaches_screens_and_the_runs_of_workers(tab: Browser) -> N
     with Served(Simulated("ten", Clock())) as served:
         tab.look()
         tab.open(served.address)
-        tab.until("Workers, the last 30 seconds")
+        tab.until("Workers in the last 30 seconds")
         tab.run("document.querySelector('canvas').focus()")
         tab.press("ArrowDown", "ArrowLeft")
-        tab.until("began")
+        tab.until(", started")
         tab.press("Enter")
-        tab.until("Run it here")
+        tab.until("Run it locally")
         tab.press("3")
         tab.until("1 host")
 
@@ -130,7 +130,7 @@ def test_the_page_asks_on_and_says_when_nothing_answers(tab: Browser) -> None:
         tab.until("4 done")
         clock.now += 4
         tab.until("10 done")
-    tab.until("no answer")
+    tab.until("no response")
     assert "zmesh dashboard" in tab.text()
     assert "10 done" in tab.text(), "what was known stays"
 
@@ -144,9 +144,9 @@ def test_an_answer_that_is_cut_off_is_none(tab: Browser) -> None:
         tab.open(f"{served.address}#/profile")
         tab.until("live")
         tab.run("void (window.fetch = async () => new Response('{\"rows\": ['))")
-        tab.until("no answer")
+        tab.until("no response")
         tab.run("location.hash = '#/hosts'")
-        tab.until("The dashboard does not answer")
+        tab.until("The dashboard is not responding")
     assert not tab.complaints
 
 
@@ -156,25 +156,25 @@ def test_the_first_screen_is_small(tab: Browser) -> None:
         tab.loaded.clear()
         tab.look()
         tab.open(served.address)
-        tab.until("What failed")
+        tab.until("Failures")
         tab.run("document.fonts.ready.then(() => 1)")
         assert sum(tab.loaded.values()) < 200_000, tab.loaded
         assert all(address.startswith((f"http://127.0.0.1:{served.port}/", "data:")) for address in tab.loaded)
 
 
 def test_a_report_opens_without_a_server(tab: Browser, tmp_path: pathlib.Path) -> None:
-    from zmesh.web import report
+    from zmesh._dashboard import report
 
     tab.open("about:blank")
     tab.complaints.clear()
     path = tmp_path / "mesh.html"
-    path.write_text(report.whole(Simulated("hostile", Clock())))
+    path.write_text(report.render(Simulated("hostile", Clock())))
     tab.look(400, 800, dark=True)
     tab.open(path.as_uri())
     tab.until("Report of")
     for screen in SCREENS[:-1]:
         tab.run(f"location.hash = '#/{screen}'")
-        tab.gone("Asking the mesh")
+        tab.gone("Loading from the mesh")
     assert not tab.complaints
 
 

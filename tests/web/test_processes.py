@@ -109,7 +109,10 @@ def is_dashboard(pid: str) -> bool:
         environment = pathlib.Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
         return False
-    return b"zmesh.web.child" in line and f"XDG_RUNTIME_DIR={os.environ['XDG_RUNTIME_DIR']}\0".encode() in environment
+    return (
+        b"zmesh._dashboard.child" in line
+        and f"XDG_RUNTIME_DIR={os.environ['XDG_RUNTIME_DIR']}\0".encode() in environment
+    )
 
 
 def test_the_command_prints_an_address_keeps_a_token_and_writes_a_report(tmp_path: pathlib.Path) -> None:
@@ -136,8 +139,8 @@ def test_the_command_prints_an_address_keeps_a_token_and_writes_a_report(tmp_pat
     ("words", "says"),
     [
         (("--host", "192.0.2.1"), "ssh -L 27703:127.0.0.1:27703"),
-        (("--tls-cert", __file__), "belong together"),
-        (("--token-file", __file__), "must hold 16 to 200"),
+        (("--tls-cert", __file__), "must be given together"),
+        (("--token-file", __file__), "only a token of 16 to 200"),
         (("--node", "nowhere"), "no node named 'nowhere'"),
         (("--port", "70000"), "70000"),
     ],

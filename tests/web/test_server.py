@@ -9,10 +9,10 @@ import pytest
 
 from tests.web.asking import TOKEN, ask
 from tests.web.simulated import SCENES, Simulated
+from zmesh._dashboard import assets, metrics, report, server
+from zmesh._dashboard.guard import Application
 from zmesh.exceptions import ConfigError, NodeDiedError
 from zmesh.watch.watch import Watch
-from zmesh.web import assets, metrics, report, server
-from zmesh.web.guard import Application
 
 pytestmark = pytest.mark.slow  # its packages are in the extra `libraries`, too, which CI installs for slow tests
 pytest.importorskip("starlette", reason="in the extra `watch`")
@@ -52,7 +52,7 @@ def test_a_question_that_makes_no_sense_is_answered_with_what_does() -> None:
     mesh = dashboard(Simulated("ten"))
     assert "must be a number" in answer(mesh, "/api/v1/tasks?limit=many", 400)["error"]
     assert "it takes state, function" in answer(mesh, "/api/v1/tasks?colour=red", 400)["error"]
-    assert "ask for now, tasks" in answer(mesh, "/api/v1/close", 404)["error"]
+    assert "use one of now, tasks" in answer(mesh, "/api/v1/close", 404)["error"]
     for path in ("/static/../server.py", "/static/%2e%2e/server.py", "/static/", "/static//etc/passwd", "/nothing"):
         assert ask(mesh, f"{path}?token={TOKEN}")[0] == 404
 
@@ -99,11 +99,11 @@ def test_a_report_leaves_out_tasks_that_are_forgotten_while_it_is_made() -> None
                 raise ConfigError("no such task")
             return super().logs(**given)
 
-    assert '"details"' in report.whole(Forgetful("failures"))
+    assert '"details"' in report.render(Forgetful("failures"))
 
 
 def test_a_report_cannot_be_broken_by_what_tasks_say() -> None:
-    text = report.whole(Simulated("hostile"))
+    text = report.render(Simulated("hostile"))
     assert text.count("<script") == 3
     assert text.count("</script>") == 3
     assert "http://" not in text.replace("http://www.w3.org/2000/svg", "")
@@ -139,6 +139,6 @@ def test_missing_and_malformed_parameters_are_errors_of_the_client():
 
 
 def test_the_required_parameters_are_those_of_the_source():
-    for name in server._ASKED:
+    for name in server._PARAMETERS:
         _, *parameters = inspect.signature(getattr(Watch, name)).parameters.values()
         assert server._REQUIRED.get(name, ()) == tuple(one.name for one in parameters if one.default is one.empty)

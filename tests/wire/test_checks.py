@@ -5,9 +5,9 @@ from typing import Any
 import msgpack
 import pytest
 
+from zmesh._wire import messages as m
+from zmesh._wire.codec import checked, encode
 from zmesh.exceptions import RemoteProtocolError, UnknownWordError
-from zmesh.wire import messages as m
-from zmesh.wire.codec import checked, encode
 
 PEER, OID = b"p" * 16, b"o" * 28
 

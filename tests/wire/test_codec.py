@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode, plain_type
+from zmesh._wire.ids import node_peer, object_id, split_object_id
 from zmesh.exceptions import RemoteProtocolError
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode, plain_type
-from zmesh.wire.ids import node_peer, object_id, split_object_id
 
 VALUES = {
     int: st.integers(0, 2**63),

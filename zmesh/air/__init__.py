@@ -1,12 +1,9 @@
-"""Settings and results of searches and of training, where programs for Ray may look for them.
+"""Aliases for programs that import from `ray.air`. New programs should use `zmesh.tune` and `zmesh.train`."""
 
-Programs for zmesh take them from `zmesh.tune` and `zmesh.train`.
-"""
-
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.results import Result
 from zmesh.air import config, session
 from zmesh.air.config import CheckpointConfig, FailureConfig, RunConfig, ScalingConfig
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.results import Result
 
 __all__ = [
     "Checkpoint",

@@ -1,6 +1,6 @@
-"""The settings of `zmesh.train`, as `ray.air.config` has them."""
+"""The configuration classes of `zmesh.train`, as exported by `ray.air.config`."""
 
-from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig
+from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh.train.scaling import ScalingConfig
 
 __all__ = ["CheckpointConfig", "FailureConfig", "RunConfig", "ScalingConfig"]

@@ -1,4 +1,4 @@
-"""What `zmesh.train` offers in a rank or trial, as functions of `ray.air.session`."""
+"""The functions of `ray.air.session`, for use in a training function or trial."""
 
 from zmesh.train.context import get_checkpoint, get_context, get_dataset_shard, report
 
@@ -13,15 +13,15 @@ __all__ = [
 
 
 def get_world_size() -> int:
-    """Return how many ranks there are."""
+    """Return the total number of ranks."""
     return get_context().get_world_size()
 
 
 def get_world_rank() -> int:
-    """Return the number of this rank among all, from 0."""
+    """Return this worker's global rank, starting at 0."""
     return get_context().get_world_rank()
 
 
 def get_local_rank() -> int:
-    """Return the number of this rank among those of its host."""
+    """Return this worker's rank among the workers on its host."""
     return get_context().get_local_rank()

@@ -1,19 +1,29 @@
-"""What may be told of the groups of `groupby`, or of a whole dataset. Names and defaults are Ray's."""
+"""Aggregations for `GroupedData.aggregate` and `Dataset.aggregate`, with the names and defaults of Ray Data."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
+
+from zmesh._base.validation import check_integer
 
 
 class Aggregate:
-    """Base class: a number, list or text for each group.
+    """Base class of the built-in aggregations, which compute one value for each group.
 
-    Missing values and NaN are left out. With `ignore_nulls=False` one of them makes the result null.
+    Nulls and NaN are ignored. With `ignore_nulls=False`, any of them makes the result null.
+
+    Args:
+        on: The column to aggregate. Only `Count` accepts None.
+        ignore_nulls: Whether to ignore nulls and NaN.
+        alias_name: The name of the result column. The default has the form `sum(x)`.
 
     Attributes:
-        kind: what `engine/kernels.py` computes.
-        on: the column; None: rows are counted.
-        name: of the column with the results, e.g. `sum(x)`.
-        is_mergeable: blocks may be looked at one by one.
+        kind: The operation that the engine computes.
+        name: The name of the result column.
+        is_mergeable: Whether blocks can be aggregated separately and their results merged.
+
+    Raises:
+        TypeError: `on` is not a string.
+        ValueError: `on` is missing.
     """
 
     kind = ""
@@ -23,9 +33,9 @@ class Aggregate:
 
     def __init__(self, on: str | None = None, ignore_nulls: bool = True, alias_name: str | None = None) -> None:
         if on is not None and not isinstance(on, str):
-            raise TypeError(f"{type(self).__name__} takes the name of a column, not {on!r}")
+            raise TypeError(f"{type(self).__name__} requires a column name; got {on!r}")
         if on is None and self.kind != "count":
-            raise ValueError(f"{type(self).__name__} needs the name of a column: {type(self).__name__}('x')")
+            raise ValueError(f"{type(self).__name__} requires a column name, as in {type(self).__name__}('x')")
         self.on, self.ignore_nulls = on, ignore_nulls
         self.name = alias_name or f"{self.kind}({on or ''})"
 
@@ -34,7 +44,7 @@ class Aggregate:
 
 
 class Count(Aggregate):
-    """How many rows there are; with `on` and `ignore_nulls=True`, how many have a value."""
+    """The number of rows. With `on` and `ignore_nulls=True`, the number of non-null values in that column."""
 
     kind = "count"
 
@@ -49,13 +59,13 @@ class Sum(Aggregate):
 
 
 class Min(Aggregate):
-    """The least value."""
+    """The minimum."""
 
     kind = "min"
 
 
 class Max(Aggregate):
-    """The greatest value."""
+    """The maximum."""
 
     kind = "max"
 
@@ -79,13 +89,13 @@ class Std(Aggregate):
 
 
 class AbsMax(Aggregate):
-    """The greatest absolute value."""
+    """The maximum absolute value."""
 
     kind = "abs_max"
 
 
 class Quantile(Aggregate):
-    """The value below which a share `q` of the values lies; between two values it is interpolated."""
+    """The `q`-th quantile, for `q` between 0 and 1, with linear interpolation between values."""
 
     kind = "quantile"
     is_mergeable = False
@@ -95,12 +105,12 @@ class Quantile(Aggregate):
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
         if not 0 <= q <= 1:
-            raise ValueError(f"q must be from 0 to 1, not {q}")
+            raise ValueError(f"q must be between 0 and 1; got {q}")
         self.q = q
 
 
 class Unique(Aggregate):
-    """The list of unlike values; by default null is one of them."""
+    """A list of the distinct values. By default it includes null."""
 
     kind = "unique"
     is_mergeable = False
@@ -110,14 +120,14 @@ class Unique(Aggregate):
 
 
 class CountDistinct(Aggregate):
-    """How many unlike values there are."""
+    """The number of distinct values."""
 
     kind = "count_distinct"
     is_mergeable = False
 
 
 class AsList(Aggregate):
-    """The list of all values; by default with the nulls."""
+    """A list of all values. By default it includes nulls."""
 
     kind = "list"
     is_mergeable = False
@@ -126,16 +136,86 @@ class AsList(Aggregate):
         super().__init__(on, ignore_nulls, alias_name)
 
 
+class ValueCounter(Aggregate):
+    """How often each value occurs, as `{"values": [...], "counts": [...]}`."""
+
+    kind = "value_counter"
+    is_mergeable = False
+
+    def __init__(self, on: str, alias_name: str | None = None) -> None:
+        super().__init__(on, True, alias_name)
+
+
+class MissingValuePercentage(Aggregate):
+    """The percentage of nulls and NaN."""
+
+    kind = "missing_pct"
+    is_mergeable = False
+
+    def __init__(self, on: str, alias_name: str | None = None) -> None:
+        super().__init__(on, False, alias_name)
+
+
+class ZeroPercentage(Aggregate):
+    """The percentage of zeros. With `ignore_nulls=False`, nulls count as values that are not zero."""
+
+    kind = "zero_pct"
+    is_mergeable = False
+
+
+class ApproximateQuantile(Aggregate):
+    """A list with the value whose rank is nearest to each of `quantiles`. `quantile_precision` is ignored."""
+
+    kind = "approx_quantile"
+    is_mergeable = False
+
+    def __init__(
+        self, on: str, quantiles: Sequence[float], quantile_precision: int = 800, alias_name: str | None = None
+    ) -> None:
+        super().__init__(on, True, alias_name)
+        self.quantiles = list(quantiles)
+        if not self.quantiles or not all(0 <= q <= 1 for q in self.quantiles):
+            raise ValueError(f"quantiles must be one or more numbers between 0 and 1; got {quantiles!r}")
+
+
+class TopKUnique(Aggregate):
+    """A list of the `k` most frequent values, the smaller first if they are equally frequent. Null counts by default.
+
+    With `encode_lists=True`, the elements of lists are counted.
+    """
+
+    kind = "topk_unique"
+    is_mergeable = False
+
+    def __init__(
+        self, on: str, k: int, ignore_nulls: bool = False, alias_name: str | None = None, encode_lists: bool = False
+    ) -> None:
+        super().__init__(on, ignore_nulls, alias_name)
+        check_integer("k", k, 1)
+        self.k, self.encode_lists = k, encode_lists
+
+
+class ApproximateTopK(TopKUnique):
+    """The same without nulls, as `[{column: value, "count": n}, ...]`. It is exact, and `log_capacity` is ignored."""
+
+    kind = "approx_topk"
+
+    def __init__(
+        self, on: str, k: int, log_capacity: int = 15, alias_name: str | None = None, encode_lists: bool = False
+    ) -> None:
+        super().__init__(on, k, True, alias_name, encode_lists)
+
+
 class AggregateFn:
-    """An aggregate of your own.
+    """A custom aggregation, defined by functions that fold the rows of a group into a state.
 
     Args:
-        init: called with the key of a group, returns the first state.
-        accumulate_row: called with the state and a row, returns the next state.
-        merge: called with two states of a group, returns one. All rows of a group are looked at in one task, so that
-            it is not needed here; programs for Ray have it.
-        finalize: called with the last state, returns the result.
-        name: of the column with the results.
+        init: Takes the key of a group and returns the initial state.
+        merge: Combines two states. Accepted for compatibility with Ray but never called, because one task processes all
+            rows of a group.
+        name: The name of the result column.
+        accumulate_row: Takes the state and a row, and returns the next state.
+        finalize: Takes the final state and returns the result. By default the state is the result.
 
     Raises:
         TypeError: `accumulate_row` or `name` is missing.
@@ -154,7 +234,7 @@ class AggregateFn:
         finalize: Callable[[Any], Any] | None = None,
     ) -> None:
         if not callable(accumulate_row) or not name:
-            raise TypeError("AggregateFn needs init=, accumulate_row= and name=")
+            raise TypeError("AggregateFn requires init=, accumulate_row= and name=")
         self.init, self.accumulate_row, self.name = init, accumulate_row, name
         self.finalize = finalize or (lambda state: state)
 

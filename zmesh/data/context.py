@@ -1,4 +1,4 @@
-"""Settings of datasets: `DataContext.get_current()`. Names are Ray's; one that has no effect here is kept, and said."""
+"""Settings of datasets, with the names of Ray Data. Use `DataContext.get_current()` to read or change them."""
 
 import enum
 import logging
@@ -13,12 +13,13 @@ _log = logging.getLogger("zmesh.data")
 
 @dataclass
 class ExecutionResources:
-    """How much a run may use.
+    """Resource limits for one execution of a dataset.
 
     Attributes:
-        cpu: CPUs; None: all of the mesh.
-        gpu: is ignored: actors have as many as `map_batches` asks for.
-        object_store_memory: bytes of blocks that exist at once; None: a quarter of the stores of the mesh.
+        cpu: The maximum number of CPUs. None means all CPUs of the mesh.
+        gpu: Ignored. Actors get the GPUs that `map_batches` requests.
+        object_store_memory: The maximum total size of the blocks in flight, in bytes. None means a quarter of the
+            mesh's object store memory.
     """
 
     cpu: float | None = None
@@ -26,17 +27,18 @@ class ExecutionResources:
     object_store_memory: float | None = None
 
     def copy(self, **changes: float | None) -> "ExecutionResources":
-        """Return the same with other values of some attributes: `copy(cpu=4)`."""
+        """Return a copy with some attributes replaced, as in `copy(cpu=4)`."""
         return replace(self, **changes)
 
 
 @dataclass
 class ExecutionOptions:
-    """How a dataset runs.
+    """Options that control how datasets execute.
 
     Attributes:
-        resource_limits: how much a run may use.
-        preserve_order: rows come in the order of the source; False: as soon as they are there.
+        resource_limits: The resources that one execution may use.
+        preserve_order: Deliver rows in the order of the source. If False, blocks are delivered as soon as they are
+            ready.
     """
 
     resource_limits: ExecutionResources = field(default_factory=ExecutionResources)
@@ -44,14 +46,17 @@ class ExecutionOptions:
 
 
 class DataContext:
-    """The settings of this process. Each dataset that runs reads them.
+    """The dataset settings of this process. A dataset reads them each time it executes.
+
+    Other attributes of Ray's `DataContext` can be set, but have no effect; enabling one logs a warning.
 
     Attributes:
-        execution_options: see there.
-        target_max_block_size: bytes of a block at most, about; None: as the store allows.
-        enable_progress_bars: on a terminal a line says how far a run is, and who waits for what.
-        max_errored_blocks: so many tasks of a run may raise an error: what they should have made is left out, and
-            `Dataset.errors()` says why. -1: any number.
+        execution_options: Resource limits and ordering; see `ExecutionOptions`.
+        target_max_block_size: The approximate maximum size of a block, in bytes. The default is 128 MiB. With None,
+            only the object store limits it.
+        enable_progress_bars: Show a status line with the progress of each operator if stderr is a terminal.
+        max_errored_blocks: The number of tasks in an execution that may raise an exception, or -1 for no limit. Their
+            output is dropped, and `Dataset.errors()` lists the reasons. The default is 0.
 
     Example:
         >>> zmesh.data.DataContext.get_current().execution_options.preserve_order
@@ -83,7 +88,7 @@ DatasetContext = DataContext  # older programs for Ray call it so
 
 
 class SaveMode(enum.StrEnum):
-    """`mode=` of `write_parquet` and others; the texts do as well."""
+    """What the `write_*` methods do if the directory exists. They also accept the string values as `mode=`."""
 
     APPEND = "append"
     OVERWRITE = "overwrite"
@@ -93,11 +98,11 @@ class SaveMode(enum.StrEnum):
 
 @dataclass
 class RandomSeedConfig:
-    """`seed=` of shuffles and samples: another order or other rows in each run, the same in each program.
+    """A `seed=` for shuffles and samples that differs between executions but is reproducible between programs.
 
     Attributes:
-        seed: None: any order.
-        reseed_after_execution: False: the same order in each run, too, as with a number.
+        seed: The base seed. None means a non-deterministic result.
+        reseed_after_execution: If False, every execution gives the same result, as with an integer seed.
     """
 
     seed: int | None = None
@@ -105,7 +110,7 @@ class RandomSeedConfig:
     _runs: int = field(default=0, init=False, repr=False)
 
     def next(self) -> int | None:
-        """Return the seed of the next run."""
+        """Return the seed for the next execution."""
         if self.seed is None or not self.reseed_after_execution:
             return self.seed
         self._runs += 1
@@ -114,21 +119,25 @@ class RandomSeedConfig:
 
 @dataclass(frozen=True)
 class TaskPoolStrategy:
-    """`compute=` of a function: it runs in tasks, at most `size` at once."""
+    """The `compute=` strategy for a function: run it in tasks, up to `size` at a time."""
 
     size: int | None = None
 
 
 class ActorPoolStrategy:
-    """`compute=` of a class: it runs in actors, `size` of them, or from `min_size` to `max_size` as blocks wait.
+    """The `compute=` strategy for a class: run it in a pool of actors, which grows while blocks are queued.
 
     Args:
-        max_tasks_in_flight_per_actor: calls that are sent to an actor before it has ended the first; None: two.
+        size: A fixed number of actors. It cannot be combined with the other sizes.
+        min_size: The minimum number of actors. The default is 1.
+        max_size: The maximum number of actors. The default is one for each CPU.
+        initial_size: The number of actors to start with. The default is `min_size`.
+        max_tasks_in_flight_per_actor: The number of unfinished calls that an actor may have. The default is 2.
         enable_true_multi_threading: Let `max_concurrency` threads call one instance at the same time. By default one
             thread makes all calls, whatever `max_concurrency` is.
 
     Raises:
-        ValueError: the sizes do not fit together.
+        ValueError: The sizes are inconsistent or less than 1.
     """
 
     def __init__(
@@ -142,15 +151,15 @@ class ActorPoolStrategy:
         enable_true_multi_threading: bool = False,
     ) -> None:
         if size is not None and (min_size is not None or max_size is not None or initial_size is not None):
-            raise ValueError("ActorPoolStrategy takes size=, or min_size= and max_size=, not both")
+            raise ValueError("ActorPoolStrategy accepts either size= or min_size=, max_size= and initial_size=")
         least = size if size is not None else min_size if min_size is not None else 1
         most = size if size is not None else max_size
         if least < 1 or (most is not None and most < least):
-            raise ValueError(f"ActorPoolStrategy needs 1 <= min_size <= max_size, not {least} and {most}")
+            raise ValueError(f"ActorPoolStrategy requires 1 <= min_size <= max_size; got {least} and {most}")
         if initial_size is not None and not least <= initial_size <= (most or initial_size):
             raise ValueError(f"initial_size={initial_size} is not between min_size={least} and max_size={most}")
         if max_tasks_in_flight_per_actor is not None and max_tasks_in_flight_per_actor < 1:
-            raise ValueError(f"max_tasks_in_flight_per_actor must be at least 1, not {max_tasks_in_flight_per_actor}")
+            raise ValueError(f"max_tasks_in_flight_per_actor must be at least 1; got {max_tasks_in_flight_per_actor}")
         self.max_tasks_in_flight_per_actor = max_tasks_in_flight_per_actor
         self.enable_true_multi_threading = enable_true_multi_threading
         self.min_size, self.max_size, self.initial_size = least, most, initial_size or least

@@ -1,69 +1,153 @@
-"""`Dataset`: a plan that runs when rows are asked for. Each method adds an operator, or runs it. Names are Ray's."""
+"""`Dataset`: a lazy query plan. Each method either adds an operator to the plan or executes it."""
 
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from numbers import Integral
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
-from zmesh import api
-from zmesh._tracebacks import shortened
+from zmesh._api import functions as api
+from zmesh._base.tracebacks import shortened
+from zmesh._base.validation import check_integer
+from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
-from zmesh.data import columns, plan
-from zmesh.data.engine import blocks, chain, exchange
-from zmesh.data.engine.formats import sinks
-from zmesh.data.engine.pieces import Block, fitting, rows_of, views
-from zmesh.data.engine.report import Report
-from zmesh.data.engine.run import Settings, blocks_of
-from zmesh.data.expressions import Expr, of_text
-from zmesh.data.grouped import GroupedData, aggregates_for
-from zmesh.data.iterator import DataIterator, check_format
-from zmesh.data.plan import Apply, Exchange, Held, Limit, Names, Node, Read, lines, resources_for, rows_known
+from zmesh.data import datasink as datasinks
+from zmesh.data._engine import blocks, columns, exchange, plan
+from zmesh.data._engine.batch_formats import check_batch_format, to_arrays, to_batch
+from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.executor import execute
+from zmesh.data._engine.expression_parser import parse_expression
+from zmesh.data._engine.formats import sinks
+from zmesh.data._engine.optimizer import push_down_projection
+from zmesh.data._engine.options import parse_resources
+from zmesh.data._engine.pieces import Block, Piece, check_block_types, collect_rows, split_blocks
+from zmesh.data._engine.plan import (
+    Apply,
+    Exchange,
+    Limit,
+    Materialized,
+    Names,
+    Node,
+    Read,
+    explain_lines,
+    known_row_count,
+)
+from zmesh.data._engine.report import RunStats
+from zmesh.data._engine.schemas import concat_tables, unify_schemas
+from zmesh.data._engine.settings import RunSettings
+from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
+from zmesh.data._engine.summary import summarize
+from zmesh.data._types import (
+    AddColumnOptions,
+    Batch,
+    BatchFormat,
+    BatchFunction,
+    Compute,
+    Concurrency,
+    Connection,
+    CsvWriteOptions,
+    FlatMapFunction,
+    IterOptions,
+    JoinType,
+    MapOptions,
+    NumpyBatch,
+    NumpyFormat,
+    OnError,
+    ParquetWriteOptions,
+    Path,
+    Predicate,
+    RemoteOptions,
+    Row,
+    RowFunction,
+    Seed,
+    SkippedRecord,
+    SqlWriteOptions,
+    TorchIterOptions,
+    WriteOptions,
+)
+from zmesh.data.expressions import Expr
+from zmesh.data.grouped import GroupedData, make_aggregates
+from zmesh.data.iterator import DataIterator
 from zmesh.remote_function import remote
+
+if TYPE_CHECKING:
+    import numpy as np
+    import pandas
+    import pyarrow as pa
+
+    from zmesh._runtime.session.object_ref import ObjectRef
+
+
+AUTO_BATCH_SIZE = 1024
+_ALTERNATIVES = {  # {unsupported method of Ray or pandas: what to use instead}
+    "to_tf": "pass iter_batches() to tf.data.Dataset.from_generator",
+    "to_spark": "use write_parquet, and read the files with Spark",
+    "to_dask": "use write_parquet and dask.dataframe.read_parquet",
+    "head": "use take(5)",
+    "collect": "use take_all()",
+    "merge": "use join",
+    "group_by": "use groupby",
+    "sort_values": "use sort",
+    "apply": "use map",
+    "assign": "use with_column",
+    "drop": "use drop_columns",
+    "rename": "use rename_columns",
+}
 
 
 class Dataset:
-    """Rows with the same columns, in blocks on the hosts of the mesh. Nothing runs before rows are asked for.
+    """A distributed collection of rows with the same columns, stored in blocks on the hosts of the mesh.
+
+    Transformations are lazy and return a new dataset. Nothing executes until rows are consumed.
+
+    Attributes:
+        name: The name given with `set_name`, or None.
 
     Example:
         >>> zmesh.data.range(5).map(lambda row: {"square": row["id"] ** 2}).take(3)
         [{'square': 0}, {'square': 1}, {'square': 4}]
-
-    Attributes:
-        name: see `set_name`.
     """
 
     def __init__(self, node: Node, name: str | None = None) -> None:
         self._node, self.name = node, name
-        self._report: Report | None = None
+        self._report: RunStats | None = None
 
     def set_name(self, name: str | None) -> None:
-        """Name it, and what is made of it from now on: in `stats()`, on the terminal and on the dashboard."""
+        """Name this dataset, and those derived from it later, in `stats()`, the status line and the dashboard."""
         self.name = name
 
-    def _with(self, node: Node) -> "Dataset":
-        """Return the dataset that an operator makes of this one."""
+    def _derive(self, node: Node) -> "Dataset":
+        """Return a dataset with another plan and the same name."""
         return Dataset(node, self.name)
 
     def _run(
-        self, rows_max: int | None = None, left: threading.Event | None = None, *, is_held: bool = False
+        self, rows_max: int | None = None, stop: threading.Event | None = None, *, retains_blocks: bool = False
     ) -> Iterator[Block]:
-        """Run it, and yield its blocks in order. Another thread may set `left` to end it."""
-        report = self._report = Report(self.name or "")
+        """Execute the plan and yield its blocks in order. Another thread may set `stop` to cancel it."""
+        report = self._report = RunStats(self.name or "")
         try:
-            yield from fitting(blocks_of(self._node, Settings(report, left=left), rows_max, is_held=is_held))
+            yield from check_block_types(
+                execute(self._node, RunSettings(report, stop=stop), rows_max, retains_blocks=retains_blocks)
+            )
+        except KeyError as error:
+            if plan.may_have_uneven_blocks(self._node):
+                error.add_note(
+                    "zmesh.data: if only some rows have this key, it is missing from the blocks that have none of "
+                    "them; give every row the key, with None as its value, or call repartition(1) before this step"
+                )
+            raise
         finally:
             report.end()
 
-    # Functions of yours
+    # User functions
 
     def map_batches(
         self,
-        fn: Any,
+        fn: BatchFunction,
         *,
-        batch_size: int | str | None = None,
-        compute: Any = None,
-        batch_format: str | None = "default",
+        batch_size: int | Literal["auto"] | None = None,
+        compute: Compute = None,
+        batch_format: BatchFormat = "default",
         zero_copy_batch: bool = True,
         fn_args: Sequence[Any] | None = None,
         fn_kwargs: Mapping[str, Any] | None = None,
@@ -72,137 +156,194 @@ class Dataset:
         num_cpus: float | None = None,
         num_gpus: float | None = None,
         memory: float | None = None,
-        concurrency: int | tuple[int, int] | None = None,
-        on_error: str = "raise",
-        **ray_remote_args: Any,
+        concurrency: Concurrency = None,
+        on_error: OnError = "raise",
+        **ray_remote_args: Unpack[RemoteOptions],
     ) -> "Dataset":
-        """Pass batches to a function, which returns or yields others. A class is built once in each of its actors.
+        """Apply a function to batches of rows.
 
         Args:
-            batch_size: rows of a batch at most; None: a whole block; "auto": 1,024.
-            compute, concurrency: for a class ActorPoolStrategy(size=n), n or (least, most) actors; for a function the
-                greatest number of tasks at once.
-            batch_format: "numpy", the default: a dict of arrays; "pandas"; "pyarrow".
-            zero_copy_batch: arrays may be views of shared memory, which cannot be written.
-            on_error: "skip": leave out batches, or rows in `map` and its like, for which the function raises an error;
-                `errors()` lists them.
-            num_cpus, num_gpus, memory, ray_remote_args: options of its tasks or actors, as in `zmesh.remote`.
+            fn: A function that takes a batch and returns or yields batches; it runs in tasks. Or a class whose
+                instances are such functions; it is instantiated once in each of its actors.
+            batch_size: The maximum number of rows in a batch. None means a whole block, and "auto" means 1,024.
+                Directly after `read_parquet`, None means a row group, unless the row groups average less than 1 MiB,
+                are too large for the object store, or `override_num_blocks` is set.
+            compute: `ActorPoolStrategy` for a class, or `TaskPoolStrategy` for a function.
+            batch_format: "numpy" (the default) for a dict of arrays, "pandas" or "pyarrow".
+            zero_copy_batch: Allow arrays that are read-only views of shared memory. Pass False if `fn` modifies its
+                batch.
+            fn_args: Positional arguments passed to `fn` after the batch.
+            fn_kwargs: Keyword arguments passed to `fn`.
+            fn_constructor_args: Positional arguments of the constructor, if `fn` is a class.
+            fn_constructor_kwargs: Keyword arguments of the constructor.
+            num_cpus: CPUs for each task or actor.
+            num_gpus: GPUs for each task or actor. Requires an integer `batch_size`.
+            memory: Bytes of memory for each task or actor.
+            concurrency: An alternative to `compute`. For a class, the number of actors or a (minimum, maximum) pair.
+                For a function, the maximum number of concurrent tasks.
+            on_error: "skip" drops the batches for which `fn` raises an exception; `errors()` lists them.
+            ray_remote_args: Other options of the tasks or actors, as in `zmesh.remote`.
 
         Raises:
-            ValueError: a class shall run in tasks or a function in actors, or GPUs are asked for without `batch_size`.
+            TypeError: `fn` is not callable, or an option is unknown.
+            ValueError: `compute` selects tasks for a class or actors for a function, or GPUs are requested without
+                `batch_size`.
         """
         if num_gpus and not isinstance(batch_size, Integral):
-            raise ValueError("with num_gpus= give batch_size=, so that a batch fits into the memory of the GPU")
-        if batch_size not in ("auto", None) and (not isinstance(batch_size, Integral) or int(batch_size) < 1):
-            raise ValueError(f"batch_size must be a whole number from 1, None or 'auto', not {batch_size!r}")
-        options: dict[str, Any] = {"compute": compute, "concurrency": concurrency, **ray_remote_args}
-        options |= {"num_cpus": num_cpus, "num_gpus": num_gpus, "memory": memory, "on_error": on_error}
-        options |= {"fn_args": fn_args, "fn_kwargs": fn_kwargs}
-        options |= {"fn_constructor_args": fn_constructor_args, "fn_constructor_kwargs": fn_constructor_kwargs}
-        check_format(batch_format)
-        facts = {"size": 1024 if batch_size == "auto" else batch_size and int(batch_size), "batch_format": batch_format}
-        return self._calls(chain.Batches, "map_batches", fn, options, writable=not zero_copy_batch, **facts)
+            raise ValueError("num_gpus= requires an integer batch_size=, so that a batch fits into GPU memory")
+        if batch_size not in ("auto", None):
+            check_integer("batch_size", _as_int(batch_size), special={None: "", "auto": ""}, error=ValueError)
+        check_batch_format(batch_format)
+        options = {
+            "compute": compute,
+            "concurrency": concurrency,
+            "num_cpus": num_cpus,
+            "num_gpus": num_gpus,
+            "memory": memory,
+            "on_error": on_error,
+            "fn_args": fn_args,
+            "fn_kwargs": fn_kwargs,
+            "fn_constructor_args": fn_constructor_args,
+            "fn_constructor_kwargs": fn_constructor_kwargs,
+            **ray_remote_args,
+        }
+        size = AUTO_BATCH_SIZE if batch_size == "auto" else _as_int(batch_size)
+        return self._add_udf(
+            BatchStep, "map_batches", fn, options, size=size, batch_format=batch_format, writable=not zero_copy_batch
+        )
 
-    def map(self, fn: Any, **options: Any) -> "Dataset":
-        """Pass each row, a dict, to a function that returns another. `options` are those of `map_batches`."""
-        return self._calls(chain.Rows, chain.MAP, fn, options, kind=chain.MAP)
+    def map(self, fn: RowFunction, **options: Unpack[MapOptions]) -> "Dataset":
+        """Apply a function that takes a row, as a dict, and returns a row.
 
-    def flat_map(self, fn: Any, **options: Any) -> "Dataset":
-        """Pass each row to a function that returns a list of rows."""
-        return self._calls(chain.Rows, chain.FLAT_MAP, fn, options, kind=chain.FLAT_MAP)
+        The options are those of `map_batches`, except the ones about batches. `on_error="skip"` drops single rows.
+        """
+        return self._add_udf(RowStep, MAP, fn, options, kind=MAP)
 
-    def filter(self, fn: Any = None, expr: Expr | str | None = None, **options: Any) -> "Dataset":
-        """Keep the rows for which a function, or an expression such as `col("price") > 3`, is true."""
+    def flat_map(self, fn: FlatMapFunction, **options: Unpack[MapOptions]) -> "Dataset":
+        """Apply a function that takes a row and returns any number of rows. See `map` for the options."""
+        return self._add_udf(RowStep, FLAT_MAP, fn, options, kind=FLAT_MAP)
+
+    def filter(
+        self, fn: Predicate | Expr | None = None, expr: Expr | str | None = None, **options: Unpack[MapOptions]
+    ) -> "Dataset":
+        """Keep the rows that satisfy a predicate.
+
+        Args:
+            fn: A function that takes a row and returns whether to keep it.
+            expr: An expression such as `col("price") > 3`, or a string such as "price > 3".
+            options: Options for `fn`; see `map`.
+
+        Raises:
+            ValueError: Both or neither of `fn` and `expr` are given.
+        """
         if (fn is None) == (expr is None):
-            raise ValueError("filter takes a function or expr=, one of them")
+            raise ValueError("filter requires exactly one of a function and expr=")
         if fn is not None and not isinstance(fn, Expr):
-            return self._calls(chain.Rows, chain.FILTER, fn, options, kind=chain.FILTER)
-        condition: Any = of_text(expr) if isinstance(expr, str) else fn if expr is None else expr
+            return self._add_udf(RowStep, FILTER, fn, options, kind=FILTER)
+        condition: Any = parse_expression(expr) if isinstance(expr, str) else fn if expr is None else expr
         if not isinstance(condition, Expr):
-            raise TypeError(f"expr= takes a text or an expression, as col('price') > 3, not {condition!r}")
-        return self._with(plan.filtered(self._node, condition))
+            raise TypeError(f"expr must be a string or an expression such as col('price') > 3; got {condition!r}")
+        return self._derive(plan.filter_node(self._node, condition))
 
-    def _calls(self, step: Any, name: str, fn: Any, options: dict[str, Any], **facts: Any) -> "Dataset":
-        """Add a step that calls a function of the user. `facts` are attributes of the step."""
-        return self._with(plan.calls(self._node, step, name, fn, options, **facts))
+    def _add_udf(
+        self, step: type[UdfStep], name: str, fn: Callable[..., Any], options: Mapping[str, Any], **attributes: Any
+    ) -> "Dataset":
+        """Add a step that calls a user function. `attributes` are those of the step."""
+        return self._derive(plan.udf_node(self._node, step, name, fn, dict(options), **attributes))
 
-    def _step(self, name: str, function: Any, options: Any = None, names: Names = None, **facts: Any) -> "Dataset":
-        """Add a step of ours. `options` are those of its tasks; for `names` see Apply, for `facts` chain.Step."""
-        step = chain.Step(name, function, **facts)
-        return self._with(Apply(self._node, step, resources_for(len, dict(options or {})), names))
+    def _add_step(
+        self,
+        name: str,
+        function: Callable[..., Any],
+        options: Mapping[str, Any] | None = None,
+        names: Names = None,
+        **attributes: Any,
+    ) -> "Dataset":
+        """Add a built-in step. `options` are those of its tasks; see `Apply` for `names` and `Step` for the rest."""
+        step = Step(name, function, **attributes)
+        return self._derive(Apply(self._node, step, parse_resources(len, dict(options or {})), names))
 
     # Columns
 
     def with_column(self, column_name: str, expr: Expr) -> "Dataset":
-        """Add a column, or replace one: `with_column("total", col("price") * col("count"))`."""
+        """Add or replace a column, as in `with_column("total", col("price") * col("count"))`."""
         return self.with_columns({column_name: expr})
 
     def with_columns(self, exprs: Mapping[str, Expr]) -> "Dataset":
-        """Add or replace columns: {name: expression}. All expressions see the columns as they were before."""
+        """Add or replace columns, given as {name: expression}. All expressions see the original columns."""
         for one in exprs.values():
             if not isinstance(one, Expr):
-                raise TypeError(f"with_column takes an expression, as col('price') * 2 or lit(5), not {one!r}")
-        return self._with(plan.computed(self._node, exprs))
+                raise TypeError(f"with_column requires an expression such as col('price') * 2 or lit(5); got {one!r}")
+        return self._derive(plan.with_columns_node(self._node, exprs))
 
-    def add_column(self, col: str, fn: Any, *, batch_format: str | None = "pandas", **options: Any) -> "Dataset":
-        """Add the column that a function makes of a batch."""
-        check_format(batch_format)
+    def add_column(
+        self,
+        col: str,
+        fn: Callable[[Any], object],
+        *,
+        batch_format: BatchFormat = "pandas",
+        **options: Unpack[AddColumnOptions],
+    ) -> "Dataset":
+        """Add the column `col`, which `fn` computes from each batch. See `map_batches` for the options."""
+        check_batch_format(batch_format)
         return self.map_batches(partial(columns.add, col, fn, batch_format), batch_format="pyarrow", **options)
 
     def select_columns(self, cols: str | Sequence[str]) -> "Dataset":
-        """Keep these columns, in this order."""
-        names = tuple(plan.names_of(cols, unlike=True))
-        plan.checked(self._node, names)
-        source = self._with(plan.narrowed(self._node, names))  # the step below still says which are missing
+        """Keep only these columns, in this order."""
+        names = tuple(plan.parse_columns(cols, unique=True))
+        plan.require_columns(self._node, names)
+        source = self._derive(push_down_projection(self._node, names))  # the step below still says which are missing
         select = partial(columns.select, names)
         name = f"select_columns({', '.join(names)})"
-        return source._step(name, select, names=names, keeps_rows=True, takes_frames=bool(names))
+        return source._add_step(name, select, names=names, keeps_rows=True, takes_frames=bool(names))
 
     def drop_columns(self, cols: str | Sequence[str]) -> "Dataset":
-        """Leave these columns out."""
-        names = tuple(plan.names_of(cols, unlike=True))
-        rest = [name for name in plan.checked(self._node, names) or () if name not in names]
+        """Remove these columns."""
+        names = tuple(plan.parse_columns(cols, unique=True))
+        rest = [name for name in plan.require_columns(self._node, names) or () if name not in names]
         name = f"drop_columns({', '.join(names)})"
-        return self._step(name, partial(columns.drop, names), names=rest, keeps_rows=True)
+        return self._add_step(name, partial(columns.drop, names), names=rest, keeps_rows=True)
 
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> "Dataset":
-        """Give columns other names: {old: new}, or all new ones in their order."""
+        """Rename columns, given either {old name: new name} or a new name for every column, in order."""
         given = dict(names) if isinstance(names, Mapping) else tuple(names)
-        there = plan.checked(self._node, given if isinstance(given, dict) else ())
+        there = plan.require_columns(self._node, given if isinstance(given, dict) else ())
         after = [given.get(name, name) for name in there or ()] if isinstance(given, dict) else given
-        return self._step("rename_columns", partial(columns.rename, given), names=after, keeps_rows=True)
+        return self._add_step("rename_columns", partial(columns.rename, given), names=after, keeps_rows=True)
 
     # Rows
 
     def limit(self, limit: int) -> "Dataset":
-        """Keep the first rows."""
-        if not isinstance(limit, Integral) or limit < 0:
-            raise ValueError(f"limit must be a whole number from 0, not {limit!r}")
-        return self._with(Limit(self._node, int(limit)))
+        """Keep only the first `limit` rows."""
+        check_integer("limit", _as_int(limit), 0, error=ValueError)
+        return self._derive(Limit(self._node, int(limit)))
 
     def union(self, *other: "Dataset") -> "Dataset":
         """Append the rows of other datasets."""
-        return self._with(plan.united(self._node, *plan.nodes_of(other)))
+        return self._derive(plan.union_node(self._node, *plan.nodes_of(other)))
 
     def zip(self, *other: "Dataset") -> "Dataset":
-        """Put the columns of other datasets beside these. A name that is taken gets a number: `id_1`."""
-        return self._exchange("zip", exchange.beside, *other)
+        """Append the columns of other datasets with as many rows. A duplicate name gets a suffix, as in `id_1`.
 
-    def random_sample(self, fraction: float, *, seed: exchange.Seed = None) -> "Dataset":
-        """Keep about this share of the rows, drawn at random. With a seed they are the same in each run."""
+        Rows are matched in order, even with `preserve_order=False`.
+        """
+        return self._add_exchange("zip", exchange.zip_columns, *other)
+
+    def random_sample(self, fraction: float, *, seed: Seed = None) -> "Dataset":
+        """Keep each row with probability `fraction`. With an integer seed, every execution keeps the same rows."""
         if not 0 <= fraction <= 1:
-            raise ValueError(f"fraction must be from 0 to 1, not {fraction}")
-        draw, there = partial(exchange.sample, fraction, seed), plan.names_known(self._node)
-        return self._with(Exchange(f"random_sample({fraction})", (self._node,), draw, needs_rows=False, names=there))
+            raise ValueError(f"fraction must be between 0 and 1; got {fraction}")
+        draw, there = partial(exchange.sample, fraction, seed), plan.known_columns(self._node)
+        return self._derive(Exchange(f"random_sample({fraction})", (self._node,), draw, needs_rows=False, names=there))
 
-    def random_shuffle(self, *, seed: exchange.Seed = None, num_blocks: int | None = None) -> "Dataset":
-        """Put all rows into a random order. The same seed gives the same order for the same blocks."""
-        return self._exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
+    def random_shuffle(self, *, seed: Seed = None, num_blocks: int | None = None) -> "Dataset":
+        """Shuffle all rows, optionally into `num_blocks` blocks. The same seed and blocks give the same order."""
+        return self._add_exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
 
-    def randomize_block_order(self, *, seed: exchange.Seed = None) -> "Dataset":
-        """Put the blocks into a random order, and leave the rows in them as they are."""
+    def randomize_block_order(self, *, seed: Seed = None) -> "Dataset":
+        """Shuffle the blocks, and keep the order of the rows within each."""
         function = partial(exchange.shuffle_blocks, seed)
-        return self._with(Exchange("randomize_block_order", (self._node,), function, needs_rows=False))
+        return self._derive(Exchange("randomize_block_order", (self._node,), function, needs_rows=False))
 
     def repartition(
         self,
@@ -213,23 +354,28 @@ class Dataset:
         keys: str | Sequence[str] | None = None,
         sort: bool = False,
     ) -> "Dataset":
-        """Return the same rows in `num_blocks` blocks, or in blocks of so many rows.
+        """Redistribute the rows into blocks.
 
         Args:
-            shuffle: put the rows into a random order as well.
-            keys: rows with equal values in these columns come into the same block.
-            sort: sort each block by `keys`.
+            num_blocks: The number of blocks.
+            target_num_rows_per_block: The number of rows in each block, as an alternative to `num_blocks`.
+            shuffle: Also shuffle the rows.
+            keys: Put rows with equal values in these columns into the same block.
+            sort: Sort each block by `keys`.
+
+        Raises:
+            ValueError: Both or neither of the sizes are given, or the size is less than 1.
         """
         sizes = [size for size in (num_blocks, target_num_rows_per_block) if size is not None]
         if len(sizes) != 1 or sizes[0] < 1:
-            raise ValueError("repartition takes num_blocks or target_num_rows_per_block, one of them, from 1")
+            raise ValueError("pass exactly one of num_blocks and target_num_rows_per_block, as a positive integer")
         name = f"repartition({sizes[0]})"
         if keys is not None:
-            names = plan.names_in(self._node, keys)
-            return self._exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
+            names = plan.checked_names(self._node, keys)
+            return self._add_exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
         if shuffle:
             return self.random_shuffle(num_blocks=num_blocks)
-        return self._exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
+        return self._add_exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
 
     def sort(
         self,
@@ -237,25 +383,31 @@ class Dataset:
         descending: bool | Sequence[bool] = False,
         boundaries: Sequence[Any] | None = None,
     ) -> "Dataset":
-        """Sort by one or more columns. Missing values come last. Blocks begin at `boundaries` of the first key."""
-        names = plan.names_in(self._node, key)
+        """Sort by one or more columns. NaN and nulls come last in both directions.
+
+        Args:
+            key: The column or columns to sort by.
+            descending: The direction, for all columns or for each.
+            boundaries: Values of the first key at which to start new blocks.
+        """
+        names = plan.checked_names(self._node, key)
         falls = [descending] * len(names) if isinstance(descending, bool) else list(descending)
         if not names:
-            raise ValueError("sort needs the name of one column at least")
+            raise ValueError("sort requires at least one column name")
         if len(falls) != len(names):
             raise ValueError(f"descending has {len(falls)} values for {len(names)} columns")
-        sort, there = partial(columns.sort, names, falls), plan.names_known(self._node)
-        by_itself = self._step(f"sort({', '.join(names)})", sort, names=there, whole=True, takes_frames=True)
-        return by_itself._exchange("merge", partial(exchange.sort, names, falls, boundaries))
+        sort, there = partial(columns.sort, names, falls), plan.known_columns(self._node)
+        by_itself = self._add_step(f"sort({', '.join(names)})", sort, names=there, whole=True, takes_frames=True)
+        return by_itself._add_exchange("merge", partial(exchange.sort, names, falls, boundaries))
 
     def groupby(self, key: str | Sequence[str] | None, num_partitions: int | None = None) -> GroupedData:
-        """Group the rows by one or more columns; None: all rows are one group."""
-        return GroupedData(self, [] if key is None else plan.names_in(self._node, key), num_partitions)
+        """Group the rows by one or more columns. With `key=None`, all rows form one group."""
+        return GroupedData(self, [] if key is None else plan.checked_names(self._node, key), num_partitions)
 
     def join(
         self,
         ds: "Dataset",
-        join_type: str,
+        join_type: JoinType,
         num_partitions: int | None = None,
         on: str | Sequence[str] = ("id",),
         right_on: str | Sequence[str] | None = None,
@@ -263,346 +415,465 @@ class Dataset:
         right_suffix: str | None = None,
         partition_size_hint: int | None = None,
     ) -> "Dataset":
-        """Join with another dataset where the columns `on` are equal; a missing value is equal to nothing.
+        """Join with another dataset on equal keys. A missing value matches nothing.
+
+        Integer and float keys are compared by value. Incompatible key types, such as integers and strings, raise
+        SchemaError. If two columns have the same name despite the suffixes, the right one gets `_right`.
 
         Args:
+            ds: The right side of the join.
             join_type: inner, left_outer, right_outer, full_outer, left_semi, right_semi, left_anti or right_anti.
-            partition_size_hint: is ignored, as the bytes are known before they are cut.
-            num_partitions: into how many parts both are cut at least, if neither is small.
-            left_suffix, right_suffix: for other columns with the same name.
+            num_partitions: The minimum number of partitions, if neither side is small enough to broadcast.
+            on: The key columns.
+            right_on: The key columns of `ds`, if their names differ from `on`.
+            left_suffix: Appended to this dataset's non-key columns that both sides have.
+            right_suffix: Appended to the corresponding columns of `ds`.
+            partition_size_hint: Ignored, because sizes are known before partitioning.
         """
-        if join_type not in exchange.KINDS:
-            raise ValueError(f"join_type must be one of {', '.join(exchange.KINDS)}, not {join_type!r}")
-        names = plan.names_in(self._node, on)
-        others = plan.names_in(plan.nodes_of([ds])[0], on if right_on is None else right_on)
+        if join_type not in exchange.JOIN_TYPES:
+            raise ValueError(f"join_type must be one of {', '.join(exchange.JOIN_TYPES)}; got {join_type!r}")
+        names = plan.checked_names(self._node, on)
+        others = plan.checked_names(plan.nodes_of([ds])[0], on if right_on is None else right_on)
         if len(names) != len(others):
-            raise ValueError(f"on has {len(names)} columns, and right_on has {len(others)}")
+            raise ValueError(f"on has {len(names)} columns, but right_on has {len(others)}")
         function = partial(exchange.join, join_type, names, others, (left_suffix, right_suffix), num_partitions)
-        return self._with(Exchange(f"join({join_type})", (self._node, ds._node), function, keys=(names, others)))
+        return self._derive(Exchange(f"join({join_type})", (self._node, ds._node), function, keys=(names, others)))
 
-    def _exchange(self, name: str, function: Any, *other: "Dataset", names: Names = None) -> "Dataset":
+    def _add_exchange(
+        self, name: str, function: Callable[..., Iterable[Piece]], *other: "Dataset", names: Names = None
+    ) -> "Dataset":
         """Add an exchange. Without other inputs it keeps the columns, unless `names` are given."""
-        names = None if other else names or plan.names_known(self._node)
-        return self._with(Exchange(name, (self._node, *plan.nodes_of(other)), function, names=names))
+        names = None if other else names or plan.known_columns(self._node)
+        return self._derive(Exchange(name, (self._node, *plan.nodes_of(other)), function, names=names))
 
-    # Numbers
+    # Aggregations
 
     @shortened
     def aggregate(self, *aggs: aggregates.AnyAggregate) -> dict[str, Any]:
-        """Return {name: result} of aggregates over all rows."""
+        """Aggregate all rows, and return {name of the aggregation: result}."""
         rows = self.groupby(None).aggregate(*aggs).take(1)
         return rows[0] if rows else {one.name: 0 if one.kind == "count" else None for one in aggs}
 
-    def _told(self, kind: Any, on: Any, options: dict[str, Any]) -> Any:
-        found = self.aggregate(*aggregates_for(kind, on, self.columns() if on is None else None, options))
+    def _aggregate_columns(
+        self, kind: type[aggregates.Aggregate], on: str | Sequence[str] | None, options: dict[str, Any]
+    ) -> Any:
+        found = self.aggregate(*make_aggregates(kind, on, self.columns() if on is None else None, options))
         return next(iter(found.values()), None) if len(found) == 1 else found
 
     @shortened
     def sum(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the sum of a column, or of the only one; of several, or of all, {"sum(name)": sum}."""
-        return self._told(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
+        """Return the sum of the column `on`, or of all columns by default.
+
+        For several columns, the result is a dict with keys of the form "sum(name)".
+        """
+        return self._aggregate_columns(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
 
     def min(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the least value."""
-        return self._told(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
+        """Return the minimum of one or more columns; see `sum`."""
+        return self._aggregate_columns(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
 
     def max(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the greatest value."""
-        return self._told(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
+        """Return the maximum of one or more columns; see `sum`."""
+        return self._aggregate_columns(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
 
     def mean(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the mean."""
-        return self._told(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
+        """Return the mean of one or more columns; see `sum`."""
+        return self._aggregate_columns(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
 
     def std(self, on: str | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> Any:
-        """Return the standard deviation."""
-        return self._told(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
+        """Return the standard deviation of one or more columns, with the divisor n - ddof; see `sum`."""
+        return self._aggregate_columns(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
 
     def unique(self, column: str, ignore_nulls: bool = False) -> list[Any]:
-        """Return the unlike values of a column."""
+        """Return the distinct values of a column."""
         found = [row[column] for row in self.groupby(column).count().take_all()]
         return [one for one in found if one is not None or not ignore_nulls]
 
     @shortened
     def count(self) -> int:
-        """Return the number of rows. Files of parquet are asked for their footers only."""
-        known = rows_known(self._node)
+        """Return the number of rows. For Parquet files, only the footers are read."""
+        known = known_row_count(self._node)
         if known is not None:
             return known
-        source = self._with(plan.narrowed(self._node, ()))
-        counted = source._step("count", columns.count, takes_frames=True, reduces=True)._noted(self)
+        source = self._derive(push_down_projection(self._node, ()))
+        counted = source._add_step("count", columns.count, takes_frames=True, reduces=True)._run_for(self)
         return sum(sum(block.table()["rows"].to_pylist()) for block in counted if block.rows)
 
-    # Take
+    # Consumption
 
     @shortened
-    def take(self, limit: int = 20) -> list[dict[str, Any]]:
-        """Return the first rows."""
-        return rows_of(self.limit(limit)._noted(self))
+    def take(self, limit: int = 20) -> list[Row]:
+        """Return the first `limit` rows."""
+        return collect_rows(self.limit(limit)._run_for(self))
 
     @shortened
-    def take_all(self, limit: int | None = None) -> list[dict[str, Any]]:
+    def take_all(self, limit: int | None = None) -> list[Row]:
         """Return all rows.
 
         Raises:
-            ValueError: there are more than `limit`.
+            ValueError: There are more than `limit` rows.
         """
-        rows = rows_of(self._run(is_held=True))
+        rows = collect_rows(self._run(retains_blocks=True))
         if limit is not None and len(rows) > limit:
-            raise ValueError(f"the dataset has more than {limit} rows: take fewer with take()")
+            raise ValueError(f"the dataset has more than {limit} rows; raise limit=, or use take()")
         return rows
 
-    def _noted(self, other: "Dataset") -> Iterator[Block]:
-        """Run this one; `stats()` and `errors()` of another tell of it."""
+    def _run_for(self, other: "Dataset") -> Iterator[Block]:
+        """Execute this dataset, and report the execution in `stats()` and `errors()` of another."""
         for block in self._run():
             other._report = self._report
             yield block
         other._report = self._report
 
+    @overload
+    def take_batch(self, batch_size: int = 20, *, batch_format: NumpyFormat = "default") -> "NumpyBatch": ...
+    @overload
+    def take_batch(self, batch_size: int = 20, *, batch_format: Literal["pandas"]) -> "pandas.DataFrame": ...
+    @overload
+    def take_batch(self, batch_size: int = 20, *, batch_format: Literal["pyarrow"] | None) -> "pa.Table": ...
     @shortened
-    def take_batch(self, batch_size: int = 20, *, batch_format: str | None = "default") -> Any:
-        """Return the first rows as a batch."""
-        check_format(batch_format)
-        found = blocks.unite([block.table() for block in self.limit(batch_size)._noted(self)])
+    def take_batch(self, batch_size: int = 20, *, batch_format: BatchFormat = "default") -> Batch:
+        """Return the first `batch_size` rows as one batch.
+
+        Raises:
+            ValueError: The dataset is empty.
+        """
+        check_batch_format(batch_format)
+        found = concat_tables([block.table() for block in self.limit(batch_size)._run_for(self)])
         if not len(found):
-            raise ValueError("the dataset has no rows")
-        return blocks.to_batch(found, batch_format)
+            raise ValueError("cannot take a batch from an empty dataset")
+        return to_batch(found, batch_format)
 
     def show(self, limit: int = 20) -> None:
-        """Print the first rows."""
+        """Print the first `limit` rows."""
         for row in self.take(limit):
             print(row)
 
     @shortened
-    def schema(self, fetch_if_missing: bool = True) -> columns.Schema | None:
-        """Return the columns and their types; None if there are none. It may have to make the first rows."""
+    def schema(self, fetch_if_missing: bool = True) -> Schema | None:
+        """Return the column names and types, or None if there are no columns.
+
+        After a user function, the types are those of the first row. For a column that is None there, about 10,000 rows
+        are examined.
+
+        The columns are known in advance for in-memory and materialized data, and for Parquet files whose schema or rows
+        have been requested. A transformation that names a missing column then raises KeyError immediately. After a user
+        function, a join or a `zip`, and for other files, it is raised during execution.
+
+        Args:
+            fetch_if_missing: Compute the first rows if the schema is not known otherwise. If False, return None then.
+        """
         return self._schema(fetch_if_missing, columns.TYPED_ROWS_MAX)
 
-    def _schema(self, fetch_if_missing: bool, rows_max: int) -> columns.Schema | None:
-        if isinstance(self._node, Held):
+    def _schema(self, fetch_if_missing: bool, rows_max: int) -> Schema | None:
+        if isinstance(self._node, Materialized):
             found = [block.schema for block in self._node.blocks]
         elif isinstance(self._node, Read) and self._node.schema is not None:
             found = [self._node.schema()]
         else:
             parts = plan.without_unions(self._node) if fetch_if_missing else []
             found = [columns.first_schema(Dataset(part)._run, rows_max) for part in parts]
-        return columns.Schema(blocks.union(found)) if any(map(len, found)) else None
+        return Schema(unify_schemas(found)) if any(map(len, found)) else None
 
     @shortened
     def columns(self, fetch_if_missing: bool = True) -> list[str] | None:
-        """Return the names of the columns."""
+        """Return the column names, or None; see `schema`."""
         schema = self._schema(fetch_if_missing, 1)
         return None if schema is None else schema.names
 
     @shortened
-    def to_pandas(self, limit: int | None = None) -> Any:
-        """Return all rows as a pandas.DataFrame.
+    def to_pandas(self, limit: int | None = None) -> "pandas.DataFrame":
+        """Return all rows as a `pandas.DataFrame`.
 
         Raises:
-            ValueError: there are more than `limit`.
+            ValueError: There are more than `limit` rows.
         """
-        found = blocks.unite([block.table() for block in self._run(is_held=True)])
+        found = concat_tables([block.table() for block in self._run(retains_blocks=True)])
         if limit is not None and len(found) > limit:
             raise ValueError(f"the dataset has {len(found):,} rows, more than limit={limit}")
-        return blocks.to_batch(found, "pandas", writable=True)
+        return to_batch(found, "pandas", writable=True)
 
     @shortened
-    def to_arrow_refs(self) -> list[Any]:
-        """Return a ref of a pyarrow.Table for each block."""
+    def to_arrow_refs(self) -> "list[ObjectRef[pa.Table]]":
+        """Return an object ref to a `pyarrow.Table` for each block."""
         return [api.put(blocks.compact(block.table())) if block.is_part else block.ref for block in self._run()]
 
-    def to_pandas_refs(self) -> list[Any]:
-        """Return a ref of a pandas.DataFrame for each block."""
-        convert = remote(blocks.to_batch)
+    def to_pandas_refs(self) -> "list[ObjectRef[pandas.DataFrame]]":
+        """Return an object ref to a `pandas.DataFrame` for each block."""
+        convert = remote(to_batch)
         return [convert.remote(ref, "pandas", writable=True) for ref in self.to_arrow_refs()]
 
-    def to_numpy_refs(self, *, column: str | None = None) -> list[Any]:
-        """Return a ref of {column: array} for each block; with `column`, of the array of that column."""
-        convert = remote(blocks.to_arrays)
+    @overload
+    def to_numpy_refs(self, *, column: None = None) -> "list[ObjectRef[NumpyBatch]]": ...
+    @overload
+    def to_numpy_refs(self, *, column: str) -> "list[ObjectRef[np.ndarray[Any, Any]]]": ...
+    def to_numpy_refs(self, *, column: str | None = None) -> "list[ObjectRef[Any]]":
+        """Return an object ref to a dict of arrays for each block, or to the array of `column` if it is given."""
+        convert = remote(to_arrays)
         return [convert.remote(ref, column) for ref in self.to_arrow_refs()]
 
     def iterator(self) -> DataIterator:
-        """Return what gives out the rows in batches; it may be passed to a task."""
+        """Return a `DataIterator` over the rows. It can be passed to tasks and actors."""
         return DataIterator(self)
 
-    def iter_rows(self, *, prefetch_batches: int = 1) -> Iterable[dict[str, Any]]:
-        """Yield the rows, while later ones are still being made."""
+    def iter_rows(self, *, prefetch_batches: int = 1) -> Iterable[Row]:
+        """Iterate over the rows as dicts, while later rows are still being computed."""
         return self.iterator().iter_rows(prefetch_batches=prefetch_batches)
 
-    def iter_batches(self, **options: Any) -> Iterable[Any]:
-        """Yield batches; see DataIterator.iter_batches."""
-        return self.iterator().iter_batches(**options)
+    @overload
+    def iter_batches(
+        self, *, batch_format: NumpyFormat = "default", **options: Unpack[IterOptions]
+    ) -> "Iterable[NumpyBatch]": ...
+    @overload
+    def iter_batches(
+        self, *, batch_format: Literal["pandas"], **options: Unpack[IterOptions]
+    ) -> "Iterable[pandas.DataFrame]": ...
+    @overload
+    def iter_batches(
+        self, *, batch_format: Literal["pyarrow"] | None, **options: Unpack[IterOptions]
+    ) -> "Iterable[pa.Table]": ...
+    def iter_batches(self, *, batch_format: BatchFormat = "default", **options: Unpack[IterOptions]) -> Iterable[Batch]:
+        """Iterate over batches; see `DataIterator.iter_batches`."""
+        return self.iterator().iter_batches(batch_format=batch_format, **options)
 
-    def iter_torch_batches(self, **options: Any) -> Iterable[Any]:
-        """Yield batches of tensors; see DataIterator.iter_torch_batches."""
+    def iter_torch_batches(self, **options: Unpack[TorchIterOptions]) -> Iterable[Any]:
+        """Iterate over batches of PyTorch tensors; see `DataIterator.iter_torch_batches`."""
         return self.iterator().iter_torch_batches(**options)
 
-    # Run
+    # Execution
 
     @shortened
     def materialize(self) -> "MaterializedDataset":
-        """Run it, and return the dataset of its blocks, which stay in the store as long as that exists."""
-        done = MaterializedDataset(Held(tuple(self._run(is_held=True))), self.name)
+        """Execute the dataset. The blocks stay in the object store for as long as the returned dataset exists."""
+        done = MaterializedDataset(Materialized(tuple(self._run(retains_blocks=True))), self.name)
         done._report = self._report
         return done
 
     def num_blocks(self) -> int:
-        """Return the number of blocks. Runs it, if it has not run."""
-        return len(self._held())
+        """Return the number of blocks. This executes the dataset unless it is materialized."""
+        return len(self._materialized_blocks())
 
     def size_bytes(self) -> int:
-        """Return the bytes of all blocks. Runs it, if it has not run."""
-        return sum(block.bytes for block in self._held())
+        """Return the total size of the blocks in bytes. This executes the dataset unless it is materialized."""
+        return sum(block.bytes for block in self._materialized_blocks())
 
-    def _held(self) -> tuple[Block, ...]:
-        node = self._node if isinstance(self._node, Held) else self.materialize()._node
-        assert isinstance(node, Held)
+    def _materialized_blocks(self) -> tuple[Block, ...]:
+        node = self._node if isinstance(self._node, Materialized) else self.materialize()._node
+        assert isinstance(node, Materialized)
         return node.blocks
 
     def input_files(self) -> list[str]:
-        """Return the paths of the files that it reads."""
-        return sorted(set(plan.files_of(self._node)))
+        """Return the sorted paths of the files that the dataset reads."""
+        return sorted(set(plan.input_files(self._node)))
 
     def stats(self) -> str:
-        """Return what the last run did: a paragraph for each operator."""
+        """Return statistics of the last execution as text, with a paragraph for each operator."""
         return "the dataset has not run yet" if self._report is None else self._report.text()
 
-    def errors(self) -> list[dict[str, Any]]:
-        """Return what the last run left out, as `on_error="skip"` asks for: {"file", "row", "text"} of each.
+    def errors(self) -> list[SkippedRecord]:
+        """Return what the last execution skipped because of `on_error="skip"` or `max_errored_blocks`.
 
-        The row is None if all of the file was left out, or if its number is not known: then the text shows the row.
+        Each entry has the keys "file", "row" and "text". The row is None if a whole file was skipped, or if the row
+        number is unknown; in that case the text shows the row. The number is unknown after a step that may drop or add
+        rows, and far into a sort, a join or a large text file. If "file" is empty, the row is counted in the step's
+        input, as it is for in-memory data. Up to 1,000 entries are listed for each task.
         """
-        return [] if self._report is None else list(self._report.left_out.values())
+        return [] if self._report is None else list(self._report.skipped.values())
 
     def explain(self) -> None:
-        """Print the operators, the last one first."""
-        print("\n".join(lines(self._node)))
+        """Print the plan, with the last operator first."""
+        print("\n".join(explain_lines(self._node)))
 
     # Split
 
-    def streaming_split(self, n: int, *, equal: bool = False, locality_hints: Any = None) -> list[DataIterator]:
-        """Return `n` iterators that share the rows out while they are made. Pass them to tasks or actors.
+    def streaming_split(
+        self, n: int, *, equal: bool = False, locality_hints: Sequence[object] | None = None
+    ) -> list[DataIterator]:
+        """Return `n` iterators that divide the rows between them as they are computed.
 
-        Each epoch runs the dataset anew. One that is much ahead of the others waits for them.
+        Pass the iterators to tasks or actors, and consume them concurrently: one that is far ahead waits for the
+        others. Each epoch executes the dataset again.
+
+        If a consumer's process dies while rows are waiting for it, the others get OwnerDiedError in this epoch or the
+        next. If it had already been sent all its rows, they continue. If the actor that divides the rows dies, all
+        consumers get ActorDiedError.
 
         Args:
-            equal: each gets the same number of rows, and what is left over is dropped.
-            locality_hints: is ignored.
+            n: The number of iterators.
+            equal: Give each the same number of rows, and drop the remainder.
+            locality_hints: Ignored.
         """
-        from zmesh.data import split
+        from zmesh.data._split import streaming_split
 
-        return split.split(self, n, equal)
+        return streaming_split(self, n, equal)
 
-    def split(self, n: int, *, equal: bool = False, locality_hints: Any = None) -> list["MaterializedDataset"]:
-        """Run it, and return `n` parts of about the same number of rows; `equal`: exactly, and the rest is dropped."""
+    def split(
+        self, n: int, *, equal: bool = False, locality_hints: Sequence[object] | None = None
+    ) -> list["MaterializedDataset"]:
+        """Execute the dataset and split it into `n` parts of about the same number of rows.
+
+        Args:
+            n: The number of parts.
+            equal: Give each exactly the same number of rows, and drop the remainder.
+            locality_hints: Ignored.
+        """
         if n < 1:
-            raise ValueError(f"split needs a number of parts from 1, not {n}")
-        found = self._held()
+            raise ValueError(f"n must be a positive integer; got {n}")
+        found = self._materialized_blocks()
         rows = sum(block.rows for block in found)
-        return _parts(found, [rows // n + (not equal and part < rows % n) for part in range(n)])
+        return _split_at_sizes(found, [rows // n + (not equal and part < rows % n) for part in range(n)])
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
-        """Run it, and return the rows before, between and after these places."""
-        indices = [int(one) if isinstance(one, Integral) else one for one in indices]
+        """Execute the dataset and split it at these sorted row indices, into `len(indices) + 1` parts."""
+        indices = [_as_int(one) for one in indices]
         if not indices or indices != sorted(indices) or indices[0] < 0:
-            raise ValueError(f"indices must be whole numbers from 0 that do not fall, not {indices}")
-        found = self._held()
+            raise ValueError(f"indices must be a non-empty, sorted list of non-negative integers; got {indices}")
+        found = self._materialized_blocks()
         ends = [*indices, max(indices[-1], sum(block.rows for block in found))]
-        return _parts(found, [end - start for start, end in zip([0, *ends], ends, strict=False)])
+        return _split_at_sizes(found, [end - start for start, end in zip([0, *ends], ends, strict=False)])
 
     def split_proportionately(self, proportions: Sequence[float]) -> list["MaterializedDataset"]:
-        """Run it, and return parts with these shares of the rows, and one with the rest."""
+        """Execute the dataset and split it into parts with these fractions of the rows, and one with the rest."""
         if not proportions or min(proportions) <= 0 or sum(proportions) >= 1:
-            raise ValueError(f"proportions must be above 0, and together below 1, not {list(proportions)}")
+            raise ValueError(f"proportions must be positive and sum to less than 1; got {list(proportions)}")
         done = self.materialize()
-        return done.split_at_indices(columns.ends_for(proportions, done.count()))
+        return done.split_at_indices(columns.split_indices(proportions, done.count()))
 
     def train_test_split(
         self, test_size: float, *, shuffle: bool = False, seed: int | None = None, stratify: str | None = None
     ) -> tuple["Dataset", "Dataset"]:
-        """Return the rows for a training and those for its test, which are the last.
+        """Split the dataset into a training set and a test set, which takes the last rows.
 
         Args:
-            test_size: a share, or a number of rows.
-            shuffle: put all rows into a random order before.
-            stratify: a column of whose values both parts have the same shares.
+            test_size: The fraction of rows in the test set, or their number.
+            shuffle: Shuffle all rows first.
+            seed: The seed of the shuffle.
+            stratify: A column whose values keep their proportions in both parts. Requires a fraction, and no shuffle.
         """
         source = self.random_shuffle(seed=seed) if shuffle else self
         if stratify is not None:
             if isinstance(test_size, Integral) or shuffle:
-                raise ValueError("stratify takes a share as test_size, and no shuffle")
+                raise ValueError("stratify requires a fraction as test_size, and shuffle=False")
             groups = source.groupby(stratify)
-            first, last = (partial(columns.share, test_size, is_last) for is_last in (False, True))
-            return tuple(groups.map_groups(one, batch_format="pyarrow").materialize() for one in (first, last))  # type: ignore[return-value]
+            functions = [partial(columns.split_group, test_size, is_test) for is_test in (False, True)]
+            train, test = (groups.map_groups(one, batch_format="pyarrow").materialize() for one in functions)
+            return train, test
         done = source.materialize()
         rows = done.count()
         last_rows = int(test_size) if isinstance(test_size, Integral) else rows - int(rows * (1 - test_size))
         if not 0 < last_rows < rows:
-            raise ValueError(f"test_size={test_size} leaves nothing of {rows} rows for one part")
-        return tuple(done.split_at_indices([rows - last_rows]))  # type: ignore[return-value]
+            raise ValueError(f"test_size={test_size} would leave one part empty; the dataset has {rows} rows")
+        train, test = done.split_at_indices([rows - last_rows])
+        return train, test
 
     # Write
 
     @shortened
-    def write_parquet(self, path: Any, *, partition_cols: Sequence[str] | None = None, **options: Any) -> None:
-        """Write a file of parquet for each block into a directory.
+    def write_parquet(
+        self, path: Path, *, partition_cols: Sequence[str] | None = None, **options: Unpack[ParquetWriteOptions]
+    ) -> None:
+        """Write a Parquet file for each block into a directory.
+
+        A local directory is checked before the first task starts. If the write fails or is interrupted, its files are
+        removed, and a note on the exception names the files that remain.
+
+        With `mode="overwrite"` or a `filename_provider`, files are staged in a hidden directory, `.zmesh-<id>`, until
+        all are complete, so all hosts must share the target directory. An overwrite then replaces everything there,
+        including what a killed overwrite left behind.
 
         Args:
-            partition_cols: columns whose values become names of directories, as `year=2026`.
-            options: `mode`: "append", "overwrite", "error" or "ignore", if the directory exists; `min_rows_per_file`,
-                `max_rows_per_file`, `concurrency`, `filesystem`, `filename_provider`; others as write_table of pyarrow.
+            path: A local directory or a URL.
+            partition_cols: Columns whose values become directory names, such as `year=2026`. Names and values are
+                percent-encoded (`km%2Fh=50`), so they cannot lead outside `path`. Null and NaN go to
+                `__HIVE_DEFAULT_PARTITION__`, and are read back as null.
+            options: `mode` says what to do if the directory exists: "append" (the default), "overwrite", "error" or
+                "ignore". Also accepted are `min_rows_per_file`, `max_rows_per_file`, `concurrency`, `filesystem`,
+                `filename_provider`, `try_create_dir` and `ray_remote_args`. Others are passed to
+                `pyarrow.parquet.write_table`.
+
+        Raises:
+            FileExistsError: The mode is "error" and the directory exists.
+            OSError: The directory is not writable, or the disk is full.
+            ValueError: A name from `filename_provider` leads outside the directory.
         """
-        folders = tuple(plan.names_in(self._node, partition_cols or ()))
-        sinks.write(self, path, "parquet", sinks.parquet, options, partition_cols=folders)
+        folders = tuple(plan.checked_names(self._node, partition_cols or ()))
+        _write.write_files(self, path, "parquet", sinks.encode_parquet, options, partition_cols=folders)
 
     @shortened
-    def write_csv(self, path: Any, *, escape_formulas: bool = False, **options: Any) -> None:
-        """Write a CSV file for each block.
+    def write_csv(self, path: Path, *, escape_formulas: bool = False, **options: Unpack[CsvWriteOptions]) -> None:
+        """Write a CSV file for each block into a directory.
 
         Args:
+            path: A local directory or a URL.
             escape_formulas: Put an apostrophe before strings and column names that a spreadsheet would run as a
                 formula: those that begin with `=`, `+`, `-`, `@`, a tab or a line end. Numbers are not changed.
-            options: Those of `write_parquet`; others as write_csv of pyarrow.
+                Readers do not remove the apostrophe.
+            options: See `write_parquet`. Others are passed to `pyarrow.csv.write_csv`. Options that cannot be pickled
+                come from a function that runs in the tasks:
+                `arrow_csv_args_fn=lambda: {"write_options": pyarrow.csv.WriteOptions(delimiter=";")}`.
         """
-        sinks.write(self, path, "csv", sinks.csv, options | {"escape_formulas": escape_formulas})
+        _write.write_files(self, path, "csv", sinks.encode_csv, {**options, "escape_formulas": escape_formulas})
 
     @shortened
-    def write_json(self, path: Any, *, force_ascii: bool = False, **options: Any) -> None:
-        """Write a file for each block, with an object of JSON in each line; see write_parquet."""
-        sinks.write(self, path, "json", partial(sinks.json_lines, force_ascii), options)
+    def write_json(self, path: Path, *, force_ascii: bool = False, **options: Unpack[WriteOptions]) -> None:
+        """Write a JSON Lines file for each block; see `write_parquet`. `force_ascii` escapes non-ASCII characters.
 
-    def write_numpy(self, path: Any, *, column: str, **options: Any) -> None:
-        """Write a column as an array for each block; see write_parquet."""
-        plan.checked(self._node, [column])
-        sinks.write(self, path, "npy", partial(sinks.arrays, column), options)
+        NaN and infinity are written as `null`.
+        """
+        _write.write_files(self, path, "json", partial(sinks.encode_json, force_ascii), options)
 
-    @shortened
-    def write_images(self, path: Any, column: str, file_format: str = "png", **options: Any) -> None:
-        """Write each row of a column as an image; see write_parquet."""
-        plan.checked(self._node, [column])
-        sinks.write(self, path, file_format, partial(sinks.images, column, file_format), options, rows_max=1)
+    def write_numpy(self, path: Path, *, column: str, **options: Unpack[WriteOptions]) -> None:
+        """Write one column as a `.npy` file for each block; see `write_parquet`."""
+        plan.require_columns(self._node, [column])
+        _write.write_files(self, path, "npy", partial(sinks.encode_numpy, column), options)
 
     @shortened
-    def write_sql(self, sql: str, connection_factory: Any, **options: Any) -> None:
-        """Run a statement with the values of each row, as `INSERT INTO movie VALUES(?, ?)`; see read_sql."""
-        sinks.write_sql(self, sql, connection_factory, options)
+    def write_images(self, path: Path, column: str, file_format: str = "png", **options: Unpack[WriteOptions]) -> None:
+        """Write each row of a column as an image file; see `write_parquet`."""
+        plan.require_columns(self._node, [column])
+        _write.write_files(
+            self, path, file_format, partial(sinks.encode_image, column, file_format), options, rows_max=1
+        )
+
+    @shortened
+    def write_sql(
+        self, sql: str, connection_factory: Callable[[], Connection], **options: Unpack[SqlWriteOptions]
+    ) -> None:
+        """Execute a statement such as `INSERT INTO movie VALUES(?, ?)` with the values of each row.
+
+        Each block is one transaction. See `read_sql` for `connection_factory`.
+        """
+        _write.write_sql(self, sql, connection_factory, options)
+
+    @shortened
+    def write_datasink(self, datasink: datasinks.Datasink[Any], **options: Unpack[SqlWriteOptions]) -> None:
+        """Write to a destination of your own, block by block. The options are `concurrency` and `ray_remote_args`."""
+        datasinks.write(self, datasink, options)
 
     def __repr__(self) -> str:
-        name = "" if self.name is None else f"name={self.name}, "
-        return f"{type(self).__name__}({name}{lines(self._node)[0]})"
+        return summarize(type(self).__name__, self.name, self._node)
 
     def __iter__(self) -> NoReturn:
-        raise TypeError("loop over iter_rows() or iter_batches() of a dataset")
+        raise TypeError("a Dataset is not iterable; use iter_rows() or iter_batches()")
 
-    def __getattr__(self, name: str) -> NoReturn:
-        raise plan.absent(name)
+    if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
+
+        def __getattr__(self, name: str) -> NoReturn:
+            generic = "write a Datasink for write_datasink()" if name.startswith("write_") else ""
+            advice = _ALTERNATIVES.get(name, generic)
+            raise AttributeError(f"Dataset has no attribute {name!r}{advice and f'; {advice}'}")
 
 
 class MaterializedDataset(Dataset):
-    """A dataset that has run."""
+    """A dataset that has been executed, and whose blocks are in the object store."""
 
 
-def _parts(found: Sequence[Block], sizes: Sequence[int]) -> list[MaterializedDataset]:
-    """Return datasets with the next so many rows of blocks. One without rows still has their columns."""
+def _as_int(value: Any) -> Any:
+    """Return a NumPy integer or a bool as an int, and any other value unchanged."""
+    return int(value) if isinstance(value, Integral) else value
+
+
+def _split_at_sizes(found: Sequence[Block], sizes: Sequence[int]) -> list[MaterializedDataset]:
+    """Split blocks into datasets with these numbers of rows. An empty one keeps the columns."""
     empty = [block.view(0, 0) for block in found[:1]]
-    return [MaterializedDataset(Held(tuple(part or empty))) for part in views(found, sizes)]
+    return [MaterializedDataset(Materialized(tuple(part or empty))) for part in split_blocks(found, sizes)]

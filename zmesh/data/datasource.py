@@ -1,17 +1,23 @@
-"""`Datasource`: a source of your own, for `read_datasource`; directories as columns; names of files. As in Ray."""
+"""Extension points, as in Ray Data: custom sources, partition columns from directories, and names of output files."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from zmesh.data.engine import blocks
-from zmesh.data.engine.formats.paths import Partitioning as Partitioning
-from zmesh.data.engine.formats.paths import PathPartitionFilter as PathPartitionFilter
+import pyarrow as pa
+
+from zmesh.data._engine.block_builder import from_batch
+from zmesh.data._engine.formats.paths import Partitioning as Partitioning
+from zmesh.data._engine.formats.paths import PathPartitionFilter as PathPartitionFilter
+from zmesh.data._types import (
+    Batch,
+)
+from zmesh.data.context import DataContext
 
 
 @dataclass(frozen=True)
 class BlockMetadata:
-    """What is known of a part before it is read; None: unknown."""
+    """What is known about the output of a `ReadTask` before it runs. None means unknown."""
 
     num_rows: int | None = None
     size_bytes: int | None = None
@@ -20,62 +26,64 @@ class BlockMetadata:
 
 
 class ReadTask:
-    """A part of a source.
+    """One part of a `Datasource`.
 
     Args:
-        read_fn: called in a worker; returns or yields batches: tables of Arrow or pandas, or dicts of columns.
+        read_fn: Called in a worker. Returns or yields batches: Arrow tables, pandas DataFrames or dicts of columns.
+        metadata: The number of rows, the size and the input files, if they are known.
     """
 
     def __init__(
         self,
-        read_fn: Callable[[], Iterable[Any]],
+        read_fn: Callable[[], Iterable[Batch]],
         metadata: BlockMetadata | None = None,
-        schema: Any = None,
+        schema: pa.Schema | None = None,
         per_task_row_limit: int | None = None,
     ) -> None:
         self.read_fn, self.metadata, self.schema = read_fn, metadata or BlockMetadata(), schema
         self.per_task_row_limit = per_task_row_limit
 
-    def __call__(self) -> Iterator[Any]:
-        """Yield the tables of the part."""
+    def __call__(self) -> Iterator[pa.Table]:
+        """Call `read_fn`, and yield its batches as Arrow tables."""
         for batch in self.read_fn():
-            yield blocks.from_batch(batch, getattr(self.read_fn, "__name__", "read_fn"))
+            yield from_batch(batch, getattr(self.read_fn, "__name__", "read_fn"))
 
 
 class Datasource:
-    """Derive from it, and say in `get_read_tasks` which parts there are."""
+    """Base class of custom sources for `read_datasource`. A subclass implements `get_read_tasks`."""
 
     def get_read_tasks(
-        self, parallelism: int, per_task_row_limit: int | None = None, data_context: Any = None
+        self, parallelism: int, per_task_row_limit: int | None = None, data_context: DataContext | None = None
     ) -> list[ReadTask]:
-        """Return the parts, about `parallelism` of them."""
-        raise NotImplementedError(f"{type(self).__name__} needs a method get_read_tasks(parallelism)")
+        """Return about `parallelism` tasks that together read the source."""
+        raise NotImplementedError(f"{type(self).__name__} must implement get_read_tasks(parallelism)")
 
     def estimate_inmemory_data_size(self) -> int | None:
-        """Return the bytes of all rows, None if that is not known."""
+        """Return the size of all rows in bytes, or None if it is unknown."""
         return None
 
     def get_name(self) -> str:
-        """Return its name in `explain` and `stats`."""
+        """Return the name that `explain()` and `stats()` show."""
         return type(self).__name__.removesuffix("Datasource")
 
 
 class FilenameProvider:
-    """Names the files of `write_parquet` and its like: `filename_provider=`. Derive from it.
+    """Names the files of the `write_*` methods. Subclass it, and pass an instance as `filename_provider=`.
 
     Args:
-        dataset_uuid: begins the names, if it is given.
-        file_format: ends them.
+        dataset_uuid: An optional prefix of the names.
+        file_format: An optional extension.
     """
 
     def __init__(self, dataset_uuid: str | None = None, file_format: str | None = None) -> None:
         self.dataset_uuid, self.file_format = dataset_uuid, file_format
 
     def get_filename_for_task(self, write_uuid: str, task_index: int) -> str:
-        """Return the name of the file of a task. If it makes several, further ones get a number.
+        """Return the file name for a write task. If the task writes several files, they are numbered.
 
         Args:
-            write_uuid: of the run. If that fails, files with it in their names are removed.
+            write_uuid: Identifies the write. If the write fails, files with this string in their names are removed.
+            task_index: The position of the task in the dataset.
         """
         name = f"{write_uuid}_{task_index:06}"
         if self.dataset_uuid is not None:

@@ -1,29 +1,63 @@
-"""Expressions over columns: `col("price") * 2 > lit(5)`. They are data, which Arrow computes. Names are Ray's."""
+"""Column expressions such as `col("price") * 2 > lit(5)`, with the names of Ray Data. Arrow evaluates them.
 
-import ast
+Integers never wrap around: an expression or aggregation returns the correct value or raises OverflowError. To avoid an
+overflow, first use `cast("int64")`, `cast(pyarrow.decimal128(38, 0))`, or `cast("float64", safe=False)`, which may
+round.
+
+- `+`, `-`, `*` and `power` return the common type of their operands, so int32 times int32 is int32. A Python `int`
+  counts as int64. uint64 with a signed integer gives int64, or uint64 in the blocks that need it.
+- `power` of a decimal is exact if the exponent is a positive `int` and the result type has up to 76 digits. Otherwise
+  it is a float.
+- `/` of two integers is an integer, rounded towards zero, as in Ray. A quotient of decimals is truncated after the last
+  digit of its type.
+- `//` and `%` follow Python: `//` rounds down, and `%` has the sign of the divisor.
+- Comparisons and `is_in` compare integers exactly, even with floats. A decimal and a float are compared as floats, and
+  a date and a timestamp as timestamps.
+- `fill_null` keeps the column's type if that can hold the value.
+- `floor`, `ceil` and `trunc` of integers are float64, so they overflow beyond `2**53`.
+- The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
+  blocks. The result must fit in 64 bits, or 38 digits for decimals.
+- `.str.find` counts characters. In `.dt.strftime`, `%S` is whole seconds and `%f` is microseconds, as in Python.
+
+If a column has integers in some blocks and floats in others, `/` treats them all as floats where that is known in
+advance: directly after `materialize()`, or after a `union` of files. Elsewhere, such as after `map`, the run raises
+SchemaError once one block has dropped a remainder and another has floats. Cast the column first.
+
+Floats follow IEEE 754, as in NumPy: they are rounded, and become infinite or NaN instead of raising an error. float16
+is computed as float32. Dividing an integer or a decimal by zero raises `pyarrow.ArrowInvalid`. `//` and `%` of
+decimals, and other operators whose result type would exceed 38 digits, are computed row by row in Python, which is
+slow.
+"""
+
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+import numbers
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
 
+from zmesh.data._engine import arithmetic, arrow_numpy, kernels
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.task_context import record_division
+from zmesh.data._types import (
+    TypeLike,
+)
 from zmesh.data.datatype import DataType
-from zmesh.data.engine import arithmetic, blocks, kernels
-from zmesh.data.engine.chain import note_division
-from zmesh.data.engine.imports import without_pandas
-from zmesh.data.engine.imports.later import pc
 
 Text = str  # the property `str` of Expr hides the type there
 
 
 class Expr:
-    """Something to compute for each row.
+    """An expression that has a value for each row. Build one from `col`, `lit`, operators and methods.
 
     Attributes:
-        name: of the column with the result; None if it has none yet.
+        name: The name of the result column, or None if it has none yet.
 
     Example:
         >>> from zmesh.data.expressions import col
@@ -35,16 +69,16 @@ class Expr:
         self._function, self._parts, self._text, self.name = function, parts, text, name
 
     def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
-        """Return the result: an array or a scalar.
+        """Evaluate the expression to an array or a scalar.
 
         Args:
-            column: returns the column of a name.
-            step: identifies the step for `note_division`; None: nothing is noted.
+            column: Returns the column with a given name.
+            step: Identifies the step in which integer divisions are recorded. With None, they are not recorded.
         """
         if self._function is _column:
             return column(self._parts[0])
         values = [part.compute(column, step) if isinstance(part, Expr) else part for part in self._parts]
-        is_comparison = self._function in (*_in_bounds(), pc.not_equal)
+        is_comparison = self._function in (*_range_predicates(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
         for one in values:
@@ -54,14 +88,14 @@ class Expr:
         if self._function is _divide and step is not None and not isinstance(result, pa.Scalar):
             is_integer = pa.types.is_integer(result.type)
             if not is_integer or arithmetic.has_remainder(values[0], values[1], result):
-                note_division(step, self._text, is_integer)
+                record_division(step, self._text, is_integer)
         return result
 
     def may_hold(self, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
-        """Return whether it may be true for a row, as far as that can be seen.
+        """Return False if the expression is certainly false for all rows within the bounds.
 
         Args:
-            bounds: {column: its least and its greatest value}; None if they are not known.
+            bounds: {column: (minimum, maximum), or None if they are unknown}.
         """
         one: Any = next(iter(self._parts), None)
         two: Any = self._parts[-1] if self._parts else None
@@ -69,8 +103,8 @@ class Expr:
             return bool(one.may_hold(bounds) and two.may_hold(bounds))
         if self._function is pc.or_kleene:
             return bool(one.may_hold(bounds) or two.may_hold(bounds))
-        compare = _in_bounds().get(self._function)
-        if compare is None or one._function is not _column or two._function is not _same:
+        compare = _range_predicates().get(self._function)
+        if compare is None or one._function is not _column or two._function is not _identity:
             return True
         found, value = bounds.get(one.name), two._parts[0]
         if found is not None and {type(found[0]), type(value)} == {Decimal, float}:
@@ -81,146 +115,149 @@ class Expr:
             return True
 
     def alias(self, name: str) -> "Expr":
-        """Return it with another name for its result."""
-        return Expr(_same, [self], f"{self._text} as {name}", name)
+        """Return the expression with another name for its result."""
+        return Expr(_identity, [self], f"{self._text} as {name}", name)
 
-    def cast(self, target_type: Any, *, safe: bool = True) -> "Expr":
-        """Return it converted to a type of Arrow, or to that of its name, such as "int64"."""
+    def cast(self, target_type: TypeLike, *, safe: bool = True) -> "Expr":
+        """Convert the values to a `DataType`, an Arrow type or a type name such as "int64".
+
+        With `safe=False`, a conversion that loses information is allowed.
+        """
         kind = getattr(target_type, "to_arrow_dtype", lambda: target_type)()
         return Expr(partial(arithmetic.cast, kind=kind, safe=safe), [self], f"{self._text}.cast({kind})")
 
     def is_null(self) -> "Expr":
-        """Return whether the value is missing."""
+        """Test whether the value is null."""
         return self._call(pc.is_null, "is_null")
 
     def is_not_null(self) -> "Expr":
-        """Return whether there is a value."""
+        """Test whether the value is not null."""
         return self._call(pc.is_valid, "is_not_null")
 
-    def fill_null(self, fill_value: Any) -> "Expr":
-        """Return it with another value where it is missing. Integers become floats if that value has a fraction."""
+    def fill_null(self, fill_value: object) -> "Expr":
+        """Replace nulls with a value. An integer column becomes float if the value has a fractional part."""
         return self._call(arithmetic.fill_null, "fill_null", fill_value)
 
-    def is_in(self, values: Sequence[Any]) -> "Expr":
-        """Return whether the value is one of `values`."""
+    def is_in(self, values: Iterable[object]) -> "Expr":
+        """Test whether the value is one of `values`."""
         return self._call(arithmetic.is_in, "is_in", tuple(values))
 
-    def not_in(self, values: Sequence[Any]) -> "Expr":
-        """Return whether the value is none of `values`."""
+    def not_in(self, values: Iterable[object]) -> "Expr":
+        """Test whether the value is none of `values`."""
         return ~self.is_in(values)
 
     def _call(self, function: Callable[..., Any], name: str, *others: Any) -> "Expr":
         return Expr(function, [self, *others], f"{self._text}.{name}({', '.join(map(repr, others))})")
 
-    def _with(self, other: Any, function: Callable[..., Any], sign: str, *, is_swapped: bool = False) -> "Expr":
+    def _binary(self, other: object, function: Callable[..., Any], sign: str, *, is_swapped: bool = False) -> "Expr":
         other = other if isinstance(other, Expr) else lit(other)
         one, two = (other, self) if is_swapped else (self, other)
         return Expr(function, [one, two], f"({one._text} {sign} {two._text})")
 
-    def _calculate(self, other: Any, sign: str, *, is_swapped: bool = False) -> "Expr":
-        return self._with(other, partial(arithmetic.calculate, sign), sign, is_swapped=is_swapped)
+    def _calculate(self, other: object, sign: str, *, is_swapped: bool = False) -> "Expr":
+        return self._binary(other, partial(arithmetic.calculate, sign), sign, is_swapped=is_swapped)
 
-    def __add__(self, other: Any) -> "Expr":
-        return self._with(other, _add, "+")
+    def __add__(self, other: object) -> "Expr":
+        return self._binary(other, _add, "+")
 
-    def __radd__(self, other: Any) -> "Expr":
-        return self._with(other, _add, "+", is_swapped=True)
+    def __radd__(self, other: object) -> "Expr":
+        return self._binary(other, _add, "+", is_swapped=True)
 
-    def __sub__(self, other: Any) -> "Expr":
+    def __sub__(self, other: object) -> "Expr":
         return self._calculate(other, "-")
 
-    def __rsub__(self, other: Any) -> "Expr":
+    def __rsub__(self, other: object) -> "Expr":
         return self._calculate(other, "-", is_swapped=True)
 
-    def __mul__(self, other: Any) -> "Expr":
+    def __mul__(self, other: object) -> "Expr":
         return self._calculate(other, "*")
 
     __rmul__ = __mul__
 
-    def __truediv__(self, other: Any) -> "Expr":
-        return self._with(other, _divide, "/")
+    def __truediv__(self, other: object) -> "Expr":
+        return self._binary(other, _divide, "/")
 
-    def __rtruediv__(self, other: Any) -> "Expr":
-        return self._with(other, _divide, "/", is_swapped=True)
+    def __rtruediv__(self, other: object) -> "Expr":
+        return self._binary(other, _divide, "/", is_swapped=True)
 
-    def __floordiv__(self, other: Any) -> "Expr":
+    def __floordiv__(self, other: object) -> "Expr":
         return self._calculate(other, "//")
 
-    def __rfloordiv__(self, other: Any) -> "Expr":
+    def __rfloordiv__(self, other: object) -> "Expr":
         return self._calculate(other, "//", is_swapped=True)
 
-    def __mod__(self, other: Any) -> "Expr":
+    def __mod__(self, other: object) -> "Expr":
         return self._calculate(other, "%")
 
-    def __rmod__(self, other: Any) -> "Expr":
+    def __rmod__(self, other: object) -> "Expr":
         return self._calculate(other, "%", is_swapped=True)
 
     def __neg__(self) -> "Expr":
         return self._call(arithmetic.negate, "negate")
 
-    def __gt__(self, other: Any) -> "Expr":
-        return self._with(other, pc.greater, ">")
+    def __gt__(self, other: object) -> "Expr":
+        return self._binary(other, pc.greater, ">")
 
-    def __ge__(self, other: Any) -> "Expr":
-        return self._with(other, pc.greater_equal, ">=")
+    def __ge__(self, other: object) -> "Expr":
+        return self._binary(other, pc.greater_equal, ">=")
 
-    def __lt__(self, other: Any) -> "Expr":
-        return self._with(other, pc.less, "<")
+    def __lt__(self, other: object) -> "Expr":
+        return self._binary(other, pc.less, "<")
 
-    def __le__(self, other: Any) -> "Expr":
-        return self._with(other, pc.less_equal, "<=")
+    def __le__(self, other: object) -> "Expr":
+        return self._binary(other, pc.less_equal, "<=")
 
     def __eq__(self, other: object) -> "Expr":  # type: ignore[override]  # as in Ray, pandas and polars
-        return self._with(other, pc.equal, "==")
+        return self._binary(other, pc.equal, "==")
 
     def __ne__(self, other: object) -> "Expr":  # type: ignore[override]  # as in Ray, pandas and polars
-        return self._with(other, pc.not_equal, "!=")
+        return self._binary(other, pc.not_equal, "!=")
 
     __hash__ = object.__hash__
 
-    def __and__(self, other: Any) -> "Expr":
-        return self._with(other, pc.and_kleene, "&")
+    def __and__(self, other: object) -> "Expr":
+        return self._binary(other, pc.and_kleene, "&")
 
-    def __or__(self, other: Any) -> "Expr":
-        return self._with(other, pc.or_kleene, "|")
+    def __or__(self, other: object) -> "Expr":
+        return self._binary(other, pc.or_kleene, "|")
 
     def __invert__(self) -> "Expr":
         return Expr(pc.invert, [self], f"~{self._text}")
 
     def __bool__(self) -> bool:
-        raise TypeError(f"{self._text} has a value for each row: write & | ~ in place of and, or, not")
+        raise TypeError(f"{self._text} has no single truth value; use &, | and ~ instead of and, or and not")
 
     @property
-    def str(self) -> "_Functions":
-        """Functions of texts, e.g. `col("name").str.upper()`."""
-        return _Functions(self, "str", _of_texts())
+    def str(self) -> "_Namespace":
+        """String functions, as in `col("name").str.upper()`."""
+        return _Namespace(self, "str", _string_functions())
 
     @property
-    def dt(self) -> "_Functions":
-        """Functions of times, e.g. `col("day").dt.year()`."""
-        return _Functions(self, "dt", _of_times())
+    def dt(self) -> "_Namespace":
+        """Date and time functions, as in `col("day").dt.year()`."""
+        return _Namespace(self, "dt", _temporal_functions())
 
     @property
-    def list(self) -> "_Functions":
-        """Functions of lists, e.g. `col("words").list.len()`; `.list[0]` is the first value, and slices work, too."""
-        return _Functions(self, "list", _of_lists())
+    def list(self) -> "_Namespace":
+        """List functions, as in `col("words").list.len()`. `.list[0]` is the first item; slices work too."""
+        return _Namespace(self, "list", _list_functions())
 
     @property
-    def struct(self) -> "_Functions":
-        """What dicts hold, e.g. `col("user").struct["age"]`."""
-        return _Functions(self, "struct", {"field": pc.struct_field, "field_by_index": pc.struct_field})
+    def struct(self) -> "_Namespace":
+        """Access to struct fields, as in `col("user").struct["age"]`."""
+        return _Namespace(self, "struct", {"field": pc.struct_field, "field_by_index": pc.struct_field})
 
-    def __getattr__(self, name: Text) -> Any:
-        if name in _of_numbers():
-            return getattr(_Functions(self, "", _of_numbers()), name)
-        raise AttributeError(f"an expression has no {name!r}")
+    def __getattr__(self, name: Text) -> "Callable[..., Expr]":
+        if name in _numeric_functions():
+            return _Namespace(self, "", _numeric_functions()).__getattr__(name)
+        raise AttributeError(f"Expr has no attribute {name!r}")
 
     def __repr__(self) -> Text:
         return self._text
 
 
-class _Functions:
-    """Functions of Arrow under the names of a namespace."""
+class _Namespace:
+    """Exposes Arrow functions as methods of an expression, as `.str` and `.dt` do."""
 
     def __init__(self, value: Expr, space: str, names: dict[str, Any]) -> None:
         self._value, self._space, self._names = value, space, names
@@ -228,7 +265,7 @@ class _Functions:
     def __getattr__(self, name: str) -> Callable[..., Expr]:
         function = self._names.get(name)
         if function is None:
-            raise AttributeError(f".{self._space} has no {name!r}: there are {', '.join(self._names)}")
+            raise AttributeError(f".{self._space} has no function {name!r}; available: {', '.join(self._names)}")
         called = f"{self._space}.{name}".lstrip(".")
         return lambda *args, **named: self._value._call(partial(function, **named), called, *args)
 
@@ -248,6 +285,39 @@ def _padded(value: Any, width: int, fillchar: str = " ", side: str = "right") ->
     return {"left": pc.utf8_lpad, "right": pc.utf8_rpad, "both": pc.utf8_center}[side](value, width, fillchar)
 
 
+def _find(name: str, value: Any, *args: Any, **options: Any) -> Any:
+    """Return the index of a match in characters, as `slice` and `len` count. Arrow counts bytes."""
+    value = arithmetic.operand(value)
+    if isinstance(value, pa.Scalar):
+        return _find(name, pa.repeat(value, 1), *args, **options)[0]
+    offsets = getattr(pc, name)(value, *args, **options)
+    if value.type not in (pa.string(), pa.large_string()) or pc.all(pc.string_is_ascii(value), min_count=0).as_py():
+        return offsets
+    pairs = zip(value.cast(pa.large_binary()).to_pylist(), offsets.to_pylist(), strict=True)
+    return pa.array([len(text[:at].decode()) if at and at > 0 else at for text, at in pairs], offsets.type)
+
+
+def _strftime(value: Any, format: str = "%Y-%m-%dT%H:%M:%S", locale: str = "C") -> Any:  # noqa: A002  # Arrow's name
+    """Format times as Python does. Arrow appends the fraction to `%S`, and lacks `%f`."""
+    value = arithmetic.operand(value)
+    kind = value.type
+    if pa.types.is_date(kind):
+        value, kind = value.cast(pa.timestamp("s")), pa.timestamp("s")
+    if not (pa.types.is_timestamp(kind) or pa.types.is_time(kind)):
+        return pc.strftime(value, format, locale)
+    is_time = pa.types.is_time(kind)
+    naive = value if is_time else value.cast(pa.timestamp(kind.unit))
+    whole = pc.floor_temporal(naive, unit="second").cast(pa.time32("s") if is_time else pa.timestamp("s", kind.tz))
+    patterns = [""]
+    for token in re.findall(r"(?s)%?.", format):
+        patterns[-1:] = [patterns[-1], ""] if token == "%f" else [patterns[-1] + token]
+    parts = [pc.strftime(whole, pattern, locale) for pattern in patterns]
+    if len(parts) == 1:
+        return parts[0]
+    digits = (pc.utf8_lpad(part(naive).cast(pa.string()), 3, "0") for part in (pc.millisecond, pc.microsecond))
+    return pc.binary_join_element_wise(*parts, pc.binary_join_element_wise(*digits, arrow_numpy.scalar("")))
+
+
 def _rounded(how: str, value: Any, unit: str) -> Any:
     return getattr(pc, f"{how}_temporal")(value, unit=unit)
 
@@ -259,36 +329,53 @@ _TESTS = ("alnum", "alpha", "decimal", "digit", "lower", "numeric", "printable",
 
 
 @functools.cache
-def _of_texts() -> dict[str, Any]:
+def _string_functions() -> dict[str, Any]:
     return {
         **{name: getattr(pc, f"utf8_{name}") for name in (*_CASES, *_SHAPES)},
         **{f"is_{name}": getattr(pc, f"utf8_is_{name}") for name in _TESTS},
         **{f"{side}strip": partial(_stripped, side) for side in ("", "l", "r")},
-        "len": pc.utf8_length, "byte_len": pc.binary_length, "is_ascii": pc.string_is_ascii, "pad": _padded,
-        "starts_with": pc.starts_with, "ends_with": pc.ends_with, "contains": pc.match_substring,
-        "match": pc.match_like, "count": pc.count_substring, "find": pc.find_substring,
-        "replace": pc.replace_substring, "split": pc.split_pattern,
-        "match_regex": pc.match_substring_regex, "count_regex": pc.count_substring_regex, "extract": pc.extract_regex,
-        "find_regex": pc.find_substring_regex, "replace_regex": pc.replace_substring_regex,
-        "split_regex": pc.split_pattern_regex, "slice": pc.utf8_slice_codeunits, "repeat": pc.binary_repeat,
-    }  # fmt: skip
+        "len": pc.utf8_length,
+        "byte_len": pc.binary_length,
+        "is_ascii": pc.string_is_ascii,
+        "pad": _padded,
+        "starts_with": pc.starts_with,
+        "ends_with": pc.ends_with,
+        "contains": pc.match_substring,
+        "match": pc.match_like,
+        "count": pc.count_substring,
+        "find": partial(_find, "find_substring"),
+        "replace": pc.replace_substring,
+        "split": pc.split_pattern,
+        "match_regex": pc.match_substring_regex,
+        "count_regex": pc.count_substring_regex,
+        "extract": pc.extract_regex,
+        "find_regex": partial(_find, "find_substring_regex"),
+        "replace_regex": pc.replace_substring_regex,
+        "split_regex": pc.split_pattern_regex,
+        "slice": pc.utf8_slice_codeunits,
+        "repeat": pc.binary_repeat,
+    }
 
 
 @functools.cache
-def _of_times() -> dict[str, Any]:
-    return {
-        name: getattr(pc, name)
-        for name in ("year", "month", "day", "hour", "minute", "second", "strftime", "quarter", "day_of_week")
-    } | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
+def _temporal_functions() -> dict[str, Any]:
+    return (
+        {
+            name: getattr(pc, name)
+            for name in ("year", "month", "day", "hour", "minute", "second", "quarter", "day_of_week")
+        }
+        | {"strftime": _strftime}
+        | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
+    )
 
 
 @functools.cache
-def _of_lists() -> dict[str, Any]:
+def _list_functions() -> dict[str, Any]:
     return {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice, "sort": kernels.sort_lists}
 
 
 @functools.cache
-def _of_numbers() -> dict[str, Any]:
+def _numeric_functions() -> dict[str, Any]:
     return {
         **{name: partial(arithmetic.unary, name) for name in ("ceil", "floor", "round", "trunc", "sign")},
         **{name: partial(arithmetic.approximate, name) for name in _TRANSCENDENTAL},
@@ -302,12 +389,12 @@ def _column(name: str) -> Any:
     raise AssertionError("Expr.compute looks up columns itself")
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 @functools.cache
-def _in_bounds() -> dict[Any, Callable[[Any, Any, Any], Any]]:
+def _range_predicates() -> dict[Any, Callable[[Any, Any, Any], Any]]:
     """Return {comparison: whether one of the values between two bounds may fulfil it}."""
     return {
         pc.less: lambda least, most, value: least < value,
@@ -326,17 +413,17 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
         filler = arithmetic.operand(values[1])
         return function(values[0].cast(filler.type), filler) if nulls is values[0] else values[0]
     if function is arithmetic.is_in:
-        return pa.repeat(without_pandas.scalar(None in values[1]), len(nulls))
+        return pa.repeat(arrow_numpy.scalar(None in values[1]), len(nulls))
     try:
         return function(*values)
     except pa.ArrowNotImplementedError:
         return nulls
 
 
-def _as_time(value: Any, other: Any) -> Any:
+def _as_time(value: Any, other: object) -> Any:
     """Return a text that is compared with times as one of them; anything else as it is."""
     kind = _type_of(other)
-    return without_pandas.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
+    return arrow_numpy.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 
 def _compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
@@ -356,7 +443,7 @@ def _add(one: Any, two: Any) -> Any:
     one, two = map(arithmetic.operand, (one, two))
     one, two = (part.cast(pa.string()) if part.type == pa.large_string() else part for part in (one, two))
     if pa.string() in (one.type, two.type):
-        return pc.binary_join_element_wise(one, two, without_pandas.scalar(""))
+        return pc.binary_join_element_wise(one, two, arrow_numpy.scalar(""))
     return arithmetic.calculate("+", one, two)
 
 
@@ -369,36 +456,42 @@ def _type_of(value: Any) -> Any:
 
 
 def col(name: str) -> Expr:
-    """Return the column of this name."""
+    """Return an expression that refers to a column."""
     return Expr(_column, [name], f"col({name!r})", name)
 
 
-def lit(value: Any) -> Expr:
-    """Return a value, the same for each row."""
-    return Expr(_same, [value], repr(value))
+def lit(value: object) -> Expr:
+    """Return an expression with the same value for every row."""
+    return Expr(_identity, [value], repr(value))
 
 
-def udf(return_dtype: Any = None) -> Callable[[Callable[..., Any]], Callable[..., Expr]]:
-    """Make a function of arrays of Arrow one of expressions: `@udf()`.
+def udf(return_dtype: "TypeLike | None" = None) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return a decorator that makes a function of Arrow arrays usable in expressions: `@udf()`.
+
+    It also decorates a class with `__call__`. Instances are then created where they are first called, in the workers.
+
+    The function returns an array or a list with one value for each row.
 
     Args:
-        return_dtype: the type of the result, to which it is converted; None: as it is.
+        return_dtype: The type to cast the result to. By default it is not cast.
 
     Raises:
-        TypeError: the brackets are missing, or it is given a class.
+        TypeError: The parentheses are missing, or a class has no `__call__`.
     """
     if inspect.isfunction(return_dtype):
-        raise TypeError(f"write @udf() above {return_dtype.__name__}, with brackets")
+        raise TypeError(f"decorate {return_dtype.__name__} with @udf(), including the parentheses")
     kind = (return_dtype if isinstance(return_dtype, DataType) else DataType(return_dtype)).to_arrow_dtype()
 
-    def decorate(function: Callable[..., Any]) -> Callable[..., Expr]:
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(function, type):
-            raise TypeError(f"udf takes a function, and {function.__name__} is a class: pass that to map_batches")
+            if not issubclass(function, Callable):  # type: ignore[arg-type]
+                raise TypeError(f"udf requires a function, but {function.__name__} is a class without __call__")
+            return lambda *args, **named: decorate(_LazyInstance(function, args, named))
 
         @functools.wraps(function)
         def call(*args: Any, **named: Any) -> Expr:
             shown = ", ".join([*map(repr, args), *(f"{name}={value!r}" for name, value in named.items())])
-            called = partial(_called, function, kind, tuple(named))
+            called = partial(_call_udf, function, kind, tuple(named))
             return Expr(called, [*args, *named.values()], f"{function.__name__}({shown})")
 
         return call
@@ -406,114 +499,84 @@ def udf(return_dtype: Any = None) -> Callable[[Callable[..., Any]], Callable[...
     return decorate
 
 
-def _called(function: Callable[..., Any], kind: Any, names: Sequence[str], *args: Any) -> Any:
+class _LazyInstance:
+    """Stands for an instance of a callable class, which is created by the first call and never pickled."""
+
+    def __init__(self, cls: type, args: Sequence[Any], named: Mapping[str, Any]) -> None:
+        self.__name__, self._recipe = cls.__name__, (cls, args, named)
+        self._instance: Any = None
+
+    def __call__(self, *args: Any, **named: Any) -> Any:
+        if self._instance is None:
+            cls, init_args, init_named = self._recipe
+            self._instance = cls(*init_args, **init_named)
+        return self._instance(*args, **named)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _LazyInstance, self._recipe
+
+
+def _call_udf(function: Callable[..., Any], kind: Any, names: Sequence[str], *args: Any) -> Any:
     """Return the column that a udf makes. The last of `args` are passed by their `names`."""
-    count, giver = len(args) - len(names), f"udf({function.__name__})"
+    count, caller = len(args) - len(names), f"udf({function.__name__})"
     result = function(*args[:count], **dict(zip(names, args[count:], strict=True)))
     if not isinstance(result, pa.Scalar):
         is_for_arrow = hasattr(result, "iloc") or hasattr(result, "__next__")  # a Series, or a generator
-        result = pa.array(result) if is_for_arrow else blocks.column(result, "result", giver)
+        result = pa.array(result) if is_for_arrow else build_column(result, "result", caller)
         for one in args:
             if isinstance(one, pa.Array | pa.ChunkedArray) and len(one) != len(result):
                 raise ValueError(
-                    f"{giver} returned {len(result):,} values for {len(one):,} rows: it needs one for each"
+                    f"{caller} returned {len(result):,} values for {len(one):,} rows; expected one per row"
                 )
     return result if kind is None else result.cast(kind)
 
 
-def of_text(text: str) -> Expr:
-    """Return the expression that a text such as "a > 3 and b in [1, 2]" means.
-
-    Raises:
-        ValueError: it is no such text.
-    """
-    try:
-        found: Expr = _of_node(ast.parse(text, mode="eval").body)
-        return found
-    except SyntaxError:
-        raise ValueError(f"{text!r} is no expression: write one like 'price > 3 and kind == \"a\"'") from None
+# Used by the engine
 
 
-_SIGNS: dict[type, Callable[[Any, Any], Any]] = {
-    ast.Add: lambda one, two: one + two,
-    ast.Sub: lambda one, two: one - two,
-    ast.Mult: lambda one, two: one * two,
-    ast.Div: lambda one, two: one / two,
-    ast.FloorDiv: lambda one, two: one // two,
-    ast.Mod: lambda one, two: one % two,
-    ast.Eq: lambda one, two: one == two,
-    ast.NotEq: lambda one, two: one != two,
-    ast.Lt: lambda one, two: one < two,
-    ast.LtE: lambda one, two: one <= two,
-    ast.Gt: lambda one, two: one > two,
-    ast.GtE: lambda one, two: one >= two,
-    ast.And: lambda one, two: one & two,
-    ast.Or: lambda one, two: one | two,
-}
-
-
-def _of_node(node: ast.expr) -> Any:
-    match node:
-        case ast.Name(id=name):
-            return col(name)
-        case ast.Constant(value=value):
-            return lit(value)
-        case ast.UnaryOp(op=ast.Not(), operand=operand):
-            return ~_of_node(operand)
-        case ast.UnaryOp(op=ast.USub(), operand=ast.Constant(value=value)):
-            return lit(-value)  # type: ignore[operator]  # of another constant it is the user's mistake
-        case ast.UnaryOp(op=ast.USub(), operand=operand):
-            return -_of_node(operand)
-        case ast.BinOp(left=left, op=sign, right=right) if type(sign) in _SIGNS:
-            return _SIGNS[type(sign)](_of_node(left), _of_node(right))
-        case ast.Compare(left=left, ops=[ast.In() | ast.NotIn() as sign], comparators=[values]):
-            found = _of_node(left).is_in(ast.literal_eval(values))
-            return found if isinstance(sign, ast.In) else ~found
-        case ast.Compare(left=left, ops=[sign], comparators=[right]) if type(sign) in _SIGNS:
-            return _SIGNS[type(sign)](_of_node(left), _of_node(right))
-        case ast.BoolOp(op=sign, values=values):
-            found, *others = map(_of_node, values)
-            for other in others:
-                found = _SIGNS[type(sign)](found, other)
-            return found
-    raise ValueError(f"{ast.unparse(node)!r} cannot be computed for columns: pass a function, or use col()")
-
-
-# What steps do with them
-
-
-def needed_by(*parts: Any) -> list[str]:
-    """Return the names of the columns that expressions need. Other values need none."""
+def referenced_columns(*parts: Any) -> list[str]:
+    """Return the names of the columns that the expressions read."""
     names: list[str] = []
     for one in parts:
         if isinstance(one, Expr):
-            names += one._parts if one._function is _column else needed_by(*one._parts)
+            names += one._parts if one._function is _column else referenced_columns(*one._parts)
     return names
 
 
-def divided_by(*parts: Any) -> list[str]:
-    """Return the names of the columns that expressions need for a division."""
+def divided_columns(*parts: Any) -> list[str]:
+    """Return the names of the columns that the expressions use in a division."""
     names: list[str] = []
     for one in parts:
         if isinstance(one, Expr):
-            names += needed_by(one) if one._function is _divide else divided_by(*one._parts)
+            names += referenced_columns(one) if one._function is _divide else divided_columns(*one._parts)
     return names
 
 
-def where(expression: Expr, table: Any, task: Any, step: int | None = None) -> Any:
-    """Return the rows for which the expression is true."""
-    wanted = _for(table, expression, step)
-    return kernels.keep(table, wanted.cast(pa.bool_()) if pa.types.is_null(wanted.type) else wanted)
+def has_only_numbers(*parts: object) -> bool:
+    """Return whether all literals in the expressions are numbers, booleans or None."""
+    for one in parts:
+        if isinstance(one, Expr):
+            if one._function is not _column and not has_only_numbers(*one._parts):
+                return False
+        elif not (has_only_numbers(*one) if isinstance(one, tuple) else isinstance(one, numbers.Real | None)):
+            return False
+    return True
 
 
-def with_columns(expressions: Mapping[str, Expr], table: Any, task: Any, step: int | None = None) -> Any:
-    """Return the table with other columns, or other values of some."""
-    made = {name: _for(table, one, step) for name, one in expressions.items()}
+def where(expression: Expr, table: Table, task: Any, step: int | None = None) -> Any:
+    """Return the rows of a table for which the expression is true."""
+    wanted = _evaluate(table, expression, step)
+    return kernels.filter_rows(table, wanted.cast(pa.bool_()) if pa.types.is_null(wanted.type) else wanted)
+
+
+def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step: int | None = None) -> Any:
+    """Return the table with columns added or replaced by the values of expressions."""
+    made = {name: _evaluate(table, one, step) for name, one in expressions.items()}
     columns = dict(zip(table.column_names, table.columns, strict=True)) | made
     return pa.table(columns)
 
 
-def _for(table: Any, expression: Expr, step: int | None) -> Any:
+def _evaluate(table: Table, expression: Expr, step: int | None) -> Any:
     """Return an array with the value for each row."""
     try:
         value = expression.compute(partial(kernels.column, table), step)

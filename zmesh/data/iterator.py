@@ -1,24 +1,44 @@
-"""Batches and rows of a dataset, one after the other, while the rest is still being made."""
+"""`DataIterator`: streams the rows or batches of a dataset while the rest is still being computed."""
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from queue import Empty, Full, Queue
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 
 import numpy as np
+import pyarrow as pa
 
-from zmesh.data.engine import blocks
-from zmesh.data.engine.imports import without_pandas
-from zmesh.data.engine.pieces import Block
+from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.batch_formats import check_batch_format, stack_arrays, to_batch, to_rows
+from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.pieces import Block
+from zmesh.data._engine.schemas import concat_tables, rebatch
+from zmesh.data._types import (
+    Batch,
+    BatchFormat,
+    NumpyBatch,
+    NumpyFormat,
+    Row,
+    TorchDevice,
+    TorchDtypes,
+)
+from zmesh.data.collate_fn import CollateFn
 from zmesh.runtime_context import get_runtime_context
 
-LOOK_S = 0.1  # a thread that has batches ready looks so often whether the loop was left
+if TYPE_CHECKING:
+    import pandas
+
+    from zmesh.data.dataset import MaterializedDataset
+
+
+STOP_POLL_INTERVAL_S = 0.1  # a thread that has batches ready looks so often whether the loop was left
 
 _END = object()
 
 
-class Loops(Iterable[Any]):
-    """Batches or rows. Each loop over it begins with the first again, as with a DataLoader of torch."""
+class _Reiterable(Iterable[Any]):
+    """An iterable that restarts for every loop, as a PyTorch DataLoader does."""
 
     def __init__(self, begin: Callable[[], Iterator[Any]]) -> None:
         self._begin = begin
@@ -27,13 +47,13 @@ class Loops(Iterable[Any]):
         return self._begin()
 
 
-class Source(Protocol):
-    """What an iterator takes the rows from: a dataset, or the part of one that a reader gets."""
+class _BlockSource(Protocol):
+    """Supplies the blocks of an iterator: a dataset, or one reader's part of a `streaming_split`."""
 
-    def _run(self, rows_max: int | None = None, left: threading.Event | None = None) -> Iterator[Block]:
-        """Yield the blocks. Another thread sets `left` when the loop was left."""
+    def _run(self, rows_max: int | None = None, stop: threading.Event | None = None) -> Iterator[Block]:
+        """Yield the blocks. Another thread sets `stop` when the consumer has left its loop."""
 
-    def schema(self) -> Any:
+    def schema(self) -> Schema | None:
         """See Dataset.schema."""
 
     def stats(self) -> str:
@@ -41,94 +61,130 @@ class Source(Protocol):
 
 
 class DataIterator:
-    """Gives out the rows of a dataset, in batches. It may be passed to tasks and actors.
+    """Iterates over the rows of a dataset. It can be passed to tasks and actors.
 
-    Each loop begins with the first row again.
+    Each loop is an epoch, which starts again from the first row.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: _BlockSource) -> None:
         self._source = source
 
-    def schema(self) -> Any:
-        """Return the columns and their types; see Dataset.schema."""
+    def schema(self) -> Schema | None:
+        """Return the column names and types; see `Dataset.schema`."""
         return self._source.schema()
 
     def stats(self) -> str:
-        """Return what the last run did; see Dataset.stats."""
+        """Return statistics of the last execution; see `Dataset.stats`."""
         return self._source.stats()
 
+    @overload
+    def iter_batches(
+        self,
+        *,
+        batch_format: NumpyFormat = "default",
+        batch_size: int | None = 256,
+        prefetch_batches: int = 1,
+        drop_last: bool = False,
+        local_shuffle_buffer_size: int | None = None,
+        local_shuffle_seed: int | None = None,
+    ) -> "Iterable[NumpyBatch]": ...
+    @overload
+    def iter_batches(
+        self,
+        *,
+        batch_format: Literal["pandas"],
+        batch_size: int | None = 256,
+        prefetch_batches: int = 1,
+        drop_last: bool = False,
+        local_shuffle_buffer_size: int | None = None,
+        local_shuffle_seed: int | None = None,
+    ) -> "Iterable[pandas.DataFrame]": ...
+    @overload
+    def iter_batches(
+        self,
+        *,
+        batch_format: Literal["pyarrow"] | None,
+        batch_size: int | None = 256,
+        prefetch_batches: int = 1,
+        drop_last: bool = False,
+        local_shuffle_buffer_size: int | None = None,
+        local_shuffle_seed: int | None = None,
+    ) -> "Iterable[pa.Table]": ...
     def iter_batches(
         self,
         *,
         batch_size: int | None = 256,
         prefetch_batches: int = 1,
-        batch_format: str | None = "default",
+        batch_format: BatchFormat = "default",
         drop_last: bool = False,
         local_shuffle_buffer_size: int | None = None,
         local_shuffle_seed: int | None = None,
-    ) -> Iterable[Any]:
-        """Return batches of exactly `batch_size` rows; the last may be smaller. None: a batch for each block.
-
-        Each loop over what is returned is an epoch: it begins with the first row again.
+    ) -> Iterable[Batch]:
+        """Return an iterable of batches. Each loop over it starts again from the first row.
 
         Args:
-            prefetch_batches: so many are made ahead, in a thread; 0: none.
-            batch_format: "numpy", "pandas" or "pyarrow". Arrays are views of shared memory where that is possible: copy
-                one before you change it.
-            drop_last: leave a smaller last batch out.
-            local_shuffle_buffer_size: rows of a batch are drawn at random from at least so many.
+            batch_size: Number of rows in each batch; the last may have fewer. None yields a batch for each block.
+            prefetch_batches: Number of batches to prepare in a background thread. 0 disables prefetching.
+            batch_format: "numpy" (the default), "pandas" or "pyarrow". Arrays are read-only views of shared memory
+                where possible; copy one before modifying it.
+            drop_last: Drop the last batch if it has fewer than `batch_size` rows.
+            local_shuffle_buffer_size: If set, shuffle rows through a buffer of at least this many rows. Requires
+                `batch_size`.
+            local_shuffle_seed: The seed of that shuffle.
         """
-        check_format(batch_format)
+        check_batch_format(batch_format)
         if batch_size is not None and batch_size < 1:
-            raise ValueError(f"batch_size must be None or a whole number from 1, not {batch_size!r}")
+            raise ValueError(f"batch_size must be a positive integer, or None; got {batch_size!r}")
         if local_shuffle_buffer_size is not None and batch_size is None:
-            raise ValueError("local_shuffle_buffer_size needs a batch_size")
+            raise ValueError("local_shuffle_buffer_size requires a batch_size")
         mixing = local_shuffle_buffer_size, local_shuffle_seed
 
-        def batches(left: threading.Event) -> Iterator[Any]:
-            source = self._source._run(left=left)
+        def batches(stop: threading.Event) -> Iterator[Any]:
+            source = self._source._run(stop=stop)
             try:
                 tables: Iterable[Any] = (block.table() for block in source if block.rows)
                 if mixing[0] is not None:
-                    tables = _mixed(tables, max(mixing[0], 1), mixing[1])
+                    tables = _shuffle_locally(tables, max(mixing[0], 1), mixing[1])
                 if batch_size is not None:
-                    tables = blocks.in_sizes(tables, batch_size, drop_last=drop_last)
+                    tables = rebatch(tables, batch_size, drop_last=drop_last)
                 for table in tables:
-                    yield blocks.to_batch(table, batch_format)
+                    yield to_batch(table, batch_format)
             finally:
                 source.close()  # type: ignore[attr-defined]  # it is a generator
 
         def begin() -> Iterator[Any]:
-            left = threading.Event()
-            return _ahead(batches(left), prefetch_batches, left) if prefetch_batches > 0 else batches(left)
+            stop = threading.Event()
+            return _prefetch(batches(stop), prefetch_batches, stop) if prefetch_batches > 0 else batches(stop)
 
-        return Loops(begin)
+        return _Reiterable(begin)
 
-    def iter_rows(self, *, prefetch_batches: int = 1) -> Iterable[dict[str, Any]]:
-        """Return the rows, as dicts; see `iter_batches`."""
+    def iter_rows(self, *, prefetch_batches: int = 1) -> Iterable[Row]:
+        """Return an iterable of rows as dicts; see `iter_batches`."""
         tables = self.iter_batches(batch_size=None, batch_format="pyarrow", prefetch_batches=prefetch_batches)
-        return Loops(lambda: (row for table in tables for row in blocks.to_rows(table)))
+        return _Reiterable(lambda: (row for table in tables for row in to_rows(table)))
 
     def iter_torch_batches(
         self,
         *,
         batch_size: int | None = 256,
         prefetch_batches: int = 1,
-        dtypes: Any = None,
-        device: Any = "auto",
-        collate_fn: Callable[[dict[str, Any]], Any] | None = None,
+        dtypes: TorchDtypes = None,
+        device: TorchDevice = "auto",
+        collate_fn: Callable[[NumpyBatch], object] | None = None,
         drop_last: bool = False,
         local_shuffle_buffer_size: int | None = None,
         local_shuffle_seed: int | None = None,
         pin_memory: bool = False,
     ) -> Iterable[Any]:
-        """Return dicts of tensors that are on their device; see `iter_batches`.
+        """Return an iterable of dicts of PyTorch tensors. See `iter_batches` for the other arguments.
 
         Args:
-            dtypes: a type of torch for all columns, or {column: type}.
-            device: "auto": that of the rank in a training, else the CPU.
-            collate_fn: gets the dict of arrays of a batch, and returns what the loop gets; its tensors are moved.
-            pin_memory: copy through pinned memory, so that a GPU need not wait.
+            dtypes: A torch dtype for all columns, or {column: dtype}.
+            device: The device to move the tensors to. "auto" is the worker's device in a training run, and otherwise
+                the CPU.
+            collate_fn: Takes a dict of NumPy arrays and returns the batch to yield. Its tensors are moved to the
+                device. The classes in `zmesh.data.collate_fn` take other formats.
+            pin_memory: Copy through pinned memory, so that transfers to a GPU do not block.
         """
         import torch
 
@@ -137,6 +193,7 @@ class DataIterator:
         place = torch.device(get_device() if device == "auto" else device)
         batches = self.iter_batches(
             batch_size=batch_size,
+            batch_format=collate_fn.batch_format if isinstance(collate_fn, CollateFn) else "default",
             prefetch_batches=prefetch_batches,
             drop_last=drop_last,
             local_shuffle_buffer_size=local_shuffle_buffer_size,
@@ -145,37 +202,30 @@ class DataIterator:
 
         def moved() -> Iterator[Any]:
             for batch in batches:
-                made = collate_fn(batch) if collate_fn is not None else _tensors(batch, dtypes)
-                yield _moved(made, place, pin_memory=pin_memory)
+                made = collate_fn(batch) if collate_fn is not None else _to_tensors(batch, dtypes)
+                yield _to_device(made, place, pin_memory=pin_memory)
 
-        return Loops(moved)
+        return _Reiterable(moved)
 
-    def materialize(self) -> Any:
-        """Run it, and return the dataset of its blocks."""
+    def materialize(self) -> "MaterializedDataset":
+        """Execute the source, and return its blocks as a dataset."""
+        from zmesh.data._engine.plan import Materialized
         from zmesh.data.dataset import MaterializedDataset
-        from zmesh.data.plan import Held
 
-        return MaterializedDataset(Held(tuple(self._source._run())))
-
-
-def check_format(batch_format: Any) -> None:
-    """Raise a ValueError if there is no such format of batches."""
-    if batch_format not in blocks.FORMATS:
-        names = ", ".join(repr(name) for name in blocks.FORMATS)
-        raise ValueError(f"batch_format must be one of {names}, not {batch_format!r}")
+        return MaterializedDataset(Materialized(tuple(self._source._run())))
 
 
-def _tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
+def _to_tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
     """Return a dict of tensors. Arrays that may not be written are copied, as torch has no such tensors."""
     import torch
 
     made = {}
     for name, given in batch.items():
-        values = blocks.dense(given)
+        values = stack_arrays(given)
         if values.dtype == object:
             raise TypeError(
-                f"the column {name!r} has texts or arrays of unlike shapes, which are no tensor: drop it, or give "
-                "collate_fn="
+                f"the column {name!r} holds strings or arrays of different shapes, so it cannot be a tensor; "
+                "drop it, or pass collate_fn="
             )
         kind = dtypes.get(name) if isinstance(dtypes, dict) else dtypes
         tensor = torch.as_tensor(values if values.flags.writeable else values.copy())
@@ -183,7 +233,7 @@ def _tensors(batch: dict[str, Any], dtypes: Any) -> dict[str, Any]:
     return made
 
 
-def _moved(value: Any, device: Any, *, pin_memory: bool) -> Any:
+def _to_device(value: Any, device: Any, *, pin_memory: bool) -> Any:
     """Return tensors, also those in dicts, lists and tuples, on a device."""
     import torch
 
@@ -192,14 +242,14 @@ def _moved(value: Any, device: Any, *, pin_memory: bool) -> Any:
             return value
         return (value.pin_memory() if pin_memory else value).to(device, non_blocking=pin_memory)
     if isinstance(value, dict):
-        return {name: _moved(one, device, pin_memory=pin_memory) for name, one in value.items()}
+        return {name: _to_device(one, device, pin_memory=pin_memory) for name, one in value.items()}
     if isinstance(value, list | tuple):
-        return type(value)(_moved(one, device, pin_memory=pin_memory) for one in value)
+        return type(value)(_to_device(one, device, pin_memory=pin_memory) for one in value)
     return value
 
 
-def _mixed(tables: Iterable[Any], least: int, seed: int | None) -> Iterator[Any]:
-    """Yield the rows in another order. Each is drawn from at least `least` rows, but for the last."""
+def _shuffle_locally(tables: Iterable[Table], least: int, seed: int | None) -> Iterator[Any]:
+    """Shuffle rows through a buffer of at least `least` rows."""
     rng = np.random.default_rng(seed)
     kept: list[Any] = []
     count = 0
@@ -207,22 +257,22 @@ def _mixed(tables: Iterable[Any], least: int, seed: int | None) -> Iterator[Any]
         kept.append(table)
         count += len(table)
         if count >= 2 * least:
-            whole = blocks.unite(kept)
-            whole = whole.take(without_pandas.array(rng.permutation(count)))
+            whole = concat_tables(kept)
+            whole = whole.take(arrow_numpy.array(rng.permutation(count)))
             yield whole.slice(least)
             kept, count = [whole.slice(0, least)], least
     if count:
-        yield blocks.unite(kept).take(without_pandas.array(rng.permutation(count)))
+        yield concat_tables(kept).take(arrow_numpy.array(rng.permutation(count)))
 
 
-def _ahead(items: Iterator[Any], count: int, left: threading.Event) -> Iterator[Any]:
-    """Yield the items, which a thread makes `count` ahead. When the caller stops, `left` is set and the thread ends."""
+def _prefetch(items: Iterator[Any], count: int, stop: threading.Event) -> Iterator[Any]:
+    """Yield items that a thread computes up to `count` ahead. If the caller stops early, `stop` ends the thread."""
     ready: Queue[tuple[Any, BaseException | None]] = Queue(count)
 
     def give(item: Any, error: BaseException | None = None) -> None:
-        while not left.is_set():
+        while not stop.is_set():
             try:
-                ready.put((item, error), timeout=LOOK_S)
+                ready.put((item, error), timeout=STOP_POLL_INTERVAL_S)
                 return
             except Full:
                 continue
@@ -232,7 +282,7 @@ def _ahead(items: Iterator[Any], count: int, left: threading.Event) -> Iterator[
         try:
             for item in items:
                 give(item)
-                if left.is_set():
+                if stop.is_set():
                     break
             items.close()  # type: ignore[attr-defined]  # it is a generator
             give(_END)
@@ -250,7 +300,7 @@ def _ahead(items: Iterator[Any], count: int, left: threading.Event) -> Iterator[
                 return
             yield item
     finally:
-        left.set()
+        stop.set()
         while True:
             try:
                 ready.get_nowait()

@@ -1,47 +1,99 @@
-"""How datasets begin: `from_*` takes what is in memory, `read_*` reads files. Names and defaults are Ray's."""
+"""Functions that create datasets: `from_*` from objects in memory, and `read_*` from files and databases.
+
+Names and defaults are those of Ray Data. Where `override_num_blocks` is accepted, it sets the number of blocks.
+"""
 
 import builtins
 import codecs
 import copy
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, ParamSpec
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Protocol, Unpack
 
 import numpy as np
 import pyarrow as pa
 
-from zmesh import api
-from zmesh.data import columns
+from zmesh._api import functions as api
+from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.block_builder import from_batch, from_rows
+from zmesh.data._engine.formats import csv_inference, files, images, json_files
+from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.formats.json_inference import JsonInference
+from zmesh.data._engine.formats.parquet import ParquetSource
+from zmesh.data._engine.formats.paths import File, list_files, shuffle_files
+from zmesh.data._engine.options import check_options, parse_resources
+from zmesh.data._engine.pieces import Block, Piece, SizeHints
+from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
+from zmesh.data._engine.schemas import unify_schemas
+from zmesh.data._engine.steps import Step
+from zmesh.data._engine.task_context import parse_on_error
+from zmesh.data._types import (
+    Connection,
+    CsvReadOptions,
+    FileOptions,
+    FileSystem,
+    JsonReadOptions,
+    OnError,
+    PartitioningLike,
+    Paths,
+    ReadOptions,
+)
+from zmesh.data.context import RandomSeedConfig
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
-from zmesh.data.engine import blocks, chain
-from zmesh.data.engine.formats import csv_survey, files, images, json_files
-from zmesh.data.engine.formats import paths as paths_
-from zmesh.data.engine.formats.survey import Survey
-from zmesh.data.engine.imports import memory, without_pandas
-from zmesh.data.engine.pieces import Block, Piece, Sizes
-from zmesh.data.plan import Apply, Held, Read, check_options, names_of, resources_for
 from zmesh.remote_function import remote
 
+if TYPE_CHECKING:
+    import pandas
+    import torch
+    from numpy.typing import ArrayLike
+    from pyarrow import compute
+
+    from zmesh._runtime.session.object_ref import ObjectRef
+
+
 BLOCKS_MAX = 200  # at first, for what is in memory
-LEAST_BYTES, MOST_BYTES = 1 << 20, 128 << 20  # of a piece of it
+PIECE_BYTES_MIN, PIECE_BYTES_MAX = 1 << 20, 128 << 20  # of a piece of it
 ITEMS_MAX = 100  # of a dataset of torch or Hugging Face: so many are turned into a table at once
-OPTIONS = (  # that readers of files take out, but for those that some of them name
-    *("concurrency", "file_extensions", "filesystem", "ignore_missing_paths", "include_paths", "on_error"),
+READ_OPTIONS = (  # that readers of files take out, but for those that some of them name
+    "concurrency",
+    "file_extensions",
+    "filesystem",
+    "ignore_missing_paths",
+    "include_paths",
+    "on_error",
     "partition_filter",
-    *("override_num_blocks", "partitioning", "shuffle", "columns", "read_options", "parse_options", "convert_options"),
+    "override_num_blocks",
+    "partitioning",
+    "shuffle",
+    "columns",
+    "read_options",
+    "parse_options",
+    "convert_options",
 )
 
 Arguments = ParamSpec("Arguments")
-Listing = tuple[list[paths_.File], list[paths_.File], int]  # the arguments of a Survey
+Listing = tuple[list[File], list[File], int]  # the arguments of a SchemaInference
 PANDAS_NAMES = {"sep": "delimiter", "skiprows": "skip_rows", "dtype": "column_types"}
+HEADER_NAMES = ("header", "has_header")  # of pandas and polars
+RAY_OPTIONS = ("arrow_open_stream_args", "meta_provider", "schema", "tensor_column_schema")  # None is their default
+
+_log = logging.getLogger("zmesh.data")
 
 
-def takes_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
-    """Let a function take `parallelism=`, which is Ray's older name of `override_num_blocks`; -1 says nothing."""
+class _HuggingFaceDataset(Protocol):
+    """A `datasets.Dataset` or `datasets.IterableDataset`."""
+
+    def with_format(self, format_name: str, /) -> Any: ...
+
+
+def _accepts_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
+    """Accept `parallelism=`, Ray's older name of `override_num_blocks`. Its default of -1 is ignored."""
 
     @functools.wraps(function)
     def call(*args: Any, **options: Any) -> Dataset:
@@ -51,18 +103,18 @@ def takes_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Argume
     return call
 
 
-def counts_for(rows: int, size: int, wanted: int | None, sizes: Sizes) -> list[int]:
-    """Return the rows of each piece of what is in memory.
+def _piece_rows(rows: int, size: int, wanted: int | None, sizes: SizeHints) -> list[int]:
+    """Return the number of rows in each piece of an in-memory source.
 
-    Pieces have 1 to 128 MiB, but there is one for each task that may run, as a function may take long for each row.
-    With two, rows that take equally long would take a tenth longer, as the last pieces run alone.
+    Pieces have 1 to 128 MiB, but there is at least one for each task that can run, because a function may be slow for
+    each row. With two for each task, uniform rows would take a tenth longer, as the last pieces run alone.
 
     Args:
-        size: bytes of all rows.
-        wanted: how many pieces there should be; None: as said above, and they are whole batches.
+        size: The size of all rows in bytes.
+        wanted: The number of pieces. With None it is chosen as above, and pieces hold whole batches.
     """
     if wanted is None:
-        wanted = max(min(BLOCKS_MAX, size // LEAST_BYTES), -(-size // MOST_BYTES), sizes.places)
+        wanted = max(min(BLOCKS_MAX, size // PIECE_BYTES_MIN), -(-size // PIECE_BYTES_MAX), sizes.min_pieces)
         batch, batches = sizes.batch, -(-rows // sizes.batch)
     else:
         batch, batches = 1, rows
@@ -71,7 +123,7 @@ def counts_for(rows: int, size: int, wanted: int | None, sizes: Sizes) -> list[i
     return [end - start for start, end in itertools.pairwise(ends)]
 
 
-def _shares(lengths: Sequence[int], wanted: int) -> Sequence[int | None]:
+def _pieces_per_table(lengths: Sequence[int], wanted: int) -> Sequence[int | None]:
     """Return how many of `wanted` pieces each table gets: one, and of the others as its further rows ask for."""
     ends = [0, *itertools.accumulate(max(0, rows - 1) for rows in lengths)]
     others = max(0, wanted - len(lengths))
@@ -79,331 +131,404 @@ def _shares(lengths: Sequence[int], wanted: int) -> Sequence[int | None]:
     return [1 + end - start for start, end in itertools.pairwise(marks)]
 
 
-class _Carried:
-    """Yields rows of the program in a task. They are copied when the task is sent, as many never are after `take`."""
+class _TableSlice:
+    """Carries rows from the driver to a task. They are only copied when the task is sent; after `take`, few are."""
 
-    def __init__(self, table: Any) -> None:
+    def __init__(self, table: Table) -> None:
         self._table = table
 
     def __call__(self) -> Iterator[Any]:
         yield self._table
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Carried, (blocks.compact(self._table),)
+        return _TableSlice, (blocks.compact(self._table),)
 
 
-def _of_tables(tables: Sequence[Any], name: str, wanted: int | None = None, *, are_blocks: bool = False) -> Dataset:
+def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, *, are_blocks: bool = False) -> Dataset:
     """Return the dataset of tables in the memory of this process. `are_blocks`: they are cut only if nobody sees it."""
 
-    def pieces(sizes: Sizes) -> Iterator[Piece]:
-        shares = [None] * len(tables) if wanted is None else _shares([len(table) for table in tables], wanted)
+    def pieces(sizes: SizeHints) -> Iterator[Piece]:
+        shares = [None] * len(tables) if wanted is None else _pieces_per_table([len(table) for table in tables], wanted)
         for table, share in zip(tables, shares, strict=True):
-            start, size = 0, memory.size_of(table)
+            start, size = 0, allocators.size_of(table)
             if share is None and are_blocks and sizes.sees_blocks:
-                share = -(-size // min(MOST_BYTES, 2 * sizes.most_bytes))  # a small store needs less
-            for count in counts_for(len(table), size, share, sizes):
+                share = -(-size // min(PIECE_BYTES_MAX, 2 * sizes.max_bytes))  # a small store needs less
+            for count in _piece_rows(len(table), size, share, sizes):
                 part = table.slice(start, count)
-                yield Piece(_Carried(part), (), count, size * count // max(1, len(table)))
+                yield Piece(_TableSlice(part), (), count, size * count // max(1, len(table)))
                 start += count
 
     def schema() -> Any:
-        return blocks.union([one.schema for one in tables])
+        return unify_schemas([one.schema for one in tables])
 
     names = list(dict.fromkeys(column for table in tables for column in table.schema.names))
-    return Dataset(Read(name, pieces, lambda: sum(map(len, tables)), schema=schema, names=names))
+    return Dataset(
+        Read(
+            name,
+            pieces,
+            lambda: sum(map(len, tables)),
+            schema=schema,
+            names=names,
+            converts_objects=False,
+            is_numeric=lambda: all(blocks.is_numeric(table.schema) for table in tables),
+        )
+    )
 
 
-@takes_parallelism
-def from_items(items: Sequence[Any], *, override_num_blocks: int | None = None) -> Dataset:
-    """Return a dataset of dicts, one a row; anything else becomes the column `item`.
+@_accepts_parallelism
+def from_items(items: Iterable[object], *, override_num_blocks: int | None = None) -> Dataset:
+    """Create a dataset from Python objects. A dict becomes a row; any other object becomes the column `item`.
 
     Example:
         >>> zmesh.data.from_items(["a", "b"]).take_all()
         [{'item': 'a'}, {'item': 'b'}]
     """
     if isinstance(items, dict) or hasattr(items, "columns"):
-        raise TypeError(f"from_items takes a list of rows, not a {type(items).__name__}: from_pandas takes columns")
+        raise TypeError(f"from_items requires a list of rows; got {type(items).__name__}. Use from_pandas for columns")
     rows = [item if isinstance(item, dict) else {"item": item} for item in items]
     # Rows with the same keys: one that lacks a key goes on lacking it.
     runs = [list(run) for _, run in itertools.groupby(rows, dict.keys)]
     if len(runs) > (override_num_blocks or BLOCKS_MAX):
         runs = [rows]
-    return _of_tables([blocks.from_rows(run, "from_items") for run in runs], "from_items", override_num_blocks)
+    return _from_tables([from_rows(run, "from_items") for run in runs], "from_items", override_num_blocks)
 
 
-@takes_parallelism
+@_accepts_parallelism
 def range(n: int, *, override_num_blocks: int | None = None) -> Dataset:  # noqa: A001  # its name in Ray
-    """Return the dataset of the numbers below n, in the column `id`.
+    """Create a dataset of the integers from 0 to n - 1, in the column `id`.
 
     Example:
         >>> zmesh.data.range(1000).sum("id")
         499500
     """
-    return _of_numbers("range", "id", n, 8, _numbers, override_num_blocks)
+    return _from_range("range", "id", n, 8, _numbers, override_num_blocks)
 
 
-@takes_parallelism
+@_accepts_parallelism
 def range_tensor(n: int, *, shape: tuple[int, ...] = (1,), override_num_blocks: int | None = None) -> Dataset:
-    """Return n arrays of this shape in the column `data`; each is full of its number."""
+    """Create a dataset of n arrays of this shape, in the column `data`. Each is filled with its row index."""
     size = 8 * int(np.prod(shape))
-    return _of_numbers("range_tensor", "data", n, size, partial(_full, tuple(shape)), override_num_blocks)
+    return _from_range("range_tensor", "data", n, size, partial(_full, tuple(shape)), override_num_blocks)
 
 
-def _of_numbers(name: str, column: str, n: int, size: int, make: Callable[..., Any], wanted: int | None) -> Dataset:
-    def pieces(sizes: Sizes) -> Iterator[Piece]:
+def _from_range(name: str, column: str, n: int, size: int, make: Callable[..., Any], wanted: int | None) -> Dataset:
+    def pieces(sizes: SizeHints) -> Iterator[Piece]:
         start = 0
-        for count in counts_for(n, n * size, wanted, sizes):
+        for count in _piece_rows(n, n * size, wanted, sizes):
             yield Piece(partial(make, start, start + count), (), count, count * size)
             start += count
 
-    return Dataset(Read(name, pieces, lambda: int(n), names=[column]))
+    return Dataset(Read(name, pieces, lambda: int(n), names=[column], converts_objects=name == "from_torch"))
 
 
 def _numbers(start: int, end: int) -> Iterator[Any]:
-    yield pa.table({"id": without_pandas.array(np.arange(start, end))})
+    yield pa.table({"id": arrow_numpy.array(np.arange(start, end))})
 
 
 def _full(shape: tuple[int, ...], start: int, end: int) -> Iterator[Any]:
     values = np.arange(start, end).reshape(-1, *(1 for _ in shape))
-    yield blocks.from_batch({"data": np.broadcast_to(values, (end - start, *shape)).copy()}, "range_tensor")
+    yield from_batch({"data": np.broadcast_to(values, (end - start, *shape)).copy()}, "range_tensor")
 
 
-def from_arrow(tables: Any, *, override_num_blocks: int | None = None) -> Dataset:
-    """Return the dataset of a pyarrow.Table, or of several."""
-    tables = [blocks.from_batch(one, "from_arrow") for one in _all(tables)]
-    return _of_tables(tables, "from_arrow", override_num_blocks, are_blocks=True)
+def from_arrow(
+    tables: pa.Table | pa.RecordBatch | Sequence[pa.Table | pa.RecordBatch], *, override_num_blocks: int | None = None
+) -> Dataset:
+    """Create a dataset from a `pyarrow.Table` or a list of them."""
+    tables = [from_batch(one, "from_arrow") for one in _as_list(tables)]
+    return _from_tables(tables, "from_arrow", override_num_blocks, are_blocks=True)
 
 
-def from_pandas(dfs: Any, *, override_num_blocks: int | None = None) -> Dataset:
-    """Return the dataset of a pandas.DataFrame, or of several. Their indexes are left out."""
-    tables = [blocks.from_batch(copy.deepcopy(one), "from_pandas") for one in _all(dfs)]
-    return _of_tables(tables, "from_pandas", override_num_blocks, are_blocks=True)
+def from_pandas(
+    dfs: "pandas.DataFrame | Sequence[pandas.DataFrame]", *, override_num_blocks: int | None = None
+) -> Dataset:
+    """Create a dataset from a `pandas.DataFrame` or a list of them.
 
-
-def from_numpy(ndarrays: Any, *, override_num_blocks: int | None = None) -> Dataset:
-    """Return the dataset of an array, or of several: a row for each entry of the first dimension, in `data`.
-
-    Arrays are copied, as the program may change them before the dataset runs; not so one that is read-only.
+    The index is dropped; call `reset_index()` to keep it. As in Ray, and in `from_arrow` and `from_numpy`, each table
+    of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you pass `batch_size` or
+    `override_num_blocks`.
     """
-    arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _all(ndarrays))]
-    tables = [blocks.from_batch({"data": one}, "from_numpy") for one in arrays]
-    return _of_tables(tables, "from_numpy", override_num_blocks, are_blocks=True)
+    tables = [from_batch(copy.deepcopy(one), "from_pandas") for one in _as_list(dfs)]
+    return _from_tables(tables, "from_pandas", override_num_blocks, are_blocks=True)
 
 
-def from_arrow_refs(tables: Any) -> MaterializedDataset:
-    """Return the dataset of refs of tables, which stay where they are."""
-    return _of_refs(_all(tables), None)
+def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_blocks: int | None = None) -> Dataset:
+    """Create a dataset from an array or a list of them. The first axis becomes the rows of the column `data`.
+
+    Writable arrays are copied, because the program could modify them before the dataset executes.
+    """
+    arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _as_list(ndarrays))]
+    tables = [from_batch({"data": one}, "from_numpy") for one in arrays]
+    return _from_tables(tables, "from_numpy", override_num_blocks, are_blocks=True)
 
 
-def from_pandas_refs(dfs: Any) -> MaterializedDataset:
-    """Return the dataset of refs of pandas.DataFrames."""
-    return _of_refs(_all(dfs), "from_pandas_refs")
+def from_arrow_refs(tables: "ObjectRef[pa.Table] | Sequence[ObjectRef[pa.Table]]") -> MaterializedDataset:
+    """Create a dataset from object refs to Arrow tables, without copying the tables."""
+    return _from_refs(_as_list(tables), None)
 
 
-def from_numpy_refs(ndarrays: Any) -> MaterializedDataset:
-    """Return the dataset of refs of arrays."""
-    return _of_refs(_all(ndarrays), "from_numpy_refs")
+def from_pandas_refs(dfs: "ObjectRef[pandas.DataFrame] | Sequence[ObjectRef[pandas.DataFrame]]") -> MaterializedDataset:
+    """Create a dataset from object refs to pandas DataFrames."""
+    return _from_refs(_as_list(dfs), "from_pandas_refs")
 
 
-def _all(given: Any) -> list[Any]:
+def from_numpy_refs(ndarrays: "ObjectRef[Any] | Sequence[ObjectRef[Any]]") -> MaterializedDataset:
+    """Create a dataset from object refs to NumPy arrays."""
+    return _from_refs(_as_list(ndarrays), "from_numpy_refs")
+
+
+def _as_list(given: Any) -> list[Any]:
     return list(given) if isinstance(given, list | tuple) else [given]
 
 
-def _of_refs(refs: list[Any], giver: str | None) -> MaterializedDataset:
-    convert = remote(num_returns=2, name=giver or "from_arrow_refs")(_converted)
-    made = [(ref, *convert.remote(ref, giver)) for ref in refs]
+def _from_refs(refs: list[Any], caller: str | None) -> MaterializedDataset:
+    convert = remote(num_returns=2, name=caller or "from_arrow_refs")(_converted)
+    made = [(ref, *convert.remote(ref, caller)) for ref in refs]
     found = []
     for given, block, facts in made:
         rows, size, schema = api.get(facts)
-        found.append(Block(given if giver is None else block, rows, size, schema))
-    return MaterializedDataset(Held(tuple(found)))
+        found.append(Block(given if caller is None else block, rows, size, schema))
+    return MaterializedDataset(Materialized(tuple(found)))
 
 
-def _converted(value: Any, giver: str | None) -> Any:
-    if giver == "from_numpy_refs":
+def _converted(value: Any, caller: str | None) -> Any:
+    if caller == "from_numpy_refs":
         value = {"data": value}
-    table = blocks.from_batch(value, giver or "from_arrow_refs")
-    return None if giver is None else table, (len(table), table.nbytes, table.schema)
+    table = from_batch(value, caller or "from_arrow_refs")
+    return None if caller is None else table, (len(table), table.nbytes, table.schema)
 
 
-@takes_parallelism
-def from_huggingface(dataset: Any, *, override_num_blocks: int | None = None, **options: Any) -> Dataset:
-    """Return the rows of a `datasets.Dataset`. Those of an `IterableDataset` are read in a task, when asked for.
+@_accepts_parallelism
+def from_huggingface(
+    dataset: _HuggingFaceDataset, *, override_num_blocks: int | None = None, **options: Unpack[ReadOptions]
+) -> Dataset:
+    """Create a dataset from a Hugging Face `datasets.Dataset`. An `IterableDataset` is read lazily, in one task.
 
     Args:
-        options: of that task; see read_parquet.
+        options: Options of that task; see `read_parquet`.
 
     Raises:
-        TypeError: it is a dict of datasets, or none.
+        TypeError: The argument is a dict of splits, or not a Hugging Face dataset.
     """
     if isinstance(dataset, dict) and dataset:
         splits = ", ".join(map(repr, dataset))
-        raise TypeError(f"from_huggingface takes one of the splits {splits}: pass dataset[{next(iter(dataset))!r}]")
+        raise TypeError(f"from_huggingface requires one of the splits {splits}; pass dataset[{next(iter(dataset))!r}]")
     if not hasattr(dataset, "with_format"):
-        raise TypeError(f"from_huggingface takes a datasets.Dataset, not a {type(dataset).__name__}")
+        raise TypeError(f"from_huggingface requires a datasets.Dataset; got {type(dataset).__name__}")
     tables = dataset.with_format("arrow")
     if hasattr(dataset, "__len__"):
-        check_options("from_huggingface", options, OPTIONS)
-        return _of_tables([tables[:]], "from_huggingface", override_num_blocks)
-    return _reads(Read("from_huggingface", lambda *_: [Piece(partial(tables.iter, ITEMS_MAX))]), options)
+        check_options("from_huggingface", options, READ_OPTIONS)
+        return _from_tables([tables[:]], "from_huggingface", override_num_blocks)
+    return _with_read_options(Read("from_huggingface", lambda *_: [Piece(partial(tables.iter, ITEMS_MAX))]), options)
 
 
-def from_torch(dataset: Any) -> Dataset:
-    """Return the items of a dataset of torch, in the column `item`. They are made when the rows are asked for."""
+def from_torch(dataset: "torch.utils.data.Dataset[Any]") -> Dataset:
+    """Create a dataset from a PyTorch dataset, in the column `item`. The items are loaded lazily."""
     if hasattr(dataset, "__iter__"):
         return Dataset(Read("from_torch", lambda *_: [Piece(partial(_items, dataset), (), None)]))
-    return _of_numbers("from_torch", "item", len(dataset), 0, partial(_items, dataset), None)
+    return _from_range("from_torch", "item", len(dataset), 0, partial(_items, dataset), None)
 
 
 def _items(dataset: Any, start: int | None = None, end: int = 0) -> Iterator[Any]:
     items = iter(dataset) if start is None else (dataset[place] for place in builtins.range(start, end))
     while some := list(itertools.islice(items, ITEMS_MAX)):
-        yield blocks.from_rows([{"item": item} for item in some], "from_torch")
+        yield from_rows([{"item": item} for item in some], "from_torch")
 
 
 # Files
 
 
-@takes_parallelism
+@_accepts_parallelism
 def read_parquet(
-    paths: Any,
+    paths: Paths,
     *,
     columns: Sequence[str] | None = None,
-    filesystem: Any = None,
-    partitioning: Any = "hive",
+    filesystem: FileSystem = None,
+    partitioning: PartitioningLike = "hive",
     include_paths: bool = False,
-    shuffle: str | None = None,
+    shuffle: Literal["files"] | RandomSeedConfig | None = None,
     ignore_missing_paths: bool = False,
     override_num_blocks: int | None = None,
     file_extensions: Sequence[str] | None = ("parquet",),
     partition_filter: Callable[[list[str]], list[str]] | None = None,
-    on_error: str = "raise",
-    filter: Any = None,  # noqa: A002  # its name in Ray
-    schema: Any = None,
-    **options: Any,
+    on_error: OnError = "raise",
+    filter: "compute.Expression | None" = None,  # noqa: A002  # its name in Ray
+    schema: pa.Schema | None = None,
+    coerce_int96_timestamp_unit: Literal["s", "ms", "us", "ns"] | None = None,
+    **options: Unpack[ReadOptions],
 ) -> Dataset:
-    """Read files of parquet, or those in directories.
+    """Read Parquet files.
 
     Args:
-        columns: which to read; None: all.
-        filesystem: of pyarrow or fsspec; by default as the path says, e.g. `s3://`.
-        partitioning: "hive": directories such as `year=2026` become a column; None: they do not; or a `Partitioning`
-            of zmesh.data.datasource, which can do so with others.
-        include_paths: add the column `path`.
-        shuffle: "files": read the files in a random order.
-        partition_filter: returns those of the paths that shall be read, as a `PathPartitionFilter` does.
-        on_error: "skip": leave out files that cannot be read; `Dataset.errors()` lists them. All
-            readers of files take it.
-        filter: an expression of pyarrow.compute, which is true for the rows to keep.
-        schema: a pyarrow.Schema that the rows get, whatever the files have; None: as these say.
-        options: `concurrency`, `num_cpus`, `memory`: of the tasks that read.
+        paths: Files or directories, as local paths or URLs.
+        columns: The columns to read. The default is all.
+        filesystem: A pyarrow or fsspec filesystem. By default it is inferred from the path, such as `s3://`.
+        partitioning: "hive" turns directories such as `year=2026` into columns, and None disables that. For other
+            layouts, pass a `zmesh.data.datasource.Partitioning`.
+        include_paths: Add the column `path`.
+        shuffle: "files" reads the files in a random order.
+        ignore_missing_paths: Skip paths that do not exist, with a warning.
+        override_num_blocks: The number of blocks. By default it depends on the size of the data.
+        file_extensions: In directories, read only files with these extensions. None reads all.
+        partition_filter: Takes a list of paths and returns those to read, as a `PathPartitionFilter` does.
+        on_error: "skip" skips files that cannot be read; `Dataset.errors()` lists them. All file readers accept it.
+        filter: A `pyarrow.compute` expression that is true for the rows to keep.
+        schema: A `pyarrow.Schema` to convert all rows to. By default it is taken from the files.
+        coerce_int96_timestamp_unit: The unit of INT96 timestamps, which Spark and Hive write. By default "ns", or "us"
+            if the first rows have times before 1677 or after 2262.
+        options: Options of the read tasks, such as `concurrency`, `num_cpus` and `memory`.
 
     Raises:
-        FileNotFoundError: a path is not there.
+        FileNotFoundError: A path does not exist.
     """
-    found = paths_.found(
-        paths, _endings(file_extensions), filesystem, partitioning,
-        include_paths=include_paths, ignore_missing=ignore_missing_paths, skips=chain.skips(on_error),
-        wanted=partition_filter, is_parquet=True,
-    )  # fmt: skip
-    names = None if columns is None else tuple(names_of(columns))
+    if coerce_int96_timestamp_unit not in (None, "s", "ms", "us", "ns"):
+        raise ValueError(
+            f"coerce_int96_timestamp_unit must be 's', 'ms', 'us' or 'ns'; got {coerce_int96_timestamp_unit!r}"
+        )
+    found = list_files(
+        paths,
+        _extensions(file_extensions),
+        filesystem,
+        partitioning,
+        include_paths=include_paths,
+        ignore_missing=ignore_missing_paths,
+        skips=parse_on_error(on_error),
+        wanted=partition_filter,
+        is_parquet=True,
+    )
+    names = None if columns is None else tuple(parse_columns(columns))
     needed = names if filter is None else None  # the filter may name columns that are not asked for
-    ordered = tuple(paths_.in_random_order(found, shuffle))
-    source = files.Parquet(ordered, needed, wanted=override_num_blocks or 0, fits=schema)
-    dataset = _reads(_of_parquet(source, may_narrow=not include_paths), options)
+    ordered = tuple(shuffle_files(found, shuffle))
+    source = ParquetSource(
+        ordered,
+        needed,
+        wanted=override_num_blocks or 0,
+        target_schema=schema,
+        int96_unit=coerce_int96_timestamp_unit,
+        is_schema_given=schema is not None,
+        is_unit_given=coerce_int96_timestamp_unit is not None,
+    )
+    dataset = _with_read_options(_parquet_node(source, may_narrow=not include_paths), options)
     if filter is None:
         return dataset
     return _where(dataset, filter, names and (*names, *(["path"] if include_paths else [])))
 
 
 def _where(dataset: Dataset, expression: Any, names: tuple[str, ...] | None) -> Dataset:
-    kept = dataset._step("filter", partial(columns.where, expression))
+    kept = dataset._add_step("filter", partial(columns.where, expression))
     return kept if names is None else kept.select_columns(names)
 
 
-def _of_parquet(source: files.Parquet, *, may_narrow: bool) -> Read:
+def _parquet_node(source: ParquetSource, *, may_narrow: bool) -> Read:
     def narrow(columns: Sequence[str]) -> Read:
         # A column that was left out stays so: what needs it says that it is missing.
         is_fewer = source.columns is None or set(columns) <= set(source.columns)
-        return _of_parquet(replace(source, columns=tuple(columns) if is_fewer else source.columns), may_narrow=True)
+        return _parquet_node(replace(source, columns=tuple(columns) if is_fewer else source.columns), may_narrow=True)
 
     def prune(keep: Any) -> Read:
-        return _of_parquet(replace(source, keep=keep), may_narrow=True)
+        return _parquet_node(replace(source, keep=keep), may_narrow=True)
 
     paths = [one.path for one in source.files]
     count = None if any(one.skips for one in source.files) else source.count  # only a run finds what is left out
-    read = Read("read_parquet", source.pieces, count, lambda: paths, source.schema, names=source.names)
+    read = Read(
+        "read_parquet",
+        source.pieces,
+        count,
+        lambda: paths,
+        source.schema,
+        names=source.names,
+        converts_objects=any(one.extra for one in source.files),
+        is_numeric=source.is_numeric,
+    )
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 
 
-def _endings(extensions: Sequence[str] | None) -> list[str]:
+def _extensions(extensions: Sequence[str] | None) -> list[str]:
     return [f".{one.lstrip('.').lower()}" for one in extensions or ()]
 
 
-def _reads(node: Read, options: Mapping[str, Any]) -> Dataset:
+def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
     """Return the dataset of a source whose tasks have options."""
     given = {name: value for name, value in options.items() if value is not None}
+    for name in options.keys() - given.keys():
+        try:
+            check_options(node.name, [name], (*READ_OPTIONS, *RAY_OPTIONS, "ray_remote_args"))
+        except TypeError as error:  # None usually asks for the default, but not always
+            _log.warning("%s=None was ignored, as %s", name, error)
     given |= given.pop("ray_remote_args", {})
-    check_options(node.name, given, OPTIONS)
-    step = chain.Step("read", columns.same, takes_frames=True)
-    return Dataset(Apply(node, step, resources_for(len, given), reads=()) if given else node)
+    check_options(node.name, given, READ_OPTIONS)
+    step = Step("read", columns.identity, takes_frames=True)
+    return Dataset(Apply(node, step, parse_resources(len, given), reads=()) if given else node)
 
 
-def _listed(paths: Any, endings: Sequence[str], options: dict[str, Any], **defaults: Any) -> Listing:
+def _pop_listing(paths: Paths, endings: Sequence[str], options: dict[str, Any], **defaults: Any) -> Listing:
     """Take the options that choose files out of `options`. `defaults` apply unless `file_extensions` is given."""
     extensions = options.pop("file_extensions", None)
-    found = paths_.found(
+    found = list_files(
         paths,
-        endings if extensions is None else _endings(extensions),
+        endings if extensions is None else _extensions(extensions),
         options.pop("filesystem", None),
         options.pop("partitioning", "hive"),
         include_paths=options.pop("include_paths", False),
         ignore_missing=options.pop("ignore_missing_paths", False),
-        skips=chain.skips(options.pop("on_error", "raise")),
+        skips=parse_on_error(options.pop("on_error", "raise")),
         wanted=options.pop("partition_filter", None),
         **(defaults if extensions is None else {}),
     )
-    ordered = paths_.in_random_order(found, options.pop("shuffle", None))
+    ordered = shuffle_files(found, options.pop("shuffle", None))
     return found, ordered, options.pop("override_num_blocks", None) or 0
 
 
 def _read_files(
-    name: str, paths: Any, endings: Sequence[str], make: Callable[..., Any], options: Any, **defaults: Any
+    name: str,
+    paths: Paths,
+    endings: Sequence[str],
+    make: Callable[..., Any],
+    options: Mapping[str, Any],
+    **defaults: Any,
 ) -> Dataset:
-    """Read files that need no survey. `make` is files.pieces or files.line_pieces with its first arguments."""
-    found, ordered, wanted = _listed(paths, endings, options, **defaults)
-    return _reads(Read(name, partial(make, ordered, wanted), None, lambda: [one.path for one in found]), options)
+    """Read files that need no schema inference. `make` splits a list of files into pieces."""
+    options = dict(options)
+    found, ordered, wanted = _pop_listing(paths, endings, options, **defaults)
+    converts_objects = name not in ("read_images", "read_numpy") or any(one.extra for one in found)
+    node = Read(
+        name,
+        partial(make, ordered, wanted),
+        None,
+        lambda: [one.path for one in found],
+        converts_objects=converts_objects,
+    )
+    return _with_read_options(node, options)
 
 
-def _surveyed(name: str, survey: Survey, columns: Sequence[str] = ()) -> Read:
-    """Return the source that reads at least these columns of surveyed files; by default all."""
+def _inferred_node(name: str, inference: SchemaInference, columns: Sequence[str] = ()) -> Read:
+    """Return the source that reads at least these columns of files with an inferred schema; by default all."""
     return Read(
         name,
-        partial(survey.pieces, columns=columns),
-        files=lambda: [one.path for one in survey.found],
-        narrow=partial(_surveyed, name, survey),
-        survey=survey,
-        guess=partial(survey.guess, columns=columns),
-        warnings=survey.warnings,
+        partial(inference.pieces, columns=columns),
+        files=lambda: [one.path for one in inference.found],
+        narrow=partial(_inferred_node, name, inference),
+        inference=inference,
+        guess=partial(inference.guess, columns=columns),
+        warnings=inference.warnings,
     )
 
 
-def _taken(options: dict[str, Any], *names: str) -> dict[str, Any]:
+def _pop_options(options: dict[str, Any], *names: str) -> dict[str, Any]:
     """Take these out of options, and return them."""
     return {name: options.pop(name) for name in names if name in options}
 
 
-@takes_parallelism
+@_accepts_parallelism
 def read_csv(
-    paths: Any,
+    paths: Paths,
     *,
     delimiter: str | None = None,
     encoding: str | None = None,
-    decimal: str | None = None,
+    decimal: Literal[".", ","] | None = None,
     skip_rows: int | None = None,
     skip_empty_rows: bool | None = None,
-    column_types: Any = None,
-    **options: Any,
+    column_types: Mapping[str, pa.DataType | type | str] | pa.Schema | None = None,
+    **options: Unpack[CsvReadOptions],
 ) -> Dataset:
     """Read CSV files that have a header, or those in directories.
 
@@ -426,22 +551,30 @@ def read_csv(
     """
     for name in PANDAS_NAMES.keys() & options.keys():
         raise TypeError(f"read_csv has no option {name!r}: did you mean {PANDAS_NAMES[name]!r}?")
-    own = csv_survey.options_of(
+    for name in options.keys() & HEADER_NAMES:
+        raise TypeError(
+            f"read_csv has no option {name!r}: pass skip_rows= for lines above the header, or for a file without one, "
+            "read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)"
+        )
+    remaining: dict[str, Any] = dict(options)
+    own = csv_inference.build_options(
         delimiter=delimiter,
         encoding=encoding,
         decimal=decimal,
         skip_rows=skip_rows,
         skip_empty_rows=skip_empty_rows,
         column_types=column_types,
-        **_taken(options, "read_options", "parse_options", "convert_options"),
+        **_pop_options(remaining, "read_options", "parse_options", "convert_options"),
     )
-    sift = partial(csv_survey.without_notes, own)
-    listing = _listed(paths, ("", ".csv", ".tsv", ".txt"), options, sift=sift, is_text=True)
-    return _reads(_surveyed("read_csv", csv_survey.CsvSurvey(own, *listing)), options)
+    sift = partial(csv_inference.exclude_non_tables, own)
+    listing = _pop_listing(paths, ("", ".csv", ".tsv", ".txt"), remaining, sift=sift, is_text=True)
+    return _with_read_options(_inferred_node("read_csv", csv_inference.CsvInference(own, *listing)), remaining)
 
 
-@takes_parallelism
-def read_json(paths: Any, *, lines: bool = False, encoding: str | None = None, **options: Any) -> Dataset:
+@_accepts_parallelism
+def read_json(
+    paths: Paths, *, lines: bool = False, encoding: str | None = None, **options: Unpack[JsonReadOptions]
+) -> Dataset:
     """Read files with a JSON object in each line, or with an array of objects.
 
     Before the first run all files are read once to find one schema, unless `parse_options` has an `explicit_schema`.
@@ -452,15 +585,16 @@ def read_json(paths: Any, *, lines: bool = False, encoding: str | None = None, *
         encoding: See `read_csv`.
         options: `parse_options` of `pyarrow.json`, and see `read_parquet`.
     """
-    parsing = _taken(options, "read_options", "parse_options").get("parse_options")
+    remaining: dict[str, Any] = dict(options)
+    parsing = _pop_options(remaining, "read_options", "parse_options").get("parse_options")
     own = json_files.Options(lines, _checked_encoding(encoding), parsing)
     endings = (".json", ".jsonl", ".ndjson")
     if getattr(parsing, "explicit_schema", None) is not None:
-        read, cut = partial(json_files.read_with_schema, own), partial(json_files.cut, own)
+        read, cut = partial(json_files.read_with_schema, own), partial(json_files.split_offsets, own)
         make = partial(files.line_pieces, read, "json", cut)
-        return _read_files("read_json", paths, endings, make, options, is_text=True)
-    survey = json_files.JsonSurvey(own, *_listed(paths, endings, options, is_text=True))
-    return _reads(_surveyed("read_json", survey), options)
+        return _read_files("read_json", paths, endings, make, remaining, is_text=True)
+    inference = JsonInference(own, *_pop_listing(paths, endings, remaining, is_text=True))
+    return _with_read_options(_inferred_node("read_json", inference), remaining)
 
 
 def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Arguments, Dataset]:
@@ -474,11 +608,23 @@ def _detects_encoding(function: Callable[Arguments, Dataset]) -> Callable[Argume
     return call
 
 
-@takes_parallelism
+@_accepts_parallelism
 @_detects_encoding
-def read_text(paths: Any, *, encoding: str | None = "utf-8", drop_empty_lines: bool = True, **options: Any) -> Dataset:
-    """Read the lines of files, in the column `text`. Unless `encoding` is passed, it is detected; see `read_csv`."""
-    read, cut = partial(files.text_, _checked_encoding(encoding), drop_empty_lines), partial(files.cut_text, encoding)
+def read_text(
+    paths: Paths, *, encoding: str | None = "utf-8", drop_empty_lines: bool = True, **options: Unpack[FileOptions]
+) -> Dataset:
+    """Read text files, with a row for each line in the column `text`.
+
+    Args:
+        paths: Files or directories.
+        encoding: If it is not passed, it is detected as in `read_csv`.
+        drop_empty_lines: Skip lines that have only whitespace.
+        options: See `read_parquet`.
+    """
+    read, cut = (
+        partial(files.read_lines, _checked_encoding(encoding), drop_empty_lines),
+        partial(files.split_text, encoding),
+    )
     return _read_files("read_text", paths, (), partial(files.line_pieces, read, "text", cut), options)
 
 
@@ -486,48 +632,56 @@ def _checked_encoding(encoding: str | None) -> str | None:
     return encoding and codecs.lookup(encoding).name
 
 
-@takes_parallelism
-def read_binary_files(paths: Any, **options: Any) -> Dataset:
-    """Read whole files, in the column `bytes`."""
-    return _read_files("read_binary_files", paths, (), partial(files.pieces, files.binary, "binary"), options)
+@_accepts_parallelism
+def read_binary_files(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
+    """Read each file as one row, in the column `bytes`. See `read_parquet` for the options."""
+    return _read_files(
+        "read_binary_files", paths, (), partial(files.whole_file_pieces, files.read_bytes, "binary"), options
+    )
 
 
-@takes_parallelism
+@_accepts_parallelism
 def read_images(
-    paths: Any,
+    paths: Paths,
     *,
     size: tuple[int, int] | None = None,
     mode: str | None = None,
     exif_transpose: bool | None = None,
-    **options: Any,
+    **options: Unpack[FileOptions],
 ) -> Dataset:
-    """Read images, in the column `image`: arrays of bytes, (height, width, channels).
+    """Read images into the column `image`, as arrays of shape (height, width, channels), usually of uint8.
 
     Args:
-        size: (height, width) to which each is scaled; None: as it is.
-        mode: as "RGB" or "L", to which each is converted; None: as it is. 16-bit gray is scaled to 8 bits.
-        exif_transpose: Whether to turn photos upright as their EXIF orientation says. By default they are read as
-            stored, with a warning.
+        paths: Files or directories.
+        size: The (height, width) to resize each image to. By default it keeps its size.
+        mode: The Pillow mode to convert to, such as "RGB" or "L"; 16-bit grayscale is then scaled to 8 bits. By default
+            each image keeps its mode.
+        exif_transpose: Whether to apply the EXIF orientation. By default images are read as stored, with a warning.
+        options: See `read_parquet`.
     """
     endings = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".gif", ".webp")
     return _read_files(
         "read_images",
         paths,
         endings,
-        partial(files.pieces, partial(images.read, size, mode, exif_transpose), "image"),
+        partial(files.whole_file_pieces, partial(images.read, size, mode, exif_transpose), "image"),
         options,
     )
 
 
-@takes_parallelism
-def read_numpy(paths: Any, **options: Any) -> Dataset:
-    """Read files of numpy, in the column `data`."""
-    return _read_files("read_numpy", paths, (".npy",), partial(files.pieces, files.array, "numpy"), options)
+@_accepts_parallelism
+def read_numpy(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
+    """Read `.npy` files into the column `data`. See `read_parquet` for the options."""
+    return _read_files(
+        "read_numpy", paths, (".npy",), partial(files.whole_file_pieces, files.read_array, "numpy"), options
+    )
 
 
-@takes_parallelism
-def read_datasource(datasource: Datasource, *, override_num_blocks: int | None = None, **options: Any) -> Dataset:
-    """Read a source of your own. `options`: see read_parquet.
+@_accepts_parallelism
+def read_datasource(
+    datasource: Datasource, *, override_num_blocks: int | None = None, **options: Unpack[ReadOptions]
+) -> Dataset:
+    """Read a custom `Datasource`. See `read_parquet` for the options of the read tasks.
 
     Example:
         >>> from zmesh.data.datasource import Datasource, ReadTask
@@ -538,31 +692,41 @@ def read_datasource(datasource: Datasource, *, override_num_blocks: int | None =
         [{'letter': 'a'}, {'letter': 'b'}]
     """
 
-    def pieces(sizes: Sizes) -> Iterator[Piece]:
+    def pieces(sizes: SizeHints) -> Iterator[Piece]:
         for number, task in enumerate(datasource.get_read_tasks(override_num_blocks or 2 * sizes.cpus)):
             known = task.metadata
             where = ", ".join(known.input_files or ()) or f"part {number} of {datasource.get_name()}"
             yield Piece(task, (), known.num_rows, known.size_bytes or 0, where)
 
-    return _reads(Read(datasource.get_name(), pieces), options)
+    return _with_read_options(Read(datasource.get_name(), pieces), options)
 
 
-def read_sql(sql: str, connection_factory: Callable[[], Any], *, sql_params: Any = None, **options: Any) -> Dataset:
-    """Read the rows of a query, which gets `sql_params` for its placeholders.
+def read_sql(
+    sql: str,
+    connection_factory: Callable[[], Connection],
+    *,
+    sql_params: Sequence[object] | Mapping[str, object] | None = None,
+    **options: Unpack[ReadOptions],
+) -> Dataset:
+    """Read the result of an SQL query.
 
-    `connection_factory` returns a connection as PEP 249 has it, in the task that reads.
+    Args:
+        sql: The query.
+        connection_factory: Returns a DB-API (PEP 249) connection. It is called in the read task.
+        sql_params: Values for the placeholders in the query.
+        options: Options of the read task; see `read_parquet`.
     """
-    piece = Piece(partial(_queried, sql, sql_params, connection_factory), (), None, 0, sql, is_once=True)
-    return _reads(Read("read_sql", lambda *_: [piece]), options)
+    piece = Piece(partial(_run_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
+    return _with_read_options(Read("read_sql", lambda *_: [piece]), options)
 
 
-def _queried(sql: str, params: Any, connection_factory: Callable[[], Any]) -> Iterator[Any]:
+def _run_query(sql: str, params: Any, connection_factory: Callable[[], Any]) -> Iterator[Any]:
     connection = connection_factory()
     try:
         cursor = connection.cursor()
         cursor.execute(sql, *([] if params is None else [params]))
-        names = blocks.unlike(one[0] for one in cursor.description)
+        names = blocks.deduplicate_names(one[0] for one in cursor.description)
         while rows := cursor.fetchmany(10_000):
-            yield blocks.from_rows([dict(zip(names, row, strict=True)) for row in rows], "read_sql")
+            yield from_rows([dict(zip(names, row, strict=True)) for row in rows], "read_sql")
     finally:
         connection.close()

@@ -1,4 +1,7 @@
-"""Makes environments of what a user names, and says what is wrong with them."""
+"""Creates and validates environments, and converts their observations and actions to and from arrays.
+
+`Registered` and `_arrived` are named in Tune's stored configs, and `Spaces` in pickled RLModules. Do not rename them.
+"""
 
 import copy
 import inspect
@@ -10,26 +13,26 @@ from typing import Any
 import numpy as np
 
 from zmesh.exceptions import ConfigError, EnvError
-from zmesh.rl.learners.nets import Array
+from zmesh.rl._learners.networks import Array
 
-COMBINATIONS_MAX = 4096  # of choices that are made at once
-CONFIG_NAMES = ("config", "env_config", "ctx")  # a parameter so called takes env_config as it is
+COMBINATIONS_MAX = 4096  # the most action combinations of a MultiDiscrete or MultiBinary space
+CONFIG_NAMES = ("config", "env_config", "ctx")  # a parameter with one of these names receives env_config as a dict
 
 _registered: dict[str, Callable[..., Any]] = {}  # {name: makes an environment}
 
 
 def register_env(name: str, creator: Callable[[dict[str, Any]], Any]) -> None:
-    """Give an environment a name, by which configs know it.
+    """Register an environment under a name that configs can refer to.
 
     Args:
-        name: any text.
-        creator: takes `env_config`, and returns an environment.
+        name: Any string.
+        creator: A function that takes `env_config` and returns an environment.
     """
     _registered[name] = creator
 
 
 class Registered(str):
-    """A name of `register_env`. Other processes know it, too, from when it gets there."""
+    """A name from `register_env`. Unpickling it registers the environment in the receiving process."""
 
     __slots__ = ()
 
@@ -37,8 +40,8 @@ class Registered(str):
         return _arrived, (str(self), _registered[self])
 
 
-def travelling(env: Any) -> Any:
-    """Return what a user names as other processes understand it."""
+def portable_env(env: Any) -> Any:
+    """Return an environment specifier in a form that other processes can resolve."""
     return Registered(env) if isinstance(env, str) and env in _registered else env
 
 
@@ -48,15 +51,15 @@ def _arrived(name: str, creator: Callable[..., Any]) -> Registered:
 
 
 @dataclass(frozen=True, slots=True)
-class Maker:
-    """Makes environments, also in other processes.
+class EnvFactory:
+    """A picklable factory for environments.
 
     Attributes:
-        name: for errors.
-        source: a spec of gymnasium, a class or function, or an environment that is copied.
-        arguments: for the class or function, by keyword.
-        threshold: the return at which the environment counts as solved, if it says one.
-        observation_space, action_space: take the place of those that the environment has, or has not.
+        name: The name used in error messages.
+        source: A Gymnasium spec, a class or function, or an environment to copy.
+        arguments: Keyword arguments for the class or function.
+        threshold: The return at which the environment is considered solved, if it defines one.
+        observation_space, action_space: If set, override the environment's spaces or supply missing ones.
     """
 
     name: str
@@ -67,10 +70,10 @@ class Maker:
     action_space: Any = None
 
     def make(self, render_mode: str | None = None) -> Any:
-        """Return a new environment.
+        """Create an environment.
 
         Raises:
-            ConfigError: what was made is no environment.
+            ConfigError: The source does not produce a valid environment.
         """
         shown = {} if render_mode is None else {"render_mode": render_mode}
         # Some environments take options out of their config.
@@ -83,61 +86,70 @@ class Maker:
             try:
                 made = copy.deepcopy(self.source)
             except TypeError as error:
-                raise ConfigError(f"{self.name} cannot be copied, so give its class, or a function: {error}") from None
+                raise ConfigError(
+                    f"cannot copy the environment {self.name}: {error}. Pass its class or a function instead"
+                ) from None
         for name in ("observation_space", "action_space"):
             if getattr(self, name) is not None:
                 setattr(made, name, getattr(self, name))
         if isinstance(made, type):
-            raise ConfigError(f"{self.name} returned the class {made.__name__}, not an environment: {made.__name__}()")
+            raise ConfigError(
+                f"{self.name} returned the class {made.__name__} instead of an instance. Return {made.__name__}()"
+            )
         missing = [name for name in ("observation_space", "action_space", "reset", "step") if not hasattr(made, name)]
         if missing:
-            raise ConfigError(f"{self.name} has no {missing[0]}: an environment is a subclass of gymnasium.Env")
+            raise ConfigError(
+                f"{self.name} has no attribute {missing[0]}. An environment must implement the gymnasium.Env interface"
+            )
         return made
 
 
-def maker_of(env: Any, env_config: Mapping[str, Any] | None = None) -> Maker:
-    """Return what makes the environment that a user names.
+def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFactory:
+    """Return a factory for a user-specified environment.
 
     Args:
-        env: an id, a name of `register_env`, a class, a function, or an environment.
-        env_config: goes to the class or function, as a dict if it has a parameter `config`, else by keyword.
+        env: A Gymnasium ID, a name from `register_env`, a class, a function or an instance.
+        env_config: Passed to the class or function: as a dict if it has a `config` parameter, otherwise as keyword
+            arguments.
 
     Raises:
-        ConfigError: there is none of that name, or `env` is none of these.
+        ConfigError: The name is unknown, or `env` has an unsupported type.
     """
     import gymnasium
 
     given = dict(env_config or {})
     if isinstance(env, str) and env in _registered:
-        return Maker(env, _registered[env], _arguments(_registered[env], given))
+        return EnvFactory(env, _registered[env], _arguments(_registered[env], given))
     if isinstance(env, str):
         try:
             spec = gymnasium.spec(env)
         except (gymnasium.error.Error, ImportError) as error:
-            raise ConfigError(f"there is no environment {env!r}; a class or function will do, too. {error}") from None
+            raise ConfigError(
+                f"unknown environment {env!r}. Pass a registered ID, a class or a function. {error}"
+            ) from None
         return _of_spec(spec, given)
     if isinstance(env, type) or (callable(env) and not hasattr(env, "step")):
-        return Maker(getattr(env, "__name__", type(env).__name__), env, _arguments(env, given))
+        return EnvFactory(getattr(env, "__name__", type(env).__name__), env, _arguments(env, given))
     if not hasattr(env, "step"):
-        raise ConfigError(f'env must be an id such as "CartPole-v1", a class or a function, not {env!r}')
+        raise ConfigError(f'env must be an ID such as "CartPole-v1", a class or a function; got {env!r}')
     if hasattr(env, "num_envs"):
-        raise ConfigError(f"{env} has several environments: give one of them, num_envs_per_env_runner= says how many")
+        raise ConfigError(f"{env} is a vector environment. Pass a single environment and set num_envs_per_env_runner")
     if getattr(env, "spec", None) is not None:
         return _of_spec(env.spec, given)
-    return Maker(type(env).__name__, env, {})
+    return EnvFactory(type(env).__name__, env, {})
 
 
-def _of_spec(spec: Any, given: dict[str, Any]) -> Maker:
+def _of_spec(spec: Any, given: dict[str, Any]) -> EnvFactory:
     spec = copy.copy(spec)
     spec.order_enforce = False  # the runner keeps the order, and each wrapper costs time in each step
-    return Maker(spec.id, spec, given, spec.reward_threshold)
+    return EnvFactory(spec.id, spec, given, spec.reward_threshold)
 
 
 def _arguments(function: Callable[..., Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Return env_config as the function takes it."""
+    """Convert env_config to the keyword arguments that the function expects."""
     try:
         parameters = list(inspect.signature(function).parameters.values())
-    except ValueError:  # of some built-in functions nothing is known
+    except ValueError:  # some built-in functions have no signature
         return given
     named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
     if named and (named[0].name in CONFIG_NAMES or (named[0].default is named[0].empty and named[0].name not in given)):
@@ -154,33 +166,33 @@ def _takes(function: Callable[..., Any], name: str) -> bool:
 
 
 class Spaces:
-    """What an environment shows and takes, as rows of numbers.
+    """Converts between an environment's spaces and the flat arrays that policies use.
 
     Args:
-        env: is asked for its spaces.
-        maker: has made it.
+        env: Provides the observation and action spaces.
+        factory: The environment's factory, for error messages.
 
     Raises:
-        ConfigError: no algorithm here takes its actions.
+        ConfigError: A space is not supported.
 
     Attributes:
-        inputs: how many numbers an observation has.
-        outputs: how many actions there are to choose from, or how many numbers an action has. Of several choices at
-            once each combination is an action.
-        is_discrete: which of both.
-        dtype: of observations as they are kept: pictures take a quarter of the place of other numbers.
+        inputs: The number of features in an observation.
+        outputs: The number of discrete actions, or the size of a continuous action. For MultiDiscrete and MultiBinary
+            spaces, each combination is one action.
+        is_discrete: Whether the action space is discrete.
+        dtype: The dtype in which observations are stored. uint8 images need a quarter of the memory of float32.
     """
 
-    def __init__(self, env: Any, maker: Maker) -> None:
+    def __init__(self, env: Any, factory: EnvFactory) -> None:
         from gymnasium import spaces
 
         self.observation, self.action = env.observation_space, env.action_space
         for what, space in (("observation_space", self.observation), ("action_space", self.action)):
             if not isinstance(space, spaces.Space):
-                raise ConfigError(f"{maker.name}: its {what} must be a space of gymnasium, not {space!r}")
+                raise ConfigError(f"{factory.name}: {what} must be a Gymnasium space; got {space!r}")
         self._is_box = isinstance(self.observation, spaces.Box)
         if not self.observation.is_np_flattenable:
-            raise ConfigError(f"{maker.name}: its observations are {self.observation}, whose size is not fixed")
+            raise ConfigError(f"{factory.name}: the observation space must have a fixed size; got {self.observation}")
         self.inputs = int(spaces.flatdim(self.observation))
         self.dtype = np.uint8 if self._is_box and self.observation.dtype == np.uint8 else np.float32
         self.is_discrete = not isinstance(self.action, spaces.Box)
@@ -197,24 +209,27 @@ class Spaces:
         elif isinstance(self.action, spaces.MultiDiscrete | spaces.MultiBinary):
             self._choices = getattr(self.action, "nvec", np.full(self.action.shape, 2)).ravel().tolist()
         else:
-            raise ConfigError(f"{maker.name}: its actions are {self.action}; they must be choices, or a Box")
+            raise ConfigError(
+                f"{factory.name}: the action space must be Discrete, MultiDiscrete, MultiBinary or Box; got "
+                f"{self.action}"
+            )
         self.outputs = int(self.action.n) if self._choices is None else math.prod(self._choices)
         if self.outputs > COMBINATIONS_MAX:
             raise ConfigError(
-                f"{maker.name}: its actions are {self.action}, which are {self.outputs:,} combinations; at most "
-                f"{COMBINATIONS_MAX:,} can be learned. A Box of numbers that the environment rounds has no limit"
+                f"{factory.name}: the action space {self.action} has {self.outputs:,} combinations, but the limit is "
+                f"{COMBINATIONS_MAX:,}. Use a Box and round the actions in the environment instead"
             )
 
     def row(self, observation: Any) -> Array:
-        """Return an observation as numbers.
+        """Flatten an observation.
 
         Raises:
-            EnvError: it does not fit the space; the text says where.
+            EnvError: The observation does not match the space.
         """
         if self._is_box:
             found = observation if isinstance(observation, np.ndarray) else np.asarray(observation)
             if found.shape != self.observation.shape:
-                raise EnvError(f"observation has shape {found.shape}, the space says {self.observation.shape}")
+                raise EnvError(f"observation has shape {found.shape}, but the space has shape {self.observation.shape}")
             return found.reshape(-1)
         from gymnasium.spaces import flatten
 
@@ -223,24 +238,24 @@ class Spaces:
         return np.asarray(flatten(self.observation, observation))
 
     def check(self, observation: Any) -> None:
-        """Find out whether an observation is what the space says. It is for the first ones, as it takes a while.
+        """Validate an observation's dtype and bounds. This is slow, so it is used only for the first observations.
 
         Raises:
-            EnvError: it is not.
+            EnvError: The observation does not match the space.
         """
         row = self.row(observation)
         if row.dtype.kind not in "biuf":
-            raise EnvError(f"observation has type {row.dtype}, the space says {self.observation.dtype}")
+            raise EnvError(f"observation has dtype {row.dtype}, but the space has dtype {self.observation.dtype}")
         if not self._is_box:
             return
         low, high = self.observation.low.reshape(-1), self.observation.high.reshape(-1)
         wrong = np.flatnonzero((row < low) | (row > high))
         if len(wrong):
             at = wrong[0]
-            raise EnvError(f"observation[{at}] is {row[at]}, the space says {low[at]} to {high[at]}")
+            raise EnvError(f"observation[{at}] is {row[at]}, outside the space's range of {low[at]} to {high[at]}")
 
     def actions(self, chosen: Array) -> Any:
-        """Return the actions that environments take, for rows of a policy."""
+        """Convert a policy's outputs to actions for the environments."""
         if self.is_discrete:
             if self._choices is None:
                 return (chosen + self._start).tolist()

@@ -1,30 +1,34 @@
-"""A trained policy as RLlib's programs ask it: observations in, actions out."""
+"""`RLModule`: a trained policy with RLlib's inference interface."""
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from zmesh.rl._learners.networks import Array
+from zmesh.rl._learners.policy import Policy
 from zmesh.rl.envs import Spaces
-from zmesh.rl.learners.nets import Array
-from zmesh.rl.learners.policy import Policy
+
+if TYPE_CHECKING:
+    from zmesh.rl._types import CheckpointLike
 
 
 class RLModule:
-    """Answers observations. It may be used in any thread, and pickled."""
+    """A trained policy that computes actions from observations. It is thread-safe and picklable."""
 
     def __init__(self, policy: Policy, spaces: Spaces) -> None:
         self._policy, self._spaces = policy, spaces
 
     @staticmethod
-    def from_checkpoint(path: Any) -> "RLModule":
-        """Return the policy of a checkpoint.
+    def from_checkpoint(path: "CheckpointLike") -> "RLModule":
+        """Load a policy from a checkpoint.
 
         Args:
-            path: what `Algorithm.save_to_path` returned; `learner_group/learner/rl_module/NAME`, where RLlib has it,
-                may follow.
+            path: The path returned by `Algorithm.save_to_path`. As in RLlib, you can append
+                `learner_group/learner/rl_module/NAME` to select a policy.
 
         Raises:
-            ConfigError: there is no such checkpoint or policy, or `Algorithm.from_checkpoint` has to be given more.
+            ConfigError: The checkpoint or policy does not exist, or loading it requires extra arguments to
+                `Algorithm.from_checkpoint`.
         """
         from zmesh.rl.algorithm import Algorithm
 
@@ -33,15 +37,15 @@ class RLModule:
         return algorithm.get_module(name) if name else algorithm.get_module()
 
     def get_initial_state(self) -> Array:
-        """Return what a policy with `use_lstm` remembers when an episode begins: an array, empty for others."""
+        """Return the recurrent state for the start of an episode. The array is empty without `use_lstm`."""
         return np.zeros(self._policy.memory, np.float32)
 
     def action(self, observation: Any, state: Array | None = None) -> Any:
-        """Return the best action for one observation, as the environment takes it.
+        """Return the best action for one observation, in the form that the environment expects.
 
         Args:
-            observation: as the environment gives it.
-            state: what is remembered, from `get_initial_state`. It is changed to what is remembered from then on.
+            observation: An observation as returned by the environment.
+            state: The recurrent state, initially from `get_initial_state`. It is updated in place.
         """
         row = self._spaces.row(observation).astype(self._spaces.dtype)
         return self._spaces.actions(self._policy.best(row[None], None if state is None else state[None]))[0]
@@ -50,14 +54,14 @@ class RLModule:
         """Return the best actions for a batch of observations.
 
         Args:
-            batch: `{"obs": observations}`: an array or a tensor whose first dimension counts them; for a space that is
-                a Dict, a dict of such. A policy with `use_lstm` takes what it remembers of each as `state_in`,
-                (n, size).
+            batch: `{"obs": observations}`, where the observations are an array or tensor with a leading batch
+                dimension, or a dict of those for a Dict space. With `use_lstm`, pass the recurrent states (n, size) as
+                `state_in`.
 
         Returns:
-            `actions`: as the environment takes them. `action_dist_inputs`: what describes their distribution: logits;
-            for numbers means, then logarithms of deviations. `state_out`: the next `state_in`. Arrays for arrays,
-            tensors for tensors.
+            A dict with `actions`, in the form that the environment expects; `action_dist_inputs`, which are logits, or
+            means followed by log standard deviations for continuous actions; and, with `use_lstm`, `state_out`, which
+            is the next `state_in`. The values are tensors if the observations are a tensor, otherwise arrays.
         """
         given = batch["obs"]
         is_tensor = hasattr(given, "detach")
@@ -80,6 +84,6 @@ class RLModule:
 
 
 def _rows(batch: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the observations of a batch that has arrays by name, as vectors of environments give it."""
+    """Split a dict of batched arrays, as returned by vector environments, into one dict per observation."""
     parts = [_rows(one) if isinstance(one, dict) else np.asarray(one) for one in batch.values()]
     return [dict(zip(batch, row, strict=True)) for row in zip(*parts, strict=True)]

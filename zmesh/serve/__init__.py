@@ -1,14 +1,15 @@
-"""Model serving: any class, function or web app answers requests in several processes, with Ray Serve's names.
+"""Model serving with Ray Serve's API: run a class, function or ASGI app in several processes.
 
     from zmesh import serve
     serve.run(app, num_replicas=4)
 
-Sources: the documentation of Ray Serve, for the names and what they mean.
+docs/serve.md is the guide, and docs/internals/serve.md describes the implementation.
+
+Source: the documentation of Ray Serve, for the names and their meaning.
 """
 
 import contextlib
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from zmesh.serve import metrics
 from zmesh.serve.batching import batch
@@ -32,19 +33,9 @@ from zmesh.serve.run import (
 )
 from zmesh.serve.schema import RunTarget
 
-
-def _module_of_starlette(name: str) -> Any:
-    """Import a module of starlette when it is named, as programs for Ray do after `import starlette` alone."""
-    try:
-        return importlib.import_module(f"starlette.{name}")
-    except ModuleNotFoundError:
-        raise AttributeError(f"module 'starlette' has no attribute {name!r}") from None
-
-
-with contextlib.suppress(ImportError):  # in the extra `serve`
-    import starlette
-
-    starlette.__getattr__ = _module_of_starlette  # type: ignore[method-assign]  # of a module; see PEP 562
+with contextlib.suppress(ImportError):  # Ray programs use these after a bare `import starlette`
+    import starlette.requests
+    import starlette.responses  # noqa: F401
 
 if TYPE_CHECKING:
     from zmesh.serve import config as config

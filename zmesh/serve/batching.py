@@ -1,35 +1,44 @@
-"""`@serve.batch`: calls that come while a batch runs become the next batch, so batches form under load."""
+"""`@serve.batch`: dynamic request batching.
+
+Calls that arrive while a batch runs form the next batch, so batches grow with the load and a single call never waits.
+"""
 
 import asyncio
 import contextvars
 import functools
 import inspect
 from collections import deque
-from collections.abc import AsyncIterator, Callable
-from typing import Any, NamedTuple
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, overload
 
-import zmesh.serve.context as context
-import zmesh.serve.home as home
-from zmesh.exceptions import ConfigError
+from zmesh._base.validation import check_integer
+from zmesh.serve import context
+from zmesh.serve._routing import event_loop
 from zmesh.serve.config import check_seconds
 from zmesh.serve.exceptions import RayServeException
 
-# A batch that is not full begins when so many rounds of the event loop have brought no call. A request takes them: in
-# one the answer before it is sent, in one it is read, in one it runs. Without this 64 clients were five small batches.
-QUIET_ROUNDS = 3
+if TYPE_CHECKING:
+    from zmesh.serve._types import BatchDecorator, Batched
+
+# A partial batch starts after this many event loop iterations without a new call. A client's next request needs three:
+# one to send the previous response, one to read the request and one to run it. Without this delay, 64 clients formed
+# five small batches.
+IDLE_ITERATIONS = 3
+
+T = TypeVar("T")
 
 
 class PerInstance:
-    """A decorated function or method. Each instance of the class has a state of its own.
+    """A decorated function or method that has separate state for each instance of its class.
 
     Args:
-        function: what was decorated.
-        make: called with the function, bound if it is a method: returns the state, which is callable.
+        function: The decorated function.
+        factory: Creates the state, a callable, from the function. A method is bound first.
     """
 
-    def __init__(self, function: Callable[..., Any], make: Callable[[Callable[..., Any]], Any]) -> None:
+    def __init__(self, function: Callable[..., Any], factory: Callable[[Callable[..., Any]], Any]) -> None:
         self._function = function
-        self._make = make
+        self._factory = factory
         self._name = f"_serve_{getattr(function, '__name__', 'function')}"
         functools.update_wrapper(self, function)
 
@@ -38,19 +47,19 @@ class PerInstance:
             return self
         state = instance.__dict__.get(self._name)
         if state is None:
-            state = instance.__dict__[self._name] = self._make(self._function.__get__(instance, owner))
+            state = instance.__dict__[self._name] = self._factory(self._function.__get__(instance, owner))
         return state
 
     @functools.cached_property
     def _alone(self) -> Any:
-        return self._make(self._function)
+        return self._factory(self._function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call a function that is no method."""
+        """Call a function that is not a method."""
         return self._alone(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # of this object, while it is unpickled
+        if name.startswith("_"):  # our own attributes are missing during unpickling
             raise AttributeError(name)
         return getattr(self._alone, name)
 
@@ -59,27 +68,27 @@ class PerInstance:
 
 
 class _Call(NamedTuple):
-    """A call that waits for its batch.
+    """A call that is waiting for its batch.
 
     Attributes:
-        answer: a future; a queue if the function yields.
-        since: when it was made, by the clock of the loop.
-        kind: calls of different kinds are never in one batch.
-        caller: its context, which says for which model it asks.
+        result: A future, or a queue if the function is a generator.
+        since: The event loop's time when the call was made.
+        kind: Only calls of the same kind share a batch.
+        caller: The caller's context, which holds the requested model ID.
     """
 
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
-    answer: Any
+    result: Any
     since: float
     kind: tuple[Any, ...]
     caller: contextvars.Context
 
 
 class Batcher:
-    """Gathers the calls of one function. Its calls return what their place in the list is answered with.
+    """Collects the calls of one function into batches. Each call returns its own element of the batch's result.
 
-    All but `__call__` runs in one event loop, that of the first call.
+    Everything except `__call__` runs in the event loop of the first call.
     """
 
     def __init__(
@@ -87,52 +96,52 @@ class Batcher:
         function: Callable[..., Any],
         size_max: int,
         wait_s: float,
-        at_once: int,
+        concurrency: int,
         size_of: Callable[..., int] | None,
     ) -> None:
         self._function = function
         self._size_max = size_max
         self._wait_s = wait_s
-        self._at_once = at_once
+        self._concurrency = concurrency
         self._size_of = size_of
         self._streams = inspect.isasyncgenfunction(function)
         self._is_async = self._streams or inspect.iscoroutinefunction(function)
         self._waiting: deque[_Call] = deque()
         self._running = 0
         self._timer: asyncio.Handle | None = None  # calls `_begin`
-        self._quiet = 0  # rounds since the last call came, or a batch ended
+        self._quiet = 0  # loop iterations since a call arrived or a batch finished
         self._last_size = 0  # calls in the last batch
         self._tasks: set[asyncio.Task[None]] = set()
 
     def set_max_batch_size(self, size: int) -> None:
-        """Set the largest number of calls in a batch, from 1 on."""
-        _check(size, self._wait_s, self._at_once)
+        """Set the maximum number of calls in a batch, at least 1."""
+        _check(size, self._wait_s, self._concurrency)
         self._size_max = size
 
     def set_batch_wait_timeout_s(self, seconds: float) -> None:
-        """Set how long a batch that is not full waits for more calls."""
-        _check(self._size_max, seconds, self._at_once)
+        """Set how many seconds a partial batch waits for more calls."""
+        _check(self._size_max, seconds, self._concurrency)
         self._wait_s = seconds
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return an awaitable of the answer; for a plain function, called in a thread, the answer itself."""
+        """Return an awaitable of the result. A synchronous function called from a thread returns the result itself."""
         if self._streams:
             return self._items(args, kwargs)
         call = self._call(args, kwargs)
-        if self._is_async or home.in_a_loop():
+        if self._is_async or event_loop.in_event_loop():
             return call
-        return home.run(call)
+        return event_loop.run(call)
 
     async def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        answer = asyncio.get_running_loop().create_future()
-        self._add(args, kwargs, answer)
-        return await answer
+        result = asyncio.get_running_loop().create_future()
+        self._add(args, kwargs, result)
+        return await result
 
     async def _items(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncIterator[Any]:
-        answers: asyncio.Queue[tuple[bool, Any]] = asyncio.Queue()
-        self._add(args, kwargs, answers)
+        results: asyncio.Queue[tuple[bool, Any]] = asyncio.Queue()
+        self._add(args, kwargs, results)
         while True:
-            more, item = await answers.get()
+            more, item = await results.get()
             if more:
                 yield item
             elif item is None:
@@ -140,30 +149,30 @@ class Batcher:
             else:
                 raise item
 
-    def _add(self, args: tuple[Any, ...], kwargs: dict[str, Any], answer: Any) -> None:
+    def _add(self, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
         loop = asyncio.get_running_loop()
         kind = (context.request.get().model_id, len(args), *sorted(kwargs))
-        self._waiting.append(_Call(args, kwargs, answer, loop.time(), kind, contextvars.copy_context()))
+        self._waiting.append(_Call(args, kwargs, result, loop.time(), kind, contextvars.copy_context()))
         self._begin_soon()
 
     def _begin_soon(self) -> None:
-        """Look in the next round whether a batch can begin: what this round still brings comes along."""
+        """Try to start a batch in the next loop iteration, so that it includes the calls of this one."""
         self._quiet = 0
-        if isinstance(self._timer, asyncio.TimerHandle):  # the batch for which it waits may be full now
+        if isinstance(self._timer, asyncio.TimerHandle):  # the partial batch may be full now
             self._timer.cancel()
             self._timer = None
-        if self._timer is None and self._waiting and self._running < self._at_once:
+        if self._timer is None and self._waiting and self._running < self._concurrency:
             self._timer = asyncio.get_running_loop().call_soon(self._begin)
 
     def _begin(self) -> None:
-        """Start batches as long as there are calls and places for them."""
+        """Start batches while calls are waiting and the concurrency limit allows it."""
         self._timer = None
         loop = asyncio.get_running_loop()
-        while self._waiting and self._running < self._at_once:
+        while self._waiting and self._running < self._concurrency:
             batch, full = self._next()
             if not batch:
                 continue
-            if not full and self._quiet < QUIET_ROUNDS and max(len(batch), self._last_size) > 1:
+            if not full and self._quiet < IDLE_ITERATIONS and max(len(batch), self._last_size) > 1:
                 self._quiet += 1
                 self._timer = loop.call_soon(self._begin)
                 return
@@ -171,8 +180,8 @@ class Batcher:
             if not full and late > 0:
                 self._timer = loop.call_later(late, self._begin)
                 return
-            taken = {one.answer for one in batch}
-            self._waiting = deque(one for one in self._waiting if one.answer not in taken)
+            taken = {one.result for one in batch}
+            self._waiting = deque(one for one in self._waiting if one.result not in taken)
             self._running += 1
             self._last_size = len(batch)
             task = loop.create_task(self._run(batch), context=batch[0].caller)
@@ -180,8 +189,8 @@ class Batcher:
             task.add_done_callback(self._tasks.discard)
 
     def _next(self) -> tuple[list[_Call], bool]:
-        """Return the calls of the next batch, and whether no other fits into it."""
-        self._waiting = deque(one for one in self._waiting if self._streams or not one.answer.done())
+        """Return the calls of the next batch, and whether it is full."""
+        self._waiting = deque(one for one in self._waiting if self._streams or not one.result.done())
         batch: list[_Call] = []
         for one in self._waiting:
             if batch and one.kind != batch[0].kind:
@@ -192,7 +201,7 @@ class Batcher:
                     size = self._size_of([[*call.args, *call.kwargs.values()][0] for call in (*batch, one)])
                 except Exception as error:
                     self._waiting = deque(call for call in self._waiting if call is not one)
-                    _fail(one.answer, error)
+                    _fail(one.result, error)
                     continue
             if batch and size > self._size_max:
                 return batch, True
@@ -204,77 +213,105 @@ class Batcher:
     async def _run(self, batch: list[_Call]) -> None:
         args = [list(column) for column in zip(*(one.args for one in batch), strict=True)]
         kwargs = {name: [one.kwargs[name] for one in batch] for name in batch[0].kwargs}
-        answers = [one.answer for one in batch]
+        results = [one.result for one in batch]
         try:
             if self._streams:
-                await self._pass_on(self._function(*args, **kwargs), answers)
+                await self._distribute(self._function(*args, **kwargs), results)
                 return
             if self._is_async:
                 values = await self._function(*args, **kwargs)
             else:
-                values = await home.aside(self._function, *args, **kwargs)
+                values = await event_loop.in_background_thread(self._function, *args, **kwargs)
             self._check_length(values, len(batch))
-            for answer, value in zip(answers, values, strict=True):
-                if answer.done():
+            for result, value in zip(results, values, strict=True):
+                if result.done():
                     continue
                 if isinstance(value, Exception):
-                    answer.set_exception(value)
+                    result.set_exception(value)
                 else:
-                    answer.set_result(value)
+                    result.set_result(value)
         except Exception as error:
-            for answer in answers:
-                _fail(answer, error)
+            for result in results:
+                _fail(result, error)
         finally:
             self._running -= 1
             self._begin_soon()
 
-    async def _pass_on(self, steps: AsyncIterator[Any], answers: list["asyncio.Queue[tuple[bool, Any]]"]) -> None:
-        ended = [False] * len(answers)
+    async def _distribute(self, steps: AsyncIterator[Any], results: list["asyncio.Queue[tuple[bool, Any]]"]) -> None:
+        ended = [False] * len(results)
         async for values in steps:
-            self._check_length(values, len(answers))
+            self._check_length(values, len(results))
             for number, value in enumerate(values):
                 if ended[number]:
                     continue
                 ended[number] = value is StopIteration or isinstance(value, StopIteration | StopAsyncIteration)
-                answers[number].put_nowait((not ended[number], None if ended[number] else value))
-        for number, answer in enumerate(answers):
+                results[number].put_nowait((not ended[number], None if ended[number] else value))
+        for number, result in enumerate(results):
             if not ended[number]:
-                answer.put_nowait((False, None))
+                result.put_nowait((False, None))
 
     def _check_length(self, values: Any, wanted: int) -> None:
         name = getattr(self._function, "__qualname__", "the function")
         if not hasattr(values, "__len__"):
-            raise RayServeException(f"@serve.batch: {name} must return a list, not {type(values).__name__}")
+            raise RayServeException(f"@serve.batch: {name} must return a list; got {type(values).__name__}")
         if len(values) != wanted:
-            raise RayServeException(f"@serve.batch: {name} got {wanted} calls and returned {len(values)} values")
+            raise RayServeException(
+                f"@serve.batch: {name} must return one result per call; got {len(values)} results for {wanted} calls"
+            )
 
 
-def _fail(answer: Any, error: Exception) -> None:
-    if isinstance(answer, asyncio.Queue):
-        answer.put_nowait((False, error))
-    elif not answer.done():
-        answer.set_exception(error)
+def _fail(result: Any, error: Exception) -> None:
+    if isinstance(result, asyncio.Queue):
+        result.put_nowait((False, error))
+    elif not result.done():
+        result.set_exception(error)
 
 
-class _Make:
-    """Makes the state of a batched function. A class, so that it can be pickled."""
+class _Factory:
+    """Creates the Batcher of a function. It is a class so that it can be pickled."""
 
-    def __init__(self, size_max: int, wait_s: float, at_once: int, size_of: Callable[..., int] | None) -> None:
-        _check(size_max, wait_s, at_once)
+    def __init__(self, size_max: int, wait_s: float, concurrency: int, size_of: Callable[..., int] | None) -> None:
+        _check(size_max, wait_s, concurrency)
         self.size_max = size_max
-        self._rest = (wait_s, at_once, size_of)
+        self._rest = (wait_s, concurrency, size_of)
 
     def __call__(self, function: Callable[..., Any]) -> Batcher:
         return Batcher(function, self.size_max, *self._rest)
 
 
-def _check(size: Any, wait_s: Any, at_once: Any) -> None:
-    for name, value in (("max_batch_size", size), ("max_concurrent_batches", at_once)):
-        if not isinstance(value, int) or value < 1:
-            raise ConfigError(f"{name} must be a whole number from 1 on, not {value!r}")
+def _check(size: Any, wait_s: Any, concurrency: Any) -> None:
+    check_integer("max_batch_size", size)
+    check_integer("max_concurrent_batches", concurrency)
     check_seconds("batch_wait_timeout_s", wait_s)
 
 
+@overload
+def batch(
+    function: Callable[..., Awaitable[Sequence[T]]],
+    *,
+    max_batch_size: int = ...,
+    batch_wait_timeout_s: float = ...,
+    max_concurrent_batches: int = ...,
+    batch_size_fn: Callable[[list[Any]], int] | None = ...,
+) -> "Batched[Coroutine[Any, Any, T]]": ...
+@overload
+def batch(
+    function: Callable[..., object],
+    *,
+    max_batch_size: int = ...,
+    batch_wait_timeout_s: float = ...,
+    max_concurrent_batches: int = ...,
+    batch_size_fn: Callable[[list[Any]], int] | None = ...,
+) -> "Batched[Any]": ...
+@overload
+def batch(
+    function: None = None,
+    *,
+    max_batch_size: int = ...,
+    batch_wait_timeout_s: float = ...,
+    max_concurrent_batches: int = ...,
+    batch_size_fn: Callable[[list[Any]], int] | None = ...,
+) -> "BatchDecorator": ...
 def batch(
     function: Callable[..., Any] | None = None,
     *,
@@ -283,18 +320,26 @@ def batch(
     max_concurrent_batches: int = 1,
     batch_size_fn: Callable[[list[Any]], int] | None = None,
 ) -> Any:
-    """Call a function or method with a list of what several callers gave it. It returns a list of the same length.
+    """Decorate a function or method so that concurrent calls are executed as one batch.
 
-    The calls that come while a batch runs are the next batch. So a lone call never waits, unless
-    `batch_wait_timeout_s` says that it should. The calls of a batch ask for the same model, see `multiplexed`, and
-    give the same parameters.
+    Each caller passes single values. The function receives a list for each parameter, and must return a list with one
+    result per call. A result that is an exception is raised in its caller.
+
+    Calls that arrive while a batch runs form the next batch, so a single call does not wait unless
+    `batch_wait_timeout_s` is set. All calls in a batch request the same model (see `multiplexed`) and pass the same
+    parameters.
 
     Args:
-        function: `async def`, `def` (runs in a thread) or an async generator, which yields a list at each step.
-        max_batch_size: largest number of calls in a batch.
-        batch_wait_timeout_s: how long a batch that is not full waits for more calls.
-        max_concurrent_batches: number of batches that run at once.
-        batch_size_fn: returns the size of a list of first arguments, if it is not their number.
+        function: A coroutine function, a regular function (which runs in a thread), or an async generator that yields
+            one list per step.
+        max_batch_size: Maximum number of calls in a batch.
+        batch_wait_timeout_s: Seconds that a partial batch waits for more calls.
+        max_concurrent_batches: Maximum number of batches that run at the same time.
+        batch_size_fn: Computes the size of a batch from the list of the calls' first arguments. By default, the size is
+            the number of calls.
+
+    Raises:
+        ConfigError: An option is invalid.
 
     Example:
         >>> class Doubler:
@@ -304,11 +349,13 @@ def batch(
         >>> asyncio.run(Doubler().double(4))
         8
     """
-    make = _Make(max_batch_size, batch_wait_timeout_s, max_concurrent_batches, batch_size_fn)
-    return PerInstance(function, make) if function is not None else lambda given: PerInstance(given, make)
+    factory = _Factory(max_batch_size, batch_wait_timeout_s, max_concurrent_batches, batch_size_fn)
+    return PerInstance(function, factory) if function is not None else lambda given: PerInstance(given, factory)
 
 
 def batch_size_of(target: Any) -> int:
-    """Return the largest `max_batch_size` of the methods of a class; 0 if none is batched."""
-    makes = [getattr(one, "_make", None) for owner in getattr(target, "__mro__", ()) for one in vars(owner).values()]
-    return max((one.size_max for one in makes if isinstance(one, _Make)), default=0)
+    """Return the largest `max_batch_size` among the methods of a class, or 0 if none is batched."""
+    factories = [
+        getattr(one, "_factory", None) for owner in getattr(target, "__mro__", ()) for one in vars(owner).values()
+    ]
+    return max((one.size_max for one in factories if isinstance(one, _Factory)), default=0)

@@ -1,45 +1,40 @@
-"""In which replica code runs, and for which request: the code may ask for it, and its log says it."""
+"""The replica and the request that the calling code belongs to."""
 
-import json
-import logging
-import os
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from zmesh.serve.config import LoggingConfig
 from zmesh.serve.exceptions import RayServeException
-
-LOGGERS = ("ray.serve", "zmesh.serve")  # the first one for programs of Ray
 
 
 class DeploymentID(NamedTuple):
-    """Which deployment a replica belongs to."""
+    """Identifies a deployment."""
 
     name: str
     app_name: str
 
 
 class ReplicaID(NamedTuple):
-    """Which replica it is, as Ray says it. `unique_id` is the same as `ReplicaContext.replica_tag`."""
+    """Identifies a replica, as in Ray. `unique_id` equals `ReplicaContext.replica_tag`."""
 
     unique_id: str
     deployment_id: DeploymentID
 
 
 class ReplicaRank(int):
-    """The rank of a replica: a number, with the attributes that it has in Ray.
+    """The rank of a replica: an integer that also has the attributes of Ray's class.
 
     Attributes:
-        rank: the number itself.
-        node_rank, local_rank: number of its host among those with replicas, and its own number there.
+        rank: The integer itself.
+        node_rank: Index of the replica's host among the hosts that have replicas.
+        local_rank: Index of the replica on its host.
     """
 
     def __init__(self, rank: int, *, node_rank: int = 0, local_rank: int = 0) -> None:
         self.rank, self.node_rank, self.local_rank = rank, node_rank, local_rank
 
     def __new__(cls, rank: int, **_: int) -> "ReplicaRank":
-        """Make the number."""
+        """Create the integer."""
         return super().__new__(cls, rank)
 
 
@@ -48,14 +43,16 @@ _FIRST = ReplicaRank(0)
 
 @dataclass(slots=True)
 class ReplicaContext:
-    """The replica in which the caller runs.
+    """Information about the replica in which the caller runs.
 
     Attributes:
-        app_name, deployment: names.
-        replica_tag: name of the replica, unique in the mesh.
-        servable_object: the user's object.
-        rank, world_size: number of the replica in the mesh, from 0 on, and how many there should be. One that takes
-            the place of another gets its rank. Both may change when the number of replicas or hosts does.
+        app_name: Name of the application.
+        deployment: Name of the deployment.
+        replica_tag: Name of the replica, unique in the mesh.
+        rank: Index of the replica in the mesh, starting at 0. A replacement inherits the rank of the replica that it
+            replaces. Ranks may change with the number of replicas or hosts.
+        world_size: Target number of replicas, which may change in the same way.
+        servable_object: The instance of the deployment's class, or its function.
     """
 
     app_name: str
@@ -67,17 +64,17 @@ class ReplicaContext:
 
     @property
     def replica_id(self) -> ReplicaID:
-        """The replica, its deployment and its application."""
+        """The IDs of the replica, its deployment and its application."""
         return ReplicaID(self.replica_tag, DeploymentID(self.deployment, self.app_name))
 
 
 class RequestContext(NamedTuple):
-    """What travels with a request from deployment to deployment.
+    """Metadata that follows a request from deployment to deployment.
 
     Attributes:
-        request_id: of the HTTP request, or of the first call.
-        model_id: see `multiplexed`.
-        repeatable: it may run twice, as the method of its HTTP request says.
+        request_id: ID of the HTTP request, or of the first handle call.
+        model_id: The requested model; see `multiplexed`.
+        repeatable: The HTTP method is idempotent, so the request may be retried.
     """
 
     request_id: str = ""
@@ -86,76 +83,31 @@ class RequestContext(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Here:
+class _ProcessState:
     replica: ReplicaContext | None = None
-    keeper: Any = None  # of the replica: it knows the version of that before any door does
+    controller: Any = None  # the replica's controller, which knows its version before any listener does
 
 
-here = _Here()
+current = _ProcessState()
 _NONE = RequestContext()
 request: ContextVar[RequestContext] = ContextVar("request", default=_NONE)
 
 
 def get_replica_context() -> ReplicaContext:
-    """Return the replica in which the caller runs. Any thread.
+    """Return information about the replica in which the caller runs. Thread-safe.
 
     Raises:
-        RayServeException: the caller runs in no replica.
+        RayServeException: The caller is not running in a replica.
     """
-    if here.replica is None:
-        raise RayServeException("get_replica_context() works in the code of a deployment; this is another process")
-    return here.replica
+    if current.replica is None:
+        raise RayServeException("get_replica_context() can only be called from within a replica of a deployment")
+    return current.replica
 
 
 def get_multiplexed_model_id() -> str:
-    """Return the ID of the model for which the running request asks; "" if it asks for none. Any thread.
+    """Return the model ID of the current request, or "" if it has none. Thread-safe.
 
-    A client asks by the header `serve_multiplexed_model_id`, a handle by `.options(multiplexed_model_id=...)`.
+    HTTP clients set the ID with the header `serve_multiplexed_model_id`, and handles with
+    `.options(multiplexed_model_id=...)`.
     """
     return request.get().model_id
-
-
-# The log.
-
-
-def start_log(config: LoggingConfig, replica: ReplicaContext) -> None:
-    """Let the loggers of this process write as the configuration says."""
-    name = f"{replica.app_name}_{replica.replica_tag.replace('#', '_')}"
-    if config.logs_dir is None:
-        handler: logging.Handler = logging.StreamHandler()
-    else:
-        os.makedirs(config.logs_dir, exist_ok=True)
-        handler = logging.FileHandler(os.path.join(config.logs_dir, f"replica_{name}.log"))
-    handler.setFormatter((_Json if config.encoding == "JSON" else _Text)(config, replica, name))
-    for one in map(logging.getLogger, LOGGERS):
-        one.setLevel(config.log_level)
-        one.handlers, one.propagate = [handler], False
-
-
-class _Text(logging.Formatter):
-    def __init__(self, config: LoggingConfig, replica: ReplicaContext, name: str) -> None:
-        more = "".join(f" %({one})s" for one in config.additional_log_standard_attrs)
-        super().__init__(f"%(levelname)s %(asctime)s {name} %(request_id)s{more} -- %(message)s")
-
-    def format(self, record: logging.LogRecord) -> str:
-        record.request_id = request.get().request_id
-        return super().format(record)
-
-
-class _Json(logging.Formatter):
-    def __init__(self, config: LoggingConfig, replica: ReplicaContext, name: str) -> None:
-        super().__init__()
-        self._more = ("levelname", "filename", "lineno", *config.additional_log_standard_attrs)
-        self._told = {
-            "application": replica.app_name,
-            "deployment": replica.deployment,
-            "replica": replica.replica_tag,
-        }
-
-    def format(self, record: logging.LogRecord) -> str:
-        told = {name: getattr(record, name) for name in self._more}
-        told |= self._told | {"request_id": request.get().request_id}
-        told |= {"asctime": self.formatTime(record), "message": record.getMessage()}
-        if record.exc_info:
-            told["exc_text"] = self.formatException(record.exc_info)
-        return json.dumps(told, default=str)

@@ -1,4 +1,8 @@
-"""Deployments: a class, a function or an ASGI app with its options, and the applications that `bind` makes of them."""
+"""Deployments, and the applications that `bind` builds from them.
+
+A deployment is a class, function or ASGI app with options. An application is a graph of deployments with their
+constructor arguments; `plan_of` flattens it into the list that `serve.run` starts.
+"""
 
 import copy
 import copyreg
@@ -6,9 +10,9 @@ import functools
 import inspect
 import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack, overload
 
 from zmesh.exceptions import ConfigError
 from zmesh.serve.batching import batch_size_of
@@ -16,15 +20,21 @@ from zmesh.serve.config import ONGOING, DeploymentOptions, parse
 from zmesh.serve.handle import DeploymentHandle
 from zmesh.util._private_api import private_api
 
-ASGI_ONGOING = 1000  # an ASGI app without a decorator is not held back, as under any other server
-INGRESS = "__serve_ingress__"  # attribute of a class: the ASGI app, or a function that makes it
-BUILD = "__serve_build_asgi_app__"  # or the name of this method, which does
+if TYPE_CHECKING:
+    from zmesh.serve._types import DeploymentKeywords, IngressDecorator
+
+ASGI_ONGOING = 1000  # a bare ASGI app is practically unlimited, as under any other server
+INGRESS = "__serve_ingress__"  # class attribute that holds the ASGI app or its factory
+BUILD = "__serve_build_asgi_app__"  # a method that serves as that factory
 
 
 class Deployment:
-    """A class, function or ASGI app with its options. `bind` gives the arguments of its constructor. Any thread."""
+    """A class, function or ASGI app together with its options. Thread-safe.
 
-    def __init__(self, target: Any, options: DeploymentOptions) -> None:
+    Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
+    """
+
+    def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:
         self._target = target
         self._options = options
         functools.update_wrapper(self, target, updated=())
@@ -35,8 +45,8 @@ class Deployment:
         return self._options.name
 
     @property
-    def func_or_class(self) -> Any:
-        """What was decorated."""
+    def func_or_class(self) -> Callable[..., Any]:
+        """The decorated class or function."""
         return self._target
 
     @property
@@ -45,17 +55,17 @@ class Deployment:
         return self._options.first_replicas
 
     def __getattr__(self, name: str) -> Any:
-        """Return another option, such as `user_config`."""
+        """Return the value of an option, such as `user_config`."""
         if name not in DeploymentOptions.__dataclass_fields__:
-            hint = ": serve.run() starts it, and returns a handle that has" if name == "remote" else ""
+            hint = "; call .remote() on the handle that serve.run() returns" if name == "remote" else ""
             raise AttributeError(f"a deployment has no attribute or option {name!r}{hint}")
         return getattr(self._options, name)
 
-    def options(self, **given: Any) -> "Deployment":
-        """Return the same deployment with other options; see zmesh.serve.config.DeploymentOptions.
+    def options(self, **given: "Unpack[DeploymentKeywords]") -> "Deployment":
+        """Return a copy of this deployment with some options changed; see `zmesh.serve.config.DeploymentOptions`.
 
         Raises:
-            ConfigError: an option is unknown or has an invalid value; the text says what is valid.
+            ConfigError: An option is unknown or has an invalid value.
         """
         base = self._options
         if "num_replicas" in given and "autoscaling_config" not in given:
@@ -65,17 +75,17 @@ class Deployment:
         return Deployment(self._target, parse(DeploymentOptions, given, f"deployment {self.name}", base))
 
     def bind(self, *args: Any, **kwargs: Any) -> "Application":
-        """Return an application: this deployment, with arguments for its constructor. Nothing runs yet.
+        """Return an application that consists of this deployment and its constructor arguments. Nothing is started.
 
-        Applications among the arguments arrive in the constructor as handles.
+        The constructor receives a DeploymentHandle in place of each application among the arguments.
         """
         return Application(self, args, kwargs)
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Refuse: it is no class any more."""
+    def __call__(self, *args: object, **kwargs: object) -> NoReturn:
+        """Raise ConfigError, because a deployment cannot be instantiated directly."""
         raise ConfigError(
-            f"{self.name} is a deployment and cannot be called: serve.run({self.name}.bind()) starts it, and "
-            f"{self.name}.func_or_class is what was decorated"
+            f"{self.name} is a deployment and cannot be called directly. Start it with serve.run({self.name}.bind()), "
+            f"or use {self.name}.func_or_class to get the original class or function"
         )
 
     def __repr__(self) -> str:
@@ -83,10 +93,10 @@ class Deployment:
 
 
 class Application:
-    """A deployment with the arguments of its constructor. `serve.run` starts it, or another `bind` takes it.
+    """A deployment with its constructor arguments. Pass it to `serve.run`, or to the `bind` of another deployment.
 
     Attributes:
-        source: {"import_path": `module:name`, "args": ...}, if a command or a file has named it so.
+        source: {"import_path": "module:name", "args": ...} if it was loaded by a command or from a config file.
     """
 
     def __init__(self, deployment: Deployment, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -97,8 +107,8 @@ class Application:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"an application has no {name!r}. It becomes a handle as an argument of .bind(), also in lists, dicts and "
-            "dataclasses, and serve.run() returns one"
+            f"an application has no attribute {name!r}. To get a handle, pass the application to serve.run(), or to "
+            ".bind() directly or inside a list, dict or dataclass"
         )
 
     def __repr__(self) -> str:
@@ -106,13 +116,13 @@ class Application:
 
 
 @dataclass(slots=True)
-class Plan:
-    """One deployment of an application that is to run.
+class DeploymentPlan:
+    """One deployment of an application, ready to be started.
 
     Attributes:
-        options: with a name that is unique in the application, and `max_ongoing_requests` set.
-        target: the class, function or ASGI app.
-        args, kwargs: of the constructor; applications are replaced by handles.
+        options: Its options, with a name that is unique in the application and with `max_ongoing_requests` set.
+        target: The class, function or ASGI app.
+        args, kwargs: Constructor arguments, with handles in place of applications.
     """
 
     options: DeploymentOptions
@@ -122,19 +132,27 @@ class Plan:
 
 
 @overload
-def deployment(target: Callable[..., Any], **options: Any) -> Deployment: ...
+def deployment(target: Callable[..., Any], **options: "Unpack[DeploymentKeywords]") -> Deployment: ...
 @overload
-def deployment(target: str | None = None, **options: Any) -> Callable[[Callable[..., Any]], Deployment]: ...
+def deployment(
+    target: str | None = None, **options: "Unpack[DeploymentKeywords]"
+) -> Callable[[Callable[..., Any]], Deployment]: ...
 def deployment(target: Any = None, **options: Any) -> Any:
-    """Turn a class or function into a deployment, as a decorator with or without options.
+    """Turn a class or function into a deployment. Use it as a decorator, with or without options.
+
+    `__init__` may be async. It can call other deployments with `await` if it is, and with `.result()` otherwise.
+    `__del__`, which may also be async, is called when a replica stops, but not when the replica or the program dies.
+
+    In HTTP responses, mappings, dates, enums, UUIDs and paths are encoded as JSON, and NaN and infinity become `null`.
+    If a synchronous method returns an ObjectRef, a handle's caller receives the ref rather than its value.
 
     Args:
-        target: a class, which may have `__call__(self, request)`, or a function of a request. A string is short
-            for `name=`.
-        options: see zmesh.serve.config.DeploymentOptions.
+        target: A class, or a function that takes a request. A class handles HTTP requests with `__call__(self,
+            request)`. A string is shorthand for `name=`.
+        options: See `zmesh.serve.config.DeploymentOptions`.
 
     Raises:
-        ConfigError: an option is unknown or has an invalid value; the text says what is valid.
+        ConfigError: An option is unknown or has an invalid value.
 
     Example:
         >>> @serve.deployment(num_replicas=2)
@@ -151,39 +169,45 @@ def deployment(target: Any = None, **options: Any) -> Any:
     return deployment_of(target, options)
 
 
-def deployment_of(target: Any, given: dict[str, Any]) -> Deployment:
+def deployment_of(target: Any, given: Mapping[str, Any]) -> Deployment:
     """Return a deployment of any class, function or ASGI app."""
     if isinstance(target, Deployment):
         return target.options(**given) if given else target
     if not callable(target):
-        raise ConfigError(f"a class, a function or an ASGI app can be served, not {type(target).__name__}")
+        raise ConfigError(f"a deployment must be a class, a function or an ASGI app; got {type(target).__name__}")
     name = getattr(target, "__name__", None) or type(target).__name__
     return Deployment(target, parse(DeploymentOptions, {"name": name.strip("<>"), **given}, f"deployment {name}"))
 
 
-class _KeepsArguments:
-    """The base of an ingress without a class. What is bound to it is deployed, for `serve.get_deployment_handle`."""
+class _ArgumentHolder:
+    """Base of an ingress that has no class. Deployments bound to it are started, for `serve.get_deployment_handle`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.args, self.kwargs = args, kwargs
 
 
-def ingress(app: Any = None) -> Callable[..., type[Any]]:
-    """Let a class answer by an ASGI app: FastAPI, Starlette or any other. A decorator below `@serve.deployment`.
+def ingress(app: Callable[..., object] | None = None) -> "IngressDecorator":
+    """Make a class handle HTTP requests with an ASGI app, such as FastAPI or Starlette.
 
-    Methods of the class that are routes of a FastAPI app, as by `@app.get("/")`, get `self`.
+    Place this decorator below `@serve.deployment`. Methods that are routes of a FastAPI app, as with `@app.get("/")`,
+    receive `self`.
+
+    Several classes can share one FastAPI app. Each serves its own methods, and the routes that are plain functions.
 
     Args:
-        app: the ASGI app, or a function without arguments that makes it in each replica. None: the method
-            `__serve_build_asgi_app__` of the class makes it.
+        app: The ASGI app, or a function without arguments that creates it in each replica. If None, the class's
+            `__serve_build_asgi_app__` method creates it.
+
+    Raises:
+        ConfigError: The decorated object is not a class, or `app` is not callable.
     """
 
     def decorate(cls: type[Any] | None = None) -> type[Any]:
-        cls = type("ASGIIngress", (_KeepsArguments,), {}) if cls is None else cls
+        cls = type("ASGIIngress", (_ArgumentHolder,), {}) if cls is None else cls
         if not inspect.isclass(cls):
-            raise ConfigError("@serve.ingress(app) belongs above a class, below @serve.deployment")
+            raise ConfigError("@serve.ingress(app) must decorate a class, and go below @serve.deployment")
         if not (callable(app) or (app is None and hasattr(cls, BUILD))):
-            raise ConfigError(f"@serve.ingress takes an ASGI app, or a function that makes it, not {app!r}")
+            raise ConfigError(f"@serve.ingress requires an ASGI app or a function that returns one; got {app!r}")
         setattr(cls, INGRESS, BUILD if app is None else app)
         return cls
 
@@ -191,7 +215,7 @@ def ingress(app: Any = None) -> Callable[..., type[Any]]:
 
 
 def is_asgi(target: Any) -> bool:
-    """Return whether something that is no class is an ASGI app: it takes a scope, `receive` and `send`."""
+    """Return whether the target is an ASGI app: a callable, other than a class, of `scope`, `receive` and `send`."""
     if inspect.isclass(target):
         return False
     try:
@@ -203,10 +227,10 @@ def is_asgi(target: Any) -> bool:
 
 
 def _let_apps_travel() -> None:
-    """Let apps of starlette and FastAPI be pickled, which an app in the program itself needs.
+    """Make Starlette and FastAPI apps picklable, which is needed for apps defined in the main script.
 
-    Their attribute `state` looks up every name in itself, even while it is still empty. A router that FastAPI 0.137 and
-    later have included has a lock, for what it can work out again.
+    Their `state` attribute looks up every name in itself, even before it is initialized. Since FastAPI 0.137, an
+    included router holds a lock for data that it can recompute.
     """
     starlette = sys.modules.get("starlette.datastructures")
     if starlette is not None:
@@ -226,20 +250,20 @@ def _reduce_included_router(router: Any) -> tuple[Any, ...]:
         return type(router), (router.original_router, router.include_context)
 
 
-def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
-    """Return the deployments of an application, the one that answers HTTP first.
+def plan_of(app: Application, app_name: str, logging: Any = None) -> list[DeploymentPlan]:
+    """Return the deployments of an application, with the ingress first.
 
     Args:
-        logging: the `logging_config` of those that have none.
+        logging: The `logging_config` for deployments that have none.
 
     Raises:
-        ConfigError: `app` is no application.
+        ConfigError: `app` is not an Application.
     """
     if not isinstance(app, Application):
-        raise ConfigError(f"serve.run takes what .bind() returns, or an ASGI app, not {type(app).__name__}")
+        raise ConfigError(f"serve.run requires the result of .bind(), or an ASGI app; got {type(app).__name__}")
     _let_apps_travel()
     names: dict[int, str] = {}  # {id of an application: name of its deployment}
-    plans: list[Plan] = []
+    plans: list[DeploymentPlan] = []
 
     def add(one: Application) -> DeploymentHandle:
         if id(one) not in names:
@@ -254,7 +278,7 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
             ongoing = options.max_ongoing_requests or max(
                 ASGI_ONGOING if is_asgi(target) else ONGOING, 2 * batch_size_of(target)
             )
-            plan = Plan(replace(options, name=name, max_ongoing_requests=ongoing), target, (), {})
+            plan = DeploymentPlan(replace(options, name=name, max_ongoing_requests=ongoing), target, (), {})
             plans.append(plan)
             plan.args, plan.kwargs = _replaced((one.args, one.kwargs), add)
         return DeploymentHandle(names[id(one)], app_name)
@@ -264,7 +288,7 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Plan]:
 
 
 def parts_of(app: Application) -> list[Application]:
-    """Return an application and all that are bound in it, each once."""
+    """Return an application and all applications bound into it, each once."""
     found: dict[int, Application] = {}  # {its id: application}
 
     def add(one: Application) -> Application:
@@ -278,7 +302,7 @@ def parts_of(app: Application) -> list[Application]:
 
 
 def _replaced(value: Any, by: Callable[[Application], Any]) -> Any:
-    """Return arguments with what `by` makes of each application in them. What has none is returned as it is."""
+    """Replace each application in nested arguments with `by(application)`. Values without any are not copied."""
     if isinstance(value, Application):
         return by(value)
     if type(value) in (list, tuple):

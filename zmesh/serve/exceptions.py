@@ -1,32 +1,32 @@
-"""The errors of `zmesh.serve`. A request that fails in the user's code raises the user's own exception instead."""
+"""Exceptions of `zmesh.serve`. A request that fails in user code raises the user's own exception instead."""
 
 from zmesh.exceptions import MeshError
 
 
 class RayServeException(MeshError):
-    """The base class of the errors of `zmesh.serve`. The name is Ray's, so that programs find it."""
+    """Base class of the exceptions of `zmesh.serve`. It has Ray's name so that Ray programs can catch it."""
 
     @property
     def message(self) -> str:
-        """The text, as errors of Ray have it."""
+        """The error message, as in Ray."""
         return str(self)
 
 
 class BackPressureError(RayServeException):
-    """All replicas are busy, and `max_queued_requests` requests of this process wait already. Try again later."""
+    """All replicas are busy, and this process already has `max_queued_requests` queued requests. Retry later."""
 
 
 class RequestCancelledError(RayServeException):
-    """The request was cancelled, by `response.cancel()` or since its client left."""
+    """The request was cancelled by `response.cancel()`, or because its client disconnected."""
 
 
 class DeploymentUnavailableError(RayServeException):
-    """No replica can answer: the application was deleted, or each replica that took the request died."""
+    """No replica can handle the request: the application was deleted, or every replica that received it died."""
 
 
 class RetiredError(RayServeException):
-    """The replica ends and takes no more requests. The caller sends the request to another one."""
+    """The replica is shutting down and accepts no more requests. The router retries on another replica."""
 
 
 class ElsewhereError(RayServeException):
-    """The request should run on another host, which has a place for it."""
+    """A queued request should be forwarded to another host, which has a free slot for it."""

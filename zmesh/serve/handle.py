@@ -1,32 +1,44 @@
-"""Handles: `handle.remote()` sends a request to a deployment, from any process of the mesh."""
+"""Deployment handles, which send requests to a deployment from any process of the mesh, and their responses."""
 
 import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, Unpack, overload
 
-import zmesh.serve.context as context
-import zmesh.serve.home as home
-import zmesh.serve.local as local
-import zmesh.serve.router as router
-from zmesh import api
+from zmesh._api import functions as api
+from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
-from zmesh.object_ref import ObjectRef
+from zmesh.serve import context
+from zmesh.serve._routing import event_loop, inline, router
+from zmesh.serve._routing.replica_pool import (
+    STREAM_BACKPRESSURE,
+    PendingRequest,
+    ReplicaPool,
+    RunningReplica,
+    SendRequest,
+    is_cancellation,
+)
+from zmesh.serve._system_actors import this_host
 from zmesh.serve.context import RequestContext
 from zmesh.serve.exceptions import RequestCancelledError
-from zmesh.serve.router import Request, Targets
+
+if TYPE_CHECKING:
+    from zmesh.serve._types import HandleKeywords
 
 __all__ = ["DeploymentHandle", "DeploymentResponse", "DeploymentResponseGenerator"]
 
-_NEEDLESS = (  # options of Ray's that are accepted: they say how values travel, which needs no choice here
-    *("_by_reference", "_prefer_local_routing", "request_serialization", "response_serialization"),
+_IGNORED = (  # Ray options that are accepted and ignored
+    "_by_reference",
+    "_prefer_local_routing",
+    "request_serialization",
+    "response_serialization",
 )
 
 
 @dataclass(slots=True, frozen=True)
 class HandleOptions:
-    """What a request asks for; see DeploymentHandle.options."""
+    """The options of a handle; see `DeploymentHandle.options`."""
 
     method_name: str = "__call__"
     stream: bool = False
@@ -36,16 +48,20 @@ class HandleOptions:
 
     def __post_init__(self) -> None:
         if self.hedge and self.stream:
-            raise ConfigError("a stream cannot be hedged: give hedge=True or stream=True, not both")
+            raise ConfigError("a stream cannot be hedged; set either hedge=True or stream=True")
 
 
 class DeploymentHandle:
-    """Sends requests to the replicas of a deployment. Any thread; it can be pickled.
+    """Sends requests to the replicas of a deployment. Thread-safe and picklable.
+
+    Get one from `serve.run`, `serve.get_app_handle` or `serve.get_deployment_handle`. `handle.remote()` calls the
+    deployment's `__call__`, and `handle.name.remote()` calls its method `name`.
 
     Args:
-        deployment_name, app_name: what runs.
-        options: see `options`.
-        host: ID of a node on which the application is served, for processes of hosts where it is not.
+        deployment_name: Name of the deployment.
+        app_name: Name of its application.
+        options: See `options`.
+        host: ID of a node that serves the application, for callers on hosts that do not.
 
     Example:
         >>> @serve.deployment
@@ -64,142 +80,216 @@ class DeploymentHandle:
         self.app_name = app_name
         self._options = options or HandleOptions()
         self._host = host
-        # Requests with the same text go to the same replica.
+        # Requests with the same key go to the same replica.
         self._sticky = self._options.multiplexed_model_id or self._options.session_id
-        self._known: Targets | None = None
+        self._cached_pool: ReplicaPool | None = None
 
+    @overload
+    def options(self, *, stream: Literal[True], **given: "Unpack[HandleKeywords]") -> "StreamingHandle": ...
+    @overload
+    def options(self, *, stream: bool, **given: "Unpack[HandleKeywords]") -> "DeploymentHandle": ...
+    @overload
+    def options(self, **given: "Unpack[HandleKeywords]") -> Self: ...
     def options(self, **given: Any) -> "DeploymentHandle":
-        """Return a handle with other options.
+        """Return a copy of this handle with some options changed.
+
+        Hedging reduces tail latency. A request that takes longer than 95% of the last 1,000 requests to its method is
+        also sent to a second replica with a free slot, and the slower call is cancelled. At most one request in 20 is
+        hedged, and none of a process's first 20.
 
         Args:
-            given: `method_name`; `stream=True` for a method that yields; `multiplexed_model_id`, see
-                `serve.multiplexed`; `session_id`: requests with the same text go to the same replica;
-                `hedge=True`: a request whose answer is late goes to a second replica, too, if the deployment has
-                `idempotent=True`.
+            method_name: The method to call. Defaults to `__call__`.
+            stream: The method is a generator, and `remote` returns a DeploymentResponseGenerator.
+            multiplexed_model_id: The model to request; see `serve.multiplexed`.
+            session_id: Requests with the same session ID go to the same replica.
+            hedge: Also send a slow request to a second replica. The deployment must have `idempotent=True`.
 
         Raises:
-            ConfigError: there is no such option, or a stream is to be hedged.
+            ConfigError: An option is unknown, or both `hedge` and `stream` are set.
         """
-        given = {name: value for name, value in given.items() if name not in _NEEDLESS}
+        given = {name: value for name, value in given.items() if name not in _IGNORED}
         known = [one.name for one in fields(HandleOptions)]
         for name in given:
             if name not in known:
-                raise ConfigError(f"a handle has no option {name!r}; there are: {', '.join(known)}")
+                raise ConfigError(f"a handle has no option {name!r}; valid options: {', '.join(known)}")
         return DeploymentHandle(self.deployment_name, self.app_name, replace(self._options, **given), self._host)
 
-    def __getattr__(self, name: str) -> "DeploymentHandle":
+    def __getattr__(self, name: str) -> Self:
         if name.startswith("__"):
             raise AttributeError(name)
         made = self.__dict__[name] = self.options(method_name=name)
         return made
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Refuse: a request is sent by `remote`."""
+    def __call__(self, *args: object, **kwargs: object) -> NoReturn:
+        """Raise TypeError, because requests are sent with `remote`."""
         name = self._options.method_name
-        raise TypeError(f"write handle{'' if name == '__call__' else f'.{name}'}.remote(...), which sends a request")
+        method = "" if name == "__call__" else f".{name}"
+        raise TypeError(f"a handle cannot be called directly; use handle{method}.remote(...)")
 
-    def remote(self, *args: Any, **kwargs: Any) -> Any:
-        """Send a request and return at once.
+    def remote(self, *args: Any, **kwargs: Any) -> "DeploymentResponse":
+        """Send a request without waiting for its result.
 
-        A DeploymentResponse or ref among the arguments arrives as its value; nobody has to wait for it.
+        An argument that is a DeploymentResponse or an ObjectRef is replaced with its value before the method runs, so
+        the caller does not have to wait for it.
 
         Returns:
-            A DeploymentResponse; with `stream=True` a DeploymentResponseGenerator.
+            A DeploymentResponse, or a DeploymentResponseGenerator if the handle has `stream=True`.
         """
         options = self._options
-        about = context.request.get()
-        if not about.request_id or about.model_id != options.multiplexed_model_id:
-            request_id = about.request_id or f"{random.getrandbits(128):032x}"
-            about = RequestContext(request_id, options.multiplexed_model_id, about.repeatable)
-        here = local.find(self.app_name, self.deployment_name)
+        request_context = context.request.get()
+        if not request_context.request_id or request_context.model_id != options.multiplexed_model_id:
+            request_id = request_context.request_id or f"{random.getrandbits(128):032x}"
+            request_context = RequestContext(request_id, options.multiplexed_model_id, request_context.repeatable)
+        inline_replica = inline.find(self.app_name, self.deployment_name)
         if options.stream:
-            if here is not None:
-                return DeploymentResponseGenerator(here.stream(options.method_name, args, kwargs, about))
-            return DeploymentResponseGenerator(self._stream(args, kwargs, about))
-        if here is not None:
-            return DeploymentResponse(here.call(options.method_name, args, kwargs, about))
+            if inline_replica is not None:
+                items = _stream_inline(inline_replica, options.method_name, args, kwargs, request_context)
+            else:
+                items = self._stream(args, kwargs, request_context)
+            return DeploymentResponseGenerator(items)  # type: ignore[return-value]  # see StreamingHandle
+        if inline_replica is not None:
+            return DeploymentResponse(_call_inline(inline_replica, options.method_name, args, kwargs, request_context))
         has_values = DeploymentResponse not in map(type, (*args, *kwargs.values()))
-        if self._known is not None and has_values and not options.hedge:
-            ask = self._asking(args, kwargs, about)
-            sent = self._known.call_nowait(ask, self._sticky, again=about.repeatable or None)
+        if self._cached_pool is not None and has_values and not options.hedge:
+            send = self._sender(args, kwargs, request_context)
+            sent = self._cached_pool.call_nowait(send, self._sticky, idempotent=request_context.repeatable or None)
             if sent is not None:
                 return DeploymentResponse(sent)
-        return DeploymentResponse(self._call(args, kwargs, about))
+        return DeploymentResponse(self._call(args, kwargs, request_context))
 
-    async def _targets(self) -> Targets:
-        """Return the replicas, which the handle remembers while the deployment is there."""
-        known = self._known
-        if known is None or known.gone or known.loop is not asyncio.get_running_loop():
-            known = self._known = await (await router.router(self._host)).targets(self.app_name, self.deployment_name)
+    async def _pool(self) -> ReplicaPool:
+        """Return the replica pool, which the handle caches while the deployment exists."""
+        known = self._cached_pool
+        if known is None or known.unavailable_reason or known.loop is not asyncio.get_running_loop():
+            known = self._cached_pool = await (await router.get_router(self._host)).pool(
+                self.app_name, self.deployment_name
+            )
         return known
 
-    async def _call(self, args: Any, kwargs: Any, about: RequestContext) -> Any:
-        args, kwargs = await values_of(args, kwargs)
-        targets = await self._targets()
-        ask = self._asking(args, kwargs, about)
+    async def _call(self, args: Any, kwargs: Any, request_context: RequestContext) -> Any:
+        args, kwargs = await resolve_arguments(args, kwargs)
+        pool = await self._pool()
+        send = self._sender(args, kwargs, request_context)
         if self._options.hedge:
-            return await targets.hedged(ask, self._sticky, self._options.method_name)
-        return await targets.call(ask, self._sticky, again=about.repeatable or None)
+            return await pool.hedged(send, self._sticky, self._options.method_name)
+        return await pool.call(send, self._sticky, idempotent=request_context.repeatable or None)
 
-    def _asking(self, args: Any, kwargs: Any, about: RequestContext) -> router.Ask:
-        """Return what makes the call of a replica."""
+    def _sender(self, args: Any, kwargs: Any, request_context: RequestContext) -> SendRequest:
+        """Return a function that sends this request to a given replica."""
         method = self._options.method_name
-        return lambda target: target.call.remote(method, *about, *args, **kwargs)
+        return lambda replica: replica.call.remote(method, *request_context, *args, **kwargs)
 
-    async def _stream(self, args: Any, kwargs: Any, about: RequestContext) -> AsyncIterator[Any]:
-        args, kwargs = await values_of(args, kwargs)
-        targets = await self._targets()
+    async def _stream(self, args: Any, kwargs: Any, request_context: RequestContext) -> AsyncIterator[Any]:
+        args, kwargs = await resolve_arguments(args, kwargs)
+        pool = await self._pool()
 
-        def ask(target: router.Target) -> Any:
-            call = target.actor.stream.options(generator_backpressure=router.STREAM_AHEAD)
-            return call.remote(self._options.method_name, *about, *args, **kwargs)
+        def send(replica: RunningReplica) -> Any:
+            call = replica.actor.stream.options(generator_backpressure=STREAM_BACKPRESSURE)
+            return call.remote(self._options.method_name, *request_context, *args, **kwargs)
 
-        async for item in targets.stream(ask, self._sticky, again=about.repeatable or None):
+        async for item in pool.stream(send, self._sticky, idempotent=request_context.repeatable or None):
             yield item
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        host = self._host or router.this_host()
+        host = self._host or this_host()
         return DeploymentHandle, (self.deployment_name, self.app_name, self._options, host)
 
     def __repr__(self) -> str:
         return f"DeploymentHandle({self.app_name}/{self.deployment_name})"
 
 
-async def values_of(args: Any, kwargs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return arguments with the values of the responses among them."""
+if TYPE_CHECKING:
 
-    async def value_of(one: Any) -> Any:  # others may need a response, too, when this request is cancelled
+    class StreamingHandle(DeploymentHandle):
+        """How type checkers see a handle with `stream=True`. At run time it is a DeploymentHandle."""
+
+        def remote(self, *args: Any, **kwargs: Any) -> "DeploymentResponseGenerator":  # type: ignore[override]
+            """Send a request, and return an iterator over its results."""
+            raise NotImplementedError
+
+
+def _call_inline(
+    replica: inline.InlineReplica, method: str, args: Any, kwargs: Any, request_context: RequestContext
+) -> Coroutine[Any, Any, Any]:
+    """Return a coroutine of a method's result. A synchronous method runs now, in this thread."""
+    function, is_async = replica.function(method)
+    if is_async or event_loop.in_event_loop():
+        return _call_inline_later(replica, method, args, kwargs, request_context)
+    args = [one.result() if isinstance(one, DeploymentResponse) else one for one in args]
+    kwargs = {name: one.result() if isinstance(one, DeploymentResponse) else one for name, one in kwargs.items()}
+    token = context.request.set(request_context)
+    try:
+        return _completed(function(*args, **kwargs), None)
+    except Exception as error:
+        return _completed(None, error)
+    finally:
+        context.request.reset(token)
+
+
+async def _call_inline_later(
+    replica: inline.InlineReplica, method: str, args: Any, kwargs: Any, request_context: RequestContext
+) -> Any:
+    args, kwargs = await resolve_arguments(args, kwargs)
+    context.request.set(request_context)
+    return await replica.call(method, args, kwargs)
+
+
+async def _stream_inline(
+    replica: inline.InlineReplica, method: str, args: Any, kwargs: Any, request_context: RequestContext
+) -> AsyncIterator[Any]:
+    args, kwargs = await resolve_arguments(args, kwargs)
+    context.request.set(request_context)
+    async for item in replica.stream(method, args, kwargs):
+        yield item
+
+
+async def _completed(value: Any, error: Exception | None) -> Any:
+    if error is not None:
+        raise error
+    return value
+
+
+async def resolve_arguments(args: Any, kwargs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments with each DeploymentResponse replaced by its value."""
+
+    async def value_of(one: Any) -> Any:  # shielded: others may still need it if this request is cancelled
         return await asyncio.shield(one._value()) if isinstance(one, DeploymentResponse) else one
 
     return tuple([await value_of(one) for one in args]), {name: await value_of(one) for name, one in kwargs.items()}
 
 
 class DeploymentResponse:
-    """The answer to a request: `await` it in an event loop, or call `result()` elsewhere. Any thread."""
+    """The future result of a request. Await it in an event loop, or call `result()` elsewhere. Thread-safe."""
 
-    def __init__(self, steps: Coroutine[Any, Any, Any] | Request) -> None:
+    def __init__(self, steps: Coroutine[Any, Any, Any] | PendingRequest) -> None:
         self._task: Any
-        if isinstance(steps, Request):
+        if isinstance(steps, PendingRequest):
             self._loop, self._task = steps.get_loop(), steps
             return
-        self._loop = home.loop()
+        self._loop = event_loop.loop()
         if asyncio._get_running_loop() is self._loop:
             self._task = self._loop.create_task(steps)
-            self._task.add_done_callback(_see)
+            self._task.add_done_callback(_retrieve_exception)
         else:
             self._task = asyncio.run_coroutine_threadsafe(steps, self._loop)
 
     def result(self, timeout_s: float | None = None, **others: Any) -> Any:
-        """Wait for the value and return it. Not in an event loop, which would stand still, but in `__init__`.
+        """Block until the request has finished, and return its result.
+
+        In an event loop, use `await` instead. The exception is the synchronous `__init__` of a deployment.
+
+        Args:
+            timeout_s: Maximum number of seconds to wait. None waits indefinitely.
 
         Raises:
-            TimeoutError: it took longer; the request goes on.
-            RequestCancelledError: it was cancelled.
-            Exception: what the user's code raised.
+            TimeoutError: The timeout expired. The request keeps running.
+            RequestCancelledError: The request was cancelled.
+            RuntimeError: The call would block an event loop.
+            Exception: Whatever the deployment's method raised.
         """
         timeout_s = others.pop("_timeout_s", timeout_s)
-        if home.would_stop_a_loop():
-            raise RuntimeError("result() would stop the event loop: write `await response` instead")
+        if event_loop.would_block_loop():
+            raise RuntimeError("result() would block the event loop; use `await response` instead")
         task = self._task
         if isinstance(task, asyncio.Future):
             task = asyncio.run_coroutine_threadsafe(self._value(), self._loop)
@@ -207,15 +297,15 @@ class DeploymentResponse:
             return task.result(timeout_s)
         except BaseException as error:
             if isinstance(error, TimeoutError) and not task.done():
-                raise TimeoutError(f"no answer came within {timeout_s} s; the request goes on") from None
-            raise _told(error) from error.__cause__
+                raise TimeoutError(f"no response within {timeout_s} s; the request is still running") from None
+            raise _public_error(error) from error.__cause__
 
     async def _to_object_ref(self) -> ObjectRef[Any]:
-        """Return a ref of the value, for tasks and actors. Unlike Ray's, it waits for the value."""
+        """Return an ObjectRef of the result, for tasks and actors. Unlike in Ray, this waits for the result."""
         return api.put(await self)
 
     def _to_object_ref_sync(self, _timeout_s: float | None = None) -> ObjectRef[Any]:
-        """The same outside an event loop."""
+        """Like `_to_object_ref`, for callers outside an event loop."""
         return api.put(self.result(_timeout_s))
 
     async def _value(self) -> Any:
@@ -231,11 +321,11 @@ class DeploymentResponse:
             return (yield from task.__await__())
         except asyncio.CancelledError as error:
             if task.cancelled() and not _is_cancelled():
-                raise _told(error) from None
+                raise _public_error(error) from None
             raise
 
     def cancel(self) -> None:
-        """Cancel the request. An `async def` method is interrupted, a plain one goes on, and its result is dropped."""
+        """Cancel the request. An async method is interrupted; a synchronous one finishes, and its result is dropped."""
         if isinstance(self._task, asyncio.Future):
             self._loop.call_soon_threadsafe(self._task.cancel)
         else:
@@ -246,7 +336,7 @@ class DeploymentResponse:
         return bool(self._task.cancelled())
 
     def __reduce__(self) -> Any:
-        raise TypeError("a DeploymentResponse cannot be pickled: pass it as an argument of its own, or its value")
+        raise TypeError("a DeploymentResponse cannot be pickled; pass it as a top-level argument, or pass its result")
 
     __getstate__ = __reduce__  # so that an error does not blame a part of it
 
@@ -256,22 +346,22 @@ def _is_cancelled() -> bool:
     return task is not None and bool(task.cancelling())
 
 
-def _see(task: "asyncio.Task[Any]") -> None:
-    """Look at the error of a request, so that asyncio does not complain of one that nobody waits for."""
+def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
+    """Retrieve the exception of a request, so that asyncio does not log it if nobody awaits the response."""
     if not task.cancelled():
         task.exception()
 
 
-def _told(error: BaseException) -> BaseException:
-    return RequestCancelledError("the request was cancelled") if router.cancelled(error) else error
+def _public_error(error: BaseException) -> BaseException:
+    return RequestCancelledError("the request was cancelled") if is_cancellation(error) else error
 
 
 class DeploymentResponseGenerator:
-    """The answers to a request, one after the other: `for` or, in an event loop, `async for`."""
+    """The results of a streaming request. Iterate with `for`, or with `async for` in an event loop."""
 
     def __init__(self, items: AsyncIterator[Any]) -> None:
         self._items = items
-        self._loop = home.loop()
+        self._loop = event_loop.loop()
         self._is_cancelled = False
 
     def __iter__(self) -> Iterator[Any]:
@@ -279,7 +369,7 @@ class DeploymentResponseGenerator:
 
     def __next__(self) -> Any:
         try:
-            return home.run(self._next())
+            return event_loop.run(self._next())
         except StopAsyncIteration:
             raise StopIteration from None
 
@@ -297,7 +387,7 @@ class DeploymentResponseGenerator:
         return await anext(self._items)
 
     def cancel(self) -> None:
-        """Cancel the request: the generator of the replica is closed."""
+        """Cancel the request and close the generator in the replica."""
         self._is_cancelled = True
         asyncio.run_coroutine_threadsafe(self._close(), self._loop)
 

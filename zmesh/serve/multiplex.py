@@ -1,28 +1,37 @@
-"""`@serve.multiplexed`: a replica keeps some of many models, and drops that which was not used for longest."""
+"""`@serve.multiplexed`: each replica caches a few of many models, and evicts the least recently used."""
 
 import asyncio
 import inspect
 from collections import OrderedDict
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-import zmesh.serve.home as home
+from zmesh._base.validation import check_integer
 from zmesh.exceptions import ConfigError
+from zmesh.serve._routing import event_loop
 from zmesh.serve.batching import PerInstance
 
+if TYPE_CHECKING:
+    from zmesh.serve._types import ModelLoader, MultiplexDecorator
 
-class Models:
-    """The models that one function has loaded. Event loop only."""
+T = TypeVar("T")
+
+
+class ModelCache:
+    """An LRU cache of the models that one function has loaded. Use it only from the event loop."""
 
     def __init__(self, load: Callable[..., Any], number_max: int) -> None:
         self._load = load
         self._number_max = number_max
-        self._models: OrderedDict[str, asyncio.Future[Any]] = OrderedDict()  # the one used last is at the end
+        self._models: OrderedDict[str, asyncio.Future[Any]] = OrderedDict()  # most recently used last
 
     async def __call__(self, model_id: str) -> Any:
-        """Return a model, which is loaded if it is not there."""
+        """Return a model, loading it if it is not cached."""
         if not isinstance(model_id, str) or not model_id:
-            raise ConfigError(f"the ID of a model must be a text, as by serve_multiplexed_model_id, not {model_id!r}")
+            raise ConfigError(
+                f"the model ID must be a non-empty string; got {model_id!r}. Set it with the header "
+                "serve_multiplexed_model_id or with handle.options(multiplexed_model_id=...)"
+            )
         if model_id not in self._models:
             while len(self._models) >= self._number_max:
                 self._models.popitem(last=False)
@@ -39,23 +48,36 @@ class Models:
     async def _loaded(self, model_id: str) -> Any:
         if inspect.iscoroutinefunction(self._load):
             return await self._load(model_id)
-        return await home.in_thread(self._load, model_id)
+        return await event_loop.in_thread(self._load, model_id)
 
 
-class _Make:
+class _Factory:
     def __init__(self, number_max: int) -> None:
         self._number_max = number_max
 
-    def __call__(self, load: Callable[..., Any]) -> Models:
-        return Models(load, self._number_max)
+    def __call__(self, load: Callable[..., Any]) -> ModelCache:
+        return ModelCache(load, self._number_max)
 
 
+@overload
+def multiplexed(
+    function: Callable[..., Awaitable[T]], *, max_num_models_per_replica: int = ...
+) -> "ModelLoader[T]": ...
+@overload
+def multiplexed(function: Callable[..., T], *, max_num_models_per_replica: int = ...) -> "ModelLoader[T]": ...
+@overload
+def multiplexed(function: None = None, *, max_num_models_per_replica: int = ...) -> "MultiplexDecorator": ...
 def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_per_replica: int = 3) -> Any:
-    """Keep what `async def load(self, model_id)` returns. Requests for a model go to the replica that has it.
+    """Cache the models that a method such as `async def load(self, model_id)` returns.
+
+    Requests for the same model are routed to the same replica, as long as it has a free slot.
 
     Args:
-        function: the method that loads a model; a plain `def` runs in a thread.
-        max_num_models_per_replica: from 1 on; when another model is loaded, that which was not used for longest goes.
+        function: The method that loads a model. A synchronous method runs in a thread.
+        max_num_models_per_replica: Size of the cache, at least 1. The least recently used model is evicted first.
+
+    Raises:
+        ConfigError: `max_num_models_per_replica` is not a positive integer.
 
     Example:
         >>> class Translator:
@@ -65,7 +87,6 @@ def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_pe
         >>> asyncio.run(Translator().load("de"))
         'model for de'
     """
-    if not isinstance(max_num_models_per_replica, int) or max_num_models_per_replica < 1:
-        raise ConfigError(f"max_num_models_per_replica must be from 1 on, not {max_num_models_per_replica!r}")
-    make = _Make(max_num_models_per_replica)
-    return PerInstance(function, make) if function is not None else lambda given: PerInstance(given, make)
+    check_integer("max_num_models_per_replica", max_num_models_per_replica)
+    factory = _Factory(max_num_models_per_replica)
+    return PerInstance(function, factory) if function is not None else lambda given: PerInstance(given, factory)

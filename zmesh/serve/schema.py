@@ -1,11 +1,11 @@
-"""What `serve.status()` returns, and what a file for `zmesh serve run` may hold."""
+"""The result types of `serve.status()`, and the config files of `zmesh serve run` and `zmesh serve deploy`."""
 
 import importlib
 import inspect
 import os
 import sys
 import typing
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -16,39 +16,50 @@ from zmesh.serve.deployment import Application, Deployment, deployment_of, parts
 
 _IN_FILE = ("applications", "http_options", "logging_config")
 _IN_APPLICATION = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
-# Entries of Ray's files that are accepted: what they say is always so here, or not needed.
-_NEEDLESS = ("proxy_location", "grpc_options", "external_scaler_enabled")
+# Keys of Ray's config files that are accepted and ignored.
+_IGNORED = ("proxy_location", "grpc_options", "external_scaler_enabled")
 
 
 class ApplicationStatus(StrEnum):
-    """The states of an application in Ray. Here there are DEPLOYING, RUNNING and UNHEALTHY."""
+    """Ray's application states. zmesh reports only DEPLOYING, RUNNING and UNHEALTHY."""
 
-    NOT_STARTED, DEPLOYING, DEPLOY_FAILED = "NOT_STARTED", "DEPLOYING", "DEPLOY_FAILED"
-    RUNNING, UNHEALTHY, DELETING = "RUNNING", "UNHEALTHY", "DELETING"
+    NOT_STARTED = "NOT_STARTED"
+    DEPLOYING = "DEPLOYING"
+    DEPLOY_FAILED = "DEPLOY_FAILED"
+    RUNNING = "RUNNING"
+    UNHEALTHY = "UNHEALTHY"
+    DELETING = "DELETING"
 
 
 class DeploymentStatus(StrEnum):
-    """The states of a deployment in Ray. Here there are UPDATING, HEALTHY and UNHEALTHY."""
+    """Ray's deployment states. zmesh reports only UPDATING, HEALTHY and UNHEALTHY."""
 
-    UPDATING, HEALTHY, UNHEALTHY = "UPDATING", "HEALTHY", "UNHEALTHY"
-    DEPLOY_FAILED, UPSCALING, DOWNSCALING = "DEPLOY_FAILED", "UPSCALING", "DOWNSCALING"
+    UPDATING = "UPDATING"
+    HEALTHY = "HEALTHY"
+    UNHEALTHY = "UNHEALTHY"
+    DEPLOY_FAILED = "DEPLOY_FAILED"
+    UPSCALING = "UPSCALING"
+    DOWNSCALING = "DOWNSCALING"
 
 
 class ProxyStatus(StrEnum):
-    """The states of a port in Ray. Here there is HEALTHY, as replicas answer themselves."""
+    """Ray's proxy states. zmesh reports only HEALTHY, because replicas serve HTTP themselves."""
 
-    STARTING, HEALTHY, UNHEALTHY = "STARTING", "HEALTHY", "UNHEALTHY"
-    DRAINING, DRAINED = "DRAINING", "DRAINED"
+    STARTING = "STARTING"
+    HEALTHY = "HEALTHY"
+    UNHEALTHY = "UNHEALTHY"
+    DRAINING = "DRAINING"
+    DRAINED = "DRAINED"
 
 
 @dataclass(slots=True)
 class DeploymentStatusOverview:
-    """One deployment.
+    """The status of one deployment.
 
     Attributes:
-        status: a DeploymentStatus, which is equal to its text, such as "HEALTHY".
-        message: the last error of a constructor or of `check_health`.
-        replica_states: {"RUNNING": number, ...}.
+        status: Its state, which compares equal to a string such as "HEALTHY".
+        message: The last error from a constructor or from `check_health`.
+        replica_states: The number of replicas in each state, such as {"RUNNING": 2}.
     """
 
     status: DeploymentStatus
@@ -58,14 +69,14 @@ class DeploymentStatusOverview:
 
 @dataclass(slots=True)
 class ApplicationStatusOverview:
-    """One application.
+    """The status of one application.
 
     Attributes:
-        status: an ApplicationStatus, which is equal to its text, such as "RUNNING".
-        message: why, if it is unhealthy.
-        last_deployed_time_s: when this version was started, in seconds since 1970.
-        route_prefix: of its paths; None: it has no HTTP.
-        deployments: {name: status}.
+        status: Its state, which compares equal to a string such as "RUNNING".
+        message: The reason, if it is unhealthy.
+        last_deployed_time_s: When this version was deployed, in seconds since the Unix epoch.
+        route_prefix: Its HTTP path prefix, or None if it does not serve HTTP.
+        deployments: The status of each deployment, by name.
     """
 
     status: ApplicationStatus
@@ -77,11 +88,11 @@ class ApplicationStatusOverview:
 
 @dataclass(slots=True)
 class ServeStatus:
-    """All that is served.
+    """The status of all applications.
 
     Attributes:
-        applications: {name: status}.
-        proxies: {ID of a host that takes requests: status}.
+        applications: The status of each application, by name.
+        proxies: The status of each host that accepts requests, by node ID.
     """
 
     applications: dict[str, ApplicationStatusOverview]
@@ -90,41 +101,41 @@ class ServeStatus:
 
 @dataclass(slots=True)
 class RunTarget:
-    """An application for `serve.run_many`; see `serve.run`."""
+    """An application for `serve.run_many`. The attributes are the arguments of `serve.run`."""
 
-    target: Any
+    target: Application | Deployment | Callable[..., object]
     name: str = "default"
     route_prefix: str | None = "/"
     logging_config: LoggingConfig | Mapping[str, Any] | None = None
 
 
 def read(told: Any) -> tuple[dict[str, Any] | None, list[RunTarget]]:
-    """Return (HTTP options, applications) of a parsed file. Imports the modules that it names.
+    """Return the HTTP options and the applications of a parsed config file. Imports the modules that it names.
 
     Raises:
-        ConfigError: the file has unknown or invalid entries; the text says which.
+        ConfigError: The file has unknown or invalid entries.
     """
-    _check(told, "the file", _IN_FILE)
+    _check(told, "the config file", _IN_FILE)
     applications = told.get("applications")
     if not isinstance(applications, list) or not applications:
-        raise ConfigError("the file needs `applications:`, a list; each has an `import_path: module:app`")
+        raise ConfigError("the config file needs a list `applications:`, whose entries have `import_path: module:app`")
     logging = told.get("logging_config")
-    return told.get("http_options"), [_described(one, logging) for one in applications]
+    return told.get("http_options"), [_run_target(one, logging) for one in applications]
 
 
-def _described(told: Any, logging: Any) -> RunTarget:
-    _check(told, "an application", _IN_APPLICATION)
-    if "import_path" not in told:
-        raise ConfigError("an application needs `import_path: module:app`")
-    environment = told.get("runtime_env") or {}
+def _run_target(values: Any, logging: Any) -> RunTarget:
+    _check(values, "an application", _IN_APPLICATION)
+    if "import_path" not in values:
+        raise ConfigError("each application needs `import_path: module:app`")
+    environment = values.get("runtime_env") or {}
     if os.path.isdir(environment.get("working_dir") or ""):
         sys.path.insert(0, environment["working_dir"])
-    app = load(told["import_path"], told.get("args") or {})
+    app = load(values["import_path"], values.get("args") or {})
     changes = {}
-    for one in told.get("deployments") or ():
+    for one in values.get("deployments") or ():
         _check(one, "a deployment", None)
         if "name" not in one:
-            raise ConfigError("each of `deployments:` needs a `name:`")
+            raise ConfigError("each entry of `deployments:` needs a `name:`")
         changes[one["name"]] = one
     parts = parts_of(app)
     for part in parts:
@@ -132,17 +143,17 @@ def _described(told: Any, logging: Any) -> RunTarget:
     names = [part.deployment.name for part in parts]
     unused = [name for name in changes if name not in names]
     if unused:
-        raise ConfigError(f"{told['import_path']} has no deployment {unused[0]!r}")
-    logging = told.get("logging_config") or logging
-    return RunTarget(app, told.get("name", "default"), told.get("route_prefix", "/"), logging)
+        raise ConfigError(f"{values['import_path']} has no deployment {unused[0]!r}")
+    logging = values.get("logging_config") or logging
+    return RunTarget(app, values.get("name", "default"), values.get("route_prefix", "/"), logging)
 
 
 def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Mapping[str, Any]) -> Deployment:
-    """Return a deployment with the options of a file laid over its own.
+    """Return a deployment with the options from a config file applied.
 
     Args:
-        changes: {name of a deployment: options}.
-        environment: runtime environment of the deployments that have none.
+        changes: {deployment name: options}.
+        environment: The runtime environment for deployments that have none.
     """
     if deployment.name in changes:
         deployment = deployment.options(**changes[deployment.name])
@@ -153,7 +164,7 @@ def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Ma
 
 
 def describe(import_paths: Sequence[str]) -> dict[str, Any]:
-    """Return what a file says of applications, for `read`."""
+    """Return a config for the applications at these import paths, in the format that `read` accepts."""
     applications = []
     for number, path in enumerate(import_paths):
         app = load(path, {})
@@ -167,43 +178,45 @@ def describe(import_paths: Sequence[str]) -> dict[str, Any]:
 
 
 def running(table: Mapping[str, Any], http: HTTPOptions) -> dict[str, Any]:
-    """Return what a file says of the applications that run.
+    """Return a config that describes the running applications.
 
     Args:
-        table: see Door.table.
-        http: of this host. Its secrets are left empty: a file with an empty token is refused.
+        table: The application table; see `Listener.table`.
+        http: This host's HTTP options. Secrets are replaced with empty strings; a config with an empty token is
+            rejected, so it cannot open an unprotected port by mistake.
     """
     applications = []
     for name, entry in table.items():
         _, (prefix, options) = entry["config"]
-        told = {"name": name, "route_prefix": prefix, **entry["source"]}
-        applications.append({**told, "deployments": [_changes(one) for one in options.values()]})
-    told = {name: "" if name in ("token", "ssl_keyfile_password") else one for name, one in _changes(http).items()}
-    return {"http_options": told, "applications": applications} if told else {"applications": applications}
+        values = {"name": name, "route_prefix": prefix, **entry["source"]}
+        applications.append({**values, "deployments": [_changes(one) for one in options.values()]})
+    values = {name: "" if name in ("token", "ssl_keyfile_password") else one for name, one in _changes(http).items()}
+    return {"http_options": values, "applications": applications} if values else {"applications": applications}
 
 
 def _changes(options: DeploymentOptions | HTTPOptions) -> dict[str, Any]:
-    """Return the options that are not the defaults."""
-    usual, told = asdict(type(options)()), asdict(options)
-    return {name: value for name, value in told.items() if value != usual[name]}
+    """Return the options that differ from their defaults."""
+    usual, values = asdict(type(options)()), asdict(options)
+    return {name: value for name, value in values.items() if value != usual[name]}
 
 
-def _check(told: Any, what: str, known: tuple[str, ...] | None) -> None:
-    if not isinstance(told, dict):
-        raise ConfigError(f"{what} must be a mapping, not {type(told).__name__}")
-    for name in told:
-        if known is not None and name not in (*known, *_NEEDLESS):
-            raise ConfigError(f"{what} has an unknown entry {name!r}; there are: {', '.join(known)}")
+def _check(values: Any, what: str, known: tuple[str, ...] | None) -> None:
+    if not isinstance(values, dict):
+        raise ConfigError(f"{what} must be a mapping; got {type(values).__name__}")
+    for name in values:
+        if known is not None and name not in (*known, *_IGNORED):
+            raise ConfigError(f"{what} has an unknown key {name!r}; valid keys: {', '.join(known)}")
 
 
 def load(import_path: str, args: Mapping[str, Any]) -> Application:
-    """Import what `module:name` names, and return it as an application.
+    """Import `module:name` and return it as an application.
 
     Args:
-        args: for a function that builds the application: `def build(args: dict)`.
+        import_path: Names an application, a deployment, a class, a function, an ASGI app or a builder function.
+        args: Arguments for a builder function such as `def build(args: dict)`.
 
     Raises:
-        ConfigError: there is no such module or name.
+        ConfigError: The module or the name does not exist, or the arguments are invalid.
     """
     module, found, name = import_path.partition(":")
     if not found:
@@ -213,7 +226,7 @@ def load(import_path: str, args: Mapping[str, Any]) -> Application:
         for part in name.split("."):
             value = getattr(value, part)
     except (ImportError, ValueError, AttributeError) as error:
-        raise ConfigError(f"{import_path!r} cannot be imported: {error}. Write module:name") from error
+        raise ConfigError(f"cannot import {import_path!r}: {error}. The expected form is module:name") from error
     app = _application(import_path, value, args)
     app.source = {"import_path": import_path, **({"args": dict(args)} if args else {})}
     return app
@@ -222,7 +235,10 @@ def load(import_path: str, args: Mapping[str, Any]) -> Application:
 def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Application:
     if isinstance(value, Application):
         if args:
-            raise ConfigError(f"{import_path} is an application and takes no arguments; a function of a dict could")
+            raise ConfigError(
+                f"{import_path} is an application and takes no arguments; to pass some, name a builder function that "
+                "takes a dict"
+            )
         return value
     if callable(value) and not isinstance(value, Deployment | type) and _builds(value):
         value = value(*_arguments(import_path, value, args))
@@ -232,7 +248,7 @@ def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Appli
 
 
 def _builds(value: Any) -> bool:
-    """Return whether a function builds an application, rather than answer requests."""
+    """Return whether a function builds an application, rather than handling requests."""
     if not inspect.isfunction(value) or inspect.iscoroutinefunction(value):
         return False
     taken = list(inspect.signature(value).parameters.values())
@@ -241,7 +257,7 @@ def _builds(value: Any) -> bool:
 
 
 def _arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[Any]:
-    """Return what a function that builds an application gets: nothing, a dict, or the pydantic model that it names."""
+    """Return the arguments of a builder function: none, a dict, or the pydantic model in its annotation."""
     if not inspect.signature(value).parameters:
         return []
     model = _model(value)
@@ -249,12 +265,12 @@ def _arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[An
         return [dict(args)]
     try:
         return [model.model_validate(dict(args))]
-    except ValueError as error:  # of pydantic
-        raise ConfigError(f"{import_path} does not take these arguments: {error}") from None
+    except ValueError as error:  # pydantic's ValidationError
+        raise ConfigError(f"{import_path} received invalid arguments: {error}") from None
 
 
 def _model(value: Any) -> Any:
-    """Return the pydantic model that a function takes first, or None."""
+    """Return the pydantic model that annotates a function's first parameter, or None."""
     hints = typing.get_type_hints(value)
     first = next(iter(inspect.signature(value).parameters), "")
     return hints[first] if hasattr(hints.get(first), "model_validate") else None

@@ -1,29 +1,31 @@
-"""`UserCallback`: what a program hears of its training run while `fit` works."""
+"""`UserCallback`, which observes a training run during `fit`."""
 
 from dataclasses import dataclass
 from typing import Any
 
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.settings import RunConfig
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.settings import RunConfig
 
 
 @dataclass(frozen=True)
 class TrainRunContext:
-    """The run of which a callback hears.
+    """Information about the training run, passed to callbacks.
 
     Attributes:
-        run_config: as the trainer was given it, with the name of the run.
+        run_config: The trainer's RunConfig, with the name of the run filled in.
     """
 
     run_config: RunConfig
 
     def get_run_config(self) -> RunConfig:
-        """Return it."""
+        """Return the run's RunConfig."""
         return self.run_config
 
 
 class UserCallback:
-    """Subclass it, and give objects of it as `RunConfig(callbacks=[...])`. They are called in the process of `fit`.
+    """Base class for training callbacks. Pass instances in `RunConfig(callbacks=[...])`.
+
+    The methods run in the process that called `fit`.
 
     Example:
         >>> class Printer(zmesh.train.UserCallback):
@@ -35,7 +37,7 @@ class UserCallback:
     def after_report(
         self, run_context: TrainRunContext, metrics: list[dict[str, Any]], checkpoint: Checkpoint | None
     ) -> None:
-        """Hear what all ranks have reported; `metrics` has a dict for each rank."""
+        """Called once all ranks have reported. `metrics` holds one dict per rank."""
 
     def after_exception(self, run_context: TrainRunContext, worker_exceptions: dict[int, BaseException]) -> None:
-        """Hear that ranks have failed, {rank: error}, before they start anew or the run ends."""
+        """Called with {rank: exception} when ranks have failed, before they restart or the run ends."""

@@ -1,28 +1,30 @@
-"""Calls that all ranks make together. They go through the process of `fit`: gradients are for torch.distributed."""
+"""Collective calls for coordinating ranks. They go through the driver, so use torch.distributed for gradients."""
 
-from typing import Any
+from typing import TypeVar
 
+from zmesh.train._execution.gang import BARRIER
 from zmesh.train.context import current
-from zmesh.train.execution.gang import BARRIER
+
+T = TypeVar("T")
 
 
 def barrier() -> None:
-    """Wait until all ranks have called it.
+    """Block until every rank has called this function.
 
     Example:
         >>> zmesh.train.collective.barrier()
     """
-    member = current()
-    if member is not None:
-        member.meet(BARRIER, None)
+    session = current()
+    if session is not None:
+        session.collective_call(BARRIER, None)
 
 
-def broadcast_from_rank_zero(data: Any) -> Any:
-    """Return in all ranks what rank 0 gives. Every rank must call it.
+def broadcast_from_rank_zero(data: T) -> T:
+    """Return rank 0's `data` on every rank. Every rank must call this function.
 
     Example:
         >>> zmesh.train.collective.broadcast_from_rank_zero("a")
         'a'
     """
-    member = current()
-    return data if member is None else member.broadcast(data)
+    session = current()
+    return data if session is None else session.broadcast(data)

@@ -1,7 +1,7 @@
-"""What the function in a rank calls: `report`, `get_checkpoint`, `get_context`, `get_dataset_shard`.
+"""The functions that a training function calls: `report`, `get_checkpoint`, `get_context` and `get_dataset_shard`.
 
-A rank meets the others through `Member.meet`. `worker.py` and `alone.py` have the two kinds of members. Outside a run a
-script is its own only rank, or one of torchrun's.
+They delegate to the current `TrainSession`, which `_execution/worker.py` and `_execution/inline.py` implement. Outside
+a training run, a script acts as the only rank, or as one of torchrun's ranks.
 """
 
 import os
@@ -11,25 +11,25 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from zmesh._runs import scratch
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
-from zmesh.runs import scratch
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.metrics import plain
-from zmesh.train.execution.gang import REPORT
+from zmesh.train._execution.gang import REPORT
 from zmesh.tune import reporting
 
 
 @dataclass(frozen=True)
-class Place:
-    """Where a rank stands among the others, under torchrun's names.
+class RankInfo:
+    """A rank's position in the run, with torchrun's names.
 
     Attributes:
-        rank, world_size: among all.
-        local_rank, local_world_size: among those of its host.
-        node_rank: the number of its host.
-        devices: its GPUs, as torch numbers them in this process.
-        addresses: "host:port" for each rank, in their order; the ports were free. Empty where the ranks were not
-            started by zmesh.
+        rank, world_size: Its global rank, and the total number of ranks.
+        local_rank, local_world_size: Its rank on its host, and the number of ranks on that host.
+        node_rank: The index of its host.
+        devices: Its GPUs, as torch numbers them in this process.
+        addresses: "host:port" for each rank in order, with ports that were free. Empty if zmesh did not start the
+            ranks.
     """
 
     rank: int = 0
@@ -41,7 +41,7 @@ class Place:
     addresses: tuple[str, ...] = ()
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variables from which torch and others learn it."""
+        """Return the environment variables from which torch and other libraries read these values."""
         return {
             "RANK": str(self.rank),
             "WORLD_SIZE": str(self.world_size),
@@ -52,106 +52,120 @@ class Place:
         }
 
     @classmethod
-    def here(cls) -> "Place":
-        """Return the place that the environment variables say; without them it is the only rank."""
+    def from_environment(cls) -> "RankInfo":
+        """Read the values from the environment variables. Without them, this is the only rank."""
         defaults = {"RANK": 0, "WORLD_SIZE": 1, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 1, "GROUP_RANK": 0}
         rank, size, local, local_size, node = (int(os.environ.get(name, value)) for name, value in defaults.items())
         return cls(rank, size, local, local_size, node)
 
 
-class Member:
-    """A rank of a run.
+class TrainSession:
+    """The state of one rank, and its connection to the other ranks.
 
     Attributes:
-        place: see there.
-        name: of the run.
-        checkpoint: from which the run goes on, later the last that was reported, with the files of all ranks.
-        replicas: how many hosts have a copy of each checkpoint.
-        lends: a folder for copies of checkpoints, if all ranks and the program are on this host; else "".
-        shards: {name: this rank's part of a dataset}.
+        rank_info: The rank's position in the run.
+        name: The name of the run.
+        checkpoint: The checkpoint to resume from, and later the last reported one, with the files of all ranks.
+        replicas: The number of hosts that hold a copy of each checkpoint.
+        lend_dir: The directory for lent checkpoints if the driver and all ranks are on this host, otherwise "".
+        shards: This rank's shard of each dataset, by name.
     """
 
     def __init__(
         self,
-        place: Place,
+        rank_info: RankInfo,
         name: str,
         checkpoint: Checkpoint | None,
         replicas: int,
-        lends: str,
+        lend_dir: str,
         shards: dict[str, Any],
     ) -> None:
-        self.place, self.name, self.checkpoint, self.shards = place, name, checkpoint, shards
-        self.replicas, self.lends = replicas, lends
+        self.rank_info, self.name, self.checkpoint, self.shards = rank_info, name, checkpoint, shards
+        self.replicas, self.lend_dir = replicas, lend_dir
 
-    def meet(self, call: str, given: Any) -> Any:
-        """Wait until all ranks have made the same call. A report returns its checkpoint, or None."""
+    def collective_call(self, call: str, given: Any) -> Any:
+        """Block until all ranks have made the same call. For a report, return the merged checkpoint or None."""
         raise NotImplementedError
 
     def broadcast(self, data: Any) -> Any:
-        """Return what rank 0 gives, in all ranks."""
+        """Return rank 0's `data` on every rank."""
         raise NotImplementedError
 
 
-class _Here(threading.local):
-    member: Member | None = None
+class _ThreadState(threading.local):
+    session: TrainSession | None = None
 
 
-_here = _Here()
-_latest: list[Member] = []  # for other threads that the function starts; several ranks share a process in tests only
+_thread_state = _ThreadState()
+# for other threads that the function starts; several ranks share a process in tests only
+_latest: list[TrainSession] = []
 
 
-def enter(member: Member) -> None:
-    """Have the functions below speak of this rank."""
-    _here.member = member
-    _latest.append(member)
+def enter_session(session: TrainSession) -> None:
+    """Make `session` the one that the functions in this module refer to."""
+    _thread_state.session = session
+    _latest.append(session)
 
 
-def leave(member: Member) -> None:
-    """Undo `enter`."""
-    _here.member = None
-    _latest.remove(member)
+def leave_session(session: TrainSession) -> None:
+    """Undo `enter_session`."""
+    _thread_state.session = None
+    _latest.remove(session)
 
 
-def current() -> Member | None:
-    """Return the rank that runs here, None outside a run."""
-    return _here.member or (_latest[-1] if _latest else None)
+def current() -> TrainSession | None:
+    """Return the session of the rank running here, or None outside a training run."""
+    return _thread_state.session or (_latest[-1] if _latest else None)
 
 
 def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> None:
-    """Tell how the training is doing. Every rank must call it equally often: it waits for all.
+    """Report metrics and, optionally, a checkpoint. Blocks until every rank has reported.
 
-    The metrics of rank 0 count. The files that the ranks give as checkpoints become one checkpoint. Outside a run it is
-    `tune.report`, which does nothing outside a search.
+    Every rank must call this function the same number of times. The result records the metrics of rank 0, and the
+    checkpoint files of all ranks are merged into one checkpoint. Outside a training run, this calls `tune.report`,
+    which does nothing outside a trial.
+
+    The lowest rank wins if file names, or the dicts of `Checkpoint.from_dict`, collide. Ranks other than 0 may report
+    an empty directory. On a single host, a checkpoint may be larger than the object store.
+
+    If one rank returns while another waits here, `fit` raises an error that names both. If a rank is more than 10 s
+    late, a message on stderr shows which line of your code it is running.
 
     Args:
-        metrics: names and numbers. Arrays and tensors of one number are taken as numbers.
-        checkpoint: the state, e.g. `Checkpoint.from_directory(path)`. The directory may be changed or deleted as soon
-            as `report` returns.
+        metrics: Metric names and values. Single-element arrays and tensors are converted to numbers.
+        checkpoint: The state to save, such as `Checkpoint.from_directory(path)`. You can modify or delete the directory
+            as soon as `report` returns.
 
     Raises:
-        FileNotFoundError: the directory of the checkpoint is missing, or that of rank 0 is empty.
+        FileNotFoundError: The checkpoint directory does not exist, or that of rank 0 is empty.
 
     Example:
         >>> zmesh.train.report({"loss": 0.5})
     """
     if not isinstance(metrics, dict):
-        raise ArgumentError(f"report() takes a dict of metrics, not {metrics!r}")
+        raise ArgumentError(f"report() requires a dict of metrics; got {metrics!r}")
     if checkpoint is not None and not isinstance(checkpoint, Checkpoint):
-        raise ArgumentError(f"checkpoint must be a Checkpoint, as Checkpoint.from_directory(path), not {checkpoint!r}")
-    member = current()
-    if member is None:
+        raise ArgumentError(
+            f"checkpoint must be a Checkpoint, such as Checkpoint.from_directory(path); got {checkpoint!r}"
+        )
+    session = current()
+    if session is None:
         reporting.report(metrics, checkpoint)
         return
-    if checkpoint is not None and member.place.rank and _is_empty(checkpoint.location):
+    if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
         checkpoint = None  # all ranks name a directory, and only the first writes
     if checkpoint is not None:
-        if checkpoint.has_values and member.place.rank == 1:
-            warnings.warn("of the dicts that ranks report only the first is kept: give shards as files", stacklevel=2)
-        if member.lends and not checkpoint.is_shared:
-            checkpoint = checkpoint.lent(member.lends)
+        if checkpoint.has_values and session.rank_info.rank == 1:
+            warnings.warn(
+                "several ranks reported Checkpoint.from_dict(), but only the first dict is kept. Save per-rank state "
+                "as files",
+                stacklevel=2,
+            )
+        if session.lend_dir and not checkpoint.is_shared:
+            checkpoint = checkpoint.lent(session.lend_dir)
         else:
-            checkpoint = checkpoint.shared(member.replicas)
-    member.checkpoint = member.meet(REPORT, (plain(metrics), checkpoint)) or member.checkpoint
+            checkpoint = checkpoint.shared(session.replicas)
+    session.checkpoint = session.collective_call(REPORT, (plain(metrics), checkpoint)) or session.checkpoint
 
 
 def _is_empty(path: str | None) -> bool:
@@ -159,7 +173,7 @@ def _is_empty(path: str | None) -> bool:
 
 
 def report_with_file(metrics: dict[str, Any], filename: str, save: Callable[[str], Any] | None) -> None:
-    """Report, with a checkpoint of one file if `save` writes it to a path. Only the file of rank 0 is written."""
+    """Report metrics. If `save` is given, rank 0 calls it with a path and reports that file as a checkpoint."""
     with scratch.folder() as folder:
         checkpoint = None
         if save is not None and get_context().get_world_rank() == 0:
@@ -169,71 +183,77 @@ def report_with_file(metrics: dict[str, Any], filename: str, save: Callable[[str
 
 
 def get_checkpoint() -> Checkpoint | None:
-    """Return the last checkpoint: that which was reported, or from which the run goes on; None if there is none.
+    """Return the last reported checkpoint, or the one that the run resumes from, or None.
 
     Example:
         >>> zmesh.train.get_checkpoint() is None
         True
     """
-    member = current()
-    return reporting.get_checkpoint() if member is None else member.checkpoint
+    session = current()
+    return reporting.get_checkpoint() if session is None else session.checkpoint
 
 
 def get_dataset_shard(dataset_name: str = "train") -> Any:
-    """Return this rank's part of a dataset that the trainer was given as `datasets={name: dataset}`.
+    """Return this rank's shard of a dataset that was passed to the trainer as `datasets={name: dataset}`.
+
+    The type depends on the dataset: a `DataIterator` for a `zmesh.data.Dataset`, a slice for a list, array or table,
+    and otherwise an iterable.
 
     Raises:
-        ConfigError: it was given none of this name.
+        ConfigError: The trainer has no dataset with this name.
     """
-    member = current()
-    shards = {} if member is None else member.shards
+    session = current()
+    shards = {} if session is None else session.shards
     if dataset_name not in shards:
         names = ", ".join(map(repr, shards)) or "none"
-        raise ConfigError(f"there is no dataset {dataset_name!r}: datasets= of the trainer has {names}")
+        raise ConfigError(f"unknown dataset {dataset_name!r}; the trainer's datasets are: {names}")
     return shards[dataset_name]
 
 
 class TrainContext:
-    """Where this rank stands among the others. Outside a run there is one rank, or there are those of torchrun."""
+    """A rank's position in the training run. Outside a run, it describes a single rank or torchrun's ranks."""
 
-    def __init__(self, place: Place, name: str | None) -> None:
-        self._place, self._name = place, name
+    def __init__(self, place: RankInfo, name: str | None) -> None:
+        self._rank_info, self._name = place, name
 
     def get_world_rank(self) -> int:
-        """Return the number of this rank among all, from 0."""
-        return self._place.rank
+        """Return this worker's global rank, starting at 0."""
+        return self._rank_info.rank
 
     def get_world_size(self) -> int:
-        """Return how many ranks there are."""
-        return self._place.world_size
+        """Return the total number of ranks."""
+        return self._rank_info.world_size
 
     def get_local_rank(self) -> int:
-        """Return the number of this rank among those of its host."""
-        return self._place.local_rank
+        """Return this worker's rank among the workers on its host."""
+        return self._rank_info.local_rank
 
     def get_local_world_size(self) -> int:
-        """Return how many ranks its host has."""
-        return self._place.local_world_size
+        """Return the number of ranks on this host."""
+        return self._rank_info.local_world_size
 
     def get_node_rank(self) -> int:
-        """Return the number of its host."""
-        return self._place.node_rank
+        """Return the index of this host, starting at 0."""
+        return self._rank_info.node_rank
 
     def get_experiment_name(self) -> str | None:
-        """Return the name of the run, None outside one."""
+        """Return the name of the run, or None outside a run."""
         return self._name
 
 
 def get_addresses() -> tuple[str, ...]:
-    """Return "host:port" for each rank, by which they may connect.
+    """Return a "host:port" address for each rank, through which the ranks can connect.
 
     Raises:
-        ConfigError: the ranks were started by something else, such as torchrun.
+        ConfigError: The ranks were started by another launcher, such as torchrun.
     """
-    place = Place.here() if (member := current()) is None else member.place
-    if len(place.addresses) != place.world_size:
-        raise ConfigError(f"{place.world_size} ranks cannot connect here: have the trainer start them by num_workers=")
-    return place.addresses
+    rank_info = RankInfo.from_environment() if (session := current()) is None else session.rank_info
+    if len(rank_info.addresses) != rank_info.world_size:
+        raise ConfigError(
+            f"cannot connect {rank_info.world_size} ranks that another launcher started. Set num_workers so that the "
+            "trainer starts them"
+        )
+    return rank_info.addresses
 
 
 def get_context() -> TrainContext:
@@ -243,5 +263,9 @@ def get_context() -> TrainContext:
         >>> zmesh.train.get_context().get_world_size()
         1
     """
-    member = current()
-    return TrainContext(Place.here(), None) if member is None else TrainContext(member.place, member.name)
+    session = current()
+    return (
+        TrainContext(RankInfo.from_environment(), None)
+        if session is None
+        else TrainContext(session.rank_info, session.name)
+    )

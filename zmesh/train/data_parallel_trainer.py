@@ -1,4 +1,4 @@
-"""`DataParallelTrainer`: runs a function in several processes at once, on one host or many."""
+"""`DataParallelTrainer`, which runs a training function in several processes on one host or many."""
 
 import inspect
 import logging
@@ -11,40 +11,44 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.settings import CheckpointConfig, RunConfig
+from zmesh._runs.types import RunCallback
 from zmesh.exceptions import ConfigError, WorkerGroupError
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.settings import CheckpointConfig, RunConfig
-from zmesh.train.context import Place
+from zmesh.train._execution.controller import TrainController, describe_error
+from zmesh.train._execution.gang import FAILED, Gang, GangConfig
+from zmesh.train._execution.inline import run_inline
+from zmesh.train._execution.progress import Progress
+from zmesh.train._execution.run import Result, RunRecorder
+from zmesh.train._execution.worker import RankWorker
+from zmesh.train._types import TrainingFunction
+from zmesh.train.context import RankInfo
 from zmesh.train.datasets import DataConfig, Datasets
-from zmesh.train.execution.alone import run_alone
-from zmesh.train.execution.driver import Driver, described
-from zmesh.train.execution.gang import FAILED, Gang, Rules
-from zmesh.train.execution.run import Result, Run
-from zmesh.train.execution.worker import RankWorker
 from zmesh.train.scaling import ScalingConfig
 from zmesh.tune.reporting import get_context, report
-from zmesh.tune.search.variants import merged
-from zmesh.tune.trainables import Prepared
+from zmesh.tune.search._variants import merged
+from zmesh.tune.trainables import TrainableSpec
 
 _log = logging.getLogger("zmesh.train")
 
 
 class DataParallelTrainer:
-    """Runs a function in several processes, the *ranks*, and starts them anew when one of them dies.
+    """Runs a training function in several processes, called *ranks*, and can restart them all if one fails.
 
     Args:
-        train_loop_per_worker: the function. It takes no argument, or the config. It calls `train.report`.
-        train_loop_config: the config.
-        scaling_config: how many ranks, and what each needs.
-        run_config: name and folder of the run, what happens after failures, which checkpoints are kept.
-        datasets: `{name: dataset}` for `train.get_dataset_shard`. A dataset is a list, an array, a table or something
-            else with items; or it has `streaming_split(n, equal=True)`; or it is a function that returns one of these.
-        dataset_config: which of them are shared out; by default all.
-        resume_from_checkpoint: where to begin, unless the run has checkpoints of its own.
+        train_loop_per_worker: The training function. It takes either no arguments or the config, and calls
+            `train.report`.
+        train_loop_config: The config to pass to the function.
+        scaling_config: The number of ranks and their resources.
+        run_config: The run's name, storage location, failure handling and checkpoint retention.
+        datasets: `{name: dataset}`, for `train.get_dataset_shard`. A dataset can be a list, array, table or other
+            iterable; an object with `streaming_split(n, equal=True)`; or a function that returns one of these.
+        dataset_config: Which datasets to split across the ranks. Default: all.
+        resume_from_checkpoint: The checkpoint to start from if the run has none of its own.
 
     Raises:
-        ConfigError: a setting is invalid.
-        TypeError: the function takes other arguments.
+        ConfigError: A setting is invalid.
+        TypeError: The training function has an unsupported signature.
 
     Example:
         >>> def train_loop(config):
@@ -58,7 +62,7 @@ class DataParallelTrainer:
 
     def __init__(
         self,
-        train_loop_per_worker: Callable[..., Any],
+        train_loop_per_worker: TrainingFunction,
         *,
         train_loop_config: dict[str, Any] | None = None,
         scaling_config: ScalingConfig | None = None,
@@ -67,63 +71,71 @@ class DataParallelTrainer:
         dataset_config: DataConfig | None = None,
         resume_from_checkpoint: Checkpoint | None = None,
     ) -> None:
-        self._function = train_loop_per_worker
+        self._function: Callable[..., Any] = train_loop_per_worker
         self._arguments = _arguments(train_loop_per_worker, train_loop_config)
         self._scaling, self._run = scaling_config or ScalingConfig(), run_config or RunConfig()
         self._first = resume_from_checkpoint
         if not isinstance(self._scaling, ScalingConfig):
-            raise ConfigError(f"scaling_config must be a ScalingConfig(num_workers=2), not {scaling_config!r}")
+            raise ConfigError(
+                f"scaling_config must be a ScalingConfig, such as ScalingConfig(num_workers=2); got {scaling_config!r}"
+            )
         _check_run(self._run)
         if not isinstance(resume_from_checkpoint, Checkpoint | None):
-            raise ConfigError(f"resume_from_checkpoint must be a Checkpoint(path), not {resume_from_checkpoint!r}")
+            raise ConfigError(
+                f"resume_from_checkpoint must be a Checkpoint, such as Checkpoint(path); got {resume_from_checkpoint!r}"
+            )
         if datasets is not None and not isinstance(datasets, Mapping):
-            raise ConfigError(f'datasets must be a dict such as {{"train": [...]}}, not a {type(datasets).__name__}')
+            raise ConfigError(f'datasets must be a dict such as {{"train": [...]}}; got {type(datasets).__name__}')
         self._datasets = Datasets(datasets or {}, dataset_config or DataConfig())
 
-    _modules: tuple[str, ...] = ()  # that each rank needs; workers share one import of them
+    _modules: tuple[str, ...] = ()  # modules to preload once per host for all ranks
     _shares_gpus = False  # whether a rank sees the GPUs of the other ranks of its host, and selects its own
 
     def _setup(self) -> Callable[[], None] | None:
-        """Return what each rank calls before the function."""
+        """Return a function that each rank calls before the training function, or None."""
         return None
 
     def fit(self) -> Result:
-        """Run the function in all ranks, and return what came of it.
+        """Run the training function on all ranks and return the result.
 
-        A run of this name that was interrupted, or has failed, goes on from its last checkpoint. The folder of one that
-        has finished is renamed first.
+        If a run with the same name was interrupted or failed, it resumes from its latest checkpoint. If that run
+        finished, its directory is renamed and a new run starts; with `init(ray_semantics=True)` it resumes too.
+
+        Ctrl-C raises KeyboardInterrupt in every rank, and gives its `finally` blocks 5 s. `sys.exit(0)` finishes a rank
+        successfully.
 
         Raises:
-            TrainingFailedError: it failed more often than `max_failures` says; a WorkerGroupError has the error of each
-                rank, and the first is its `__cause__`.
-            PlacementGroupUnschedulableError: the mesh has no room for so many ranks.
-            ConfigError: another program runs this name now, or its folder cannot be written.
+            TrainingFailedError: The run failed more than `max_failures` times. The `WorkerGroupError` subclass holds
+                each rank's exception, with the first as its `__cause__`.
+            PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
+            ConfigError: Another program is running a run with this name, or the directory is not writable.
         """
-        name = Prepared(self._function).__name__
-        if self._scaling.least == 0 and Place.here().rank > 0:  # rank 0 of torchrun has the record
-            return Result({}, return_value=self._fit_here(name, self._first, lambda metrics, checkpoint: None))
+        name = TrainableSpec(self._function).__name__
+        # under torchrun, only rank 0 writes results
+        if self._scaling.least == 0 and RankInfo.from_environment().rank > 0:
+            return Result({}, return_value=self._fit_inline(name, self._first, lambda metrics, checkpoint: None))
         self._run.check_storage()
-        run = Run(self._run, name, self._first)
+        run = RunRecorder(self._run, name, self._first)
         try:
             gang = Gang(self._rules(), run.trial)
             if self._scaling.least == 0:
-                gang.started(1, 1, time.monotonic())
-                value = self._fit_here(run.name, run.trial.checkpoint, partial(_report_here, gang, run))
+                gang.on_started(1, 1, time.monotonic())
+                value = self._fit_inline(run.name, run.trial.checkpoint, partial(_report_inline, gang, run))
             else:
-                value = self._fit_there(gang, run)
+                value = self._fit_distributed(gang, run)
             run.close(finished=True)
         except BaseException as caught:
             run.close(caught)
             if isinstance(caught, KeyboardInterrupt):
-                _log.warning("the training was interrupted; to go on, start it with RunConfig(name=%r)", run.name)
+                _log.warning("training was interrupted. To resume it, run it again with RunConfig(name=%r)", run.name)
             raise
         return run.result(value)
 
-    def as_trainable(self) -> Prepared:
-        """Return what each trial of a search does: `tune.Tuner` calls it when it is given a trainer.
+    def as_trainable(self) -> TrainableSpec:
+        """Return a trainable that runs this trainer. `tune.Tuner` calls this method when it is given a trainer.
 
-        A trial trains as this trainer does. `train_loop_config` in its config changes the config of the function, and
-        `scaling_config`, which may be a dict, takes the place of that of the trainer.
+        In a trial's config, `train_loop_config` is merged into the trainer's, and `scaling_config`, which may be a
+        dict, replaces the trainer's.
         """
 
         def train(config: dict[str, Any]) -> None:
@@ -136,7 +148,7 @@ class DataParallelTrainer:
 
         train.__name__ = type(self).__name__
         keys = "train_loop_config", "scaling_config"
-        trainable = Prepared(train, run_config=replace(self._run, callbacks=()), keys=keys)
+        trainable = TrainableSpec(train, run_config=replace(self._run, callbacks=()), keys=keys)
         ranks = self._scaling.least
         if not ranks:  # it trains in the process of the trial
             return trainable
@@ -146,35 +158,35 @@ class DataParallelTrainer:
     def _for_trial(
         self, folder: str, train_loop_config: Mapping[str, Any] | None = None, scaling_config: Any = None
     ) -> "DataParallelTrainer":
-        """Return a trainer for the process of a trial. What it writes into the folder is also kept by the search."""
+        """Return a copy of the trainer for one trial. `folder` is temporary, because Tune stores the results too."""
         made = copy(self)
         own = self._arguments[0] if self._arguments else {}
         made._arguments = _arguments(self._function, merged(dict(own), dict(train_loop_config or {})))
         is_drawn = isinstance(scaling_config, Mapping)  # a ScalingConfig takes no `tune.choice`
         made._scaling = ScalingConfig(**scaling_config) if is_drawn else scaling_config or self._scaling
-        callbacks = [*self._run.callbacks, _ToSearch()]
+        callbacks: list[RunCallback] = [*self._run.callbacks, _TuneReporter()]
         made._run = RunConfig(
             storage_path=folder, checkpoint_config=CheckpointConfig(num_to_keep=1), callbacks=callbacks
         )
         return made
 
-    def _rules(self) -> Rules:
+    def _rules(self) -> GangConfig:
         run, scaling = self._run, self._scaling
-        return Rules(scaling.least, scaling.most, run.failure_config.max_failures, run.checkpoint_config)
+        return GangConfig(scaling.least, scaling.most, run.failure_config.max_failures, run.checkpoint_config)
 
-    def _fit_here(
+    def _fit_inline(
         self, name: str, checkpoint: Checkpoint | None, report: Callable[[dict[str, Any], Checkpoint | None], None]
     ) -> Any:
         """Run the function in this process."""
         setup = self._setup()
         if setup is not None:
             setup()
-        place = Place.here()
-        shards = self._datasets.shards(place.world_size, are_apart=True)[place.rank]
-        return run_alone(self._function, self._arguments, name, checkpoint, shards, report)
+        rank_info = RankInfo.from_environment()
+        shards = self._datasets.shards(rank_info.world_size, per_process=True)[rank_info.rank]
+        return run_inline(self._function, self._arguments, name, checkpoint, shards, report)
 
-    def _fit_there(self, gang: Gang, run: Run) -> Any:
-        """Run the function in ranks, and return what the first has returned."""
+    def _fit_distributed(self, gang: Gang, run: RunRecorder) -> Any:
+        """Run the function in rank actors, and return the value from rank 0."""
         setup = self._setup()
 
         class Rank(RankWorker):
@@ -183,71 +195,76 @@ class DataParallelTrainer:
             shares_gpus = self._shares_gpus
             __preload__ = self._modules
 
-        Rank.__name__ = Rank.__qualname__ = Prepared(self._function).__name__  # stands before what it prints
-        Driver(gang, Rank, self._arguments, self._scaling, run, self._datasets).run()
+        Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # the prefix of its output
+        is_trial = get_context().get_trial_id() is not None  # Tune shows the progress of its trials
+        progress = Progress(gang, is_enabled=bool(self._run.verbose) and not is_trial)
+        TrainController(gang, Rank, self._arguments, self._scaling, run, self._datasets, progress).run()
         if gang.status == FAILED:
             raise _error(gang, run)
         return gang.returned[0]
 
 
-class _ToSearch:
-    """Tells the search what the ranks of a trial report; it may end the trial there."""
+class _TuneReporter:
+    """A callback that forwards the ranks' reports to Tune, which may then stop the trial."""
 
     def after_report(self, run_context: Any, metrics: list[dict[str, Any]], checkpoint: Checkpoint | None) -> None:
         report(metrics[0], checkpoint)
 
 
 def _check_run(config: RunConfig) -> None:
-    """Raise ConfigError if a RunConfig is none, or has what a training cannot do."""
+    """Raise ConfigError unless `config` is a RunConfig that is valid for a training run."""
     if not isinstance(config, RunConfig):
-        raise ConfigError(f'run_config must be a RunConfig(name="..."), not {config!r}')
+        raise ConfigError(f'run_config must be a RunConfig, such as RunConfig(name="..."); got {config!r}')
     if config.stop is not None or config.progress_reporter is not None or config.log_files:
         raise ConfigError(
-            "progress_reporter=, log_to_file= and stop= are for searches: the function may return when it is done"
+            "progress_reporter=, log_to_file= and stop= apply only to Tune experiments. To stop training, return "
+            "from the training function"
         )
     config.checkpoint_config.check_for_function()
     for callback in config.callbacks:
         if not hasattr(callback, "after_report"):
-            raise ConfigError(f"callbacks must be objects of a UserCallback, not {callback!r}")
+            raise ConfigError(f"callbacks must be instances of train.UserCallback; got {callback!r}")
 
 
 def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
-    """Return what the function is called with: the config, or nothing.
+    """Return the arguments for the training function: the config, or none.
 
     Raises:
-        TypeError: it takes something else.
+        TypeError: The function has an unsupported signature.
     """
     if not callable(function):
-        raise TypeError(f"train_loop_per_worker must be a function, not {function!r}")
+        raise TypeError(f"train_loop_per_worker must be a function; got {function!r}")
     if config is not None and not isinstance(config, Mapping):
-        raise ConfigError(f"train_loop_config must be a dict, not {config!r}")
+        raise ConfigError(f"train_loop_config must be a dict; got {config!r}")
     parameters = inspect.signature(function).parameters.values()
     rest = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     needed = [one.name for one in parameters if one.default is one.empty and one.kind not in rest]
     name = getattr(function, "__name__", repr(function))
     if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function):
-        raise TypeError(f"{name}() must be a plain function, without yield or async: it calls report(metrics)")
+        raise TypeError(
+            f"{name}() must not be a generator or coroutine function. Call train.report(metrics) to report results"
+        )
     if len(needed) > 1:
-        raise TypeError(f"{name}() must take no argument, or one, the config; it takes {', '.join(needed)}")
+        raise TypeError(f"{name}() must take either no arguments or only the config, but it takes {', '.join(needed)}")
     if parameters:
         return (config or {},)
     if config:
-        _log.warning("%s() takes no argument, so train_loop_config is not used", name)
+        _log.warning("%s() takes no arguments, so train_loop_config is ignored", name)
     return ()
 
 
-def _report_here(gang: Gang, run: Run, metrics: dict[str, Any], checkpoint: Checkpoint | None) -> None:
+def _report_inline(gang: Gang, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None) -> None:
     gang.report(metrics, [checkpoint], time.monotonic(), time.time())
     run.reported([metrics])
 
 
-def _error(gang: Gang, run: Run) -> WorkerGroupError:
-    """Return the error of a run that has failed, with that of its first rank as its cause."""
+def _error(gang: Gang, run: RunRecorder) -> WorkerGroupError:
+    """Return the exception for a failed run, with the first rank failure as its cause."""
     rank, cause = next(iter(gang.errors.items()))
-    often = f" {gang.trial.failures} times, the last time" if gang.trial.failures > 1 else ""
-    can_go_on = gang.trial.kept and get_context().get_trial_id() is None  # a search does so by itself
-    goes_on = f"To go on from its last checkpoint, start it again with the name {run.name!r}" if can_go_on else ""
-    text = f"the training has failed{often} as rank {rank} of {gang.size}: {described(cause)}. {goes_on}"
+    often = f" {gang.trial.failures} times, most recently" if gang.trial.failures > 1 else ""
+    can_go_on = gang.trial.kept and get_context().get_trial_id() is None  # Tune resumes trials itself
+    advice = f"To resume from the latest checkpoint, run it again with the name {run.name!r}" if can_go_on else ""
+    text = f"training failed{often} on rank {rank} of {gang.size}: {describe_error(cause)}. {advice}"
     error = WorkerGroupError(text.rstrip())
     error.worker_failures = dict(gang.errors)
     error.__cause__ = cause

@@ -1,7 +1,7 @@
-"""Datasets of a training run: which part of each a rank gets.
+"""Splits a training run's datasets into one shard per rank.
 
-A dataset that has `streaming_split` shares itself out. Of lists, arrays, tables and whatever else can be iterated, each
-rank gets every n-th item.
+A dataset with a `streaming_split` method splits itself. For lists, arrays, tables and other iterables, each rank gets
+every n-th item.
 """
 
 import logging
@@ -17,10 +17,10 @@ _log = logging.getLogger("zmesh.train")
 
 @dataclass(frozen=True)
 class DataConfig:
-    """Which datasets are shared out.
+    """Which datasets to split across the ranks.
 
     Attributes:
-        datasets_to_split: their names, or "all". Of the others, each rank gets the whole.
+        datasets_to_split: A list of dataset names, or "all". Every rank gets the whole of the other datasets.
 
     Example:
         >>> zmesh.train.DataConfig(datasets_to_split=["train"])
@@ -31,18 +31,18 @@ class DataConfig:
 
     def __post_init__(self) -> None:
         if isinstance(self.datasets_to_split, str) and self.datasets_to_split != "all":
-            raise ConfigError(f'datasets_to_split must be "all" or a list of names, not {self.datasets_to_split!r}')
+            raise ConfigError(f'datasets_to_split must be "all" or a list of names; got {self.datasets_to_split!r}')
 
 
 class Datasets:
-    """What the trainer was given as `datasets=`.
+    """The validated `datasets=` argument of a trainer.
 
     Args:
-        given: {name: dataset, or a function that returns it}. Functions are called when the ranks start.
-        config: which are shared out.
+        given: {name: dataset, or a function that returns one}. Functions are called when the ranks start.
+        config: Which datasets to split.
 
     Raises:
-        ConfigError: one cannot be shared out, or the config names one that is not there.
+        ConfigError: A dataset cannot be split, or the config names an unknown dataset.
     """
 
     def __init__(self, given: Mapping[str, Any], config: DataConfig) -> None:
@@ -50,7 +50,10 @@ class Datasets:
         self._split = set(given) if config.datasets_to_split == "all" else set(config.datasets_to_split)
         missing = ", ".join(sorted(self._split - set(given)))
         if missing:
-            raise ConfigError(f"datasets_to_split names {missing}; datasets= has {', '.join(given) or 'none'}")
+            raise ConfigError(
+                f"datasets_to_split has unknown names: {missing}; the trainer's datasets are: "
+                f"{', '.join(given) or 'none'}"
+            )
         for name, dataset in given.items():
             if not _is_function(dataset):
                 _check(name, dataset)
@@ -62,23 +65,23 @@ class Datasets:
             _check(name, dataset)
         return made
 
-    def shards(self, size: int, *, are_apart: bool = False) -> list[dict[str, Any]]:
-        """Return {name: its part} for each of so many ranks. The parts of a dataset are equally long.
+    def shards(self, size: int, *, per_process: bool = False) -> list[dict[str, Any]]:
+        """Return {name: shard} for each rank. The shards of a dataset have equal length.
 
         Args:
-            size: how many ranks.
-            are_apart: whether each rank asks for itself, and takes one part.
+            size: The number of ranks.
+            per_process: Whether each rank calls this method separately and uses only its own shard.
         """
-        parts = {name: self._parts(name, dataset, size, are_apart) for name, dataset in self._made.items()}
+        parts = {name: self._parts(name, dataset, size, per_process) for name, dataset in self._made.items()}
         return [{name: split[rank] for name, split in parts.items()} for rank in range(size)]
 
-    def _parts(self, name: str, dataset: Any, size: int, are_apart: bool) -> Sequence[Any]:
+    def _parts(self, name: str, dataset: Any, size: int, per_process: bool) -> Sequence[Any]:
         shares_itself = hasattr(dataset, "streaming_split")
         if name not in self._split:
             return [dataset.streaming_split(1, equal=True)[0] if shares_itself else dataset for _ in range(size)]
         if shares_itself:
             # What nobody reads of a streaming_split would wait in the store.
-            split = dataset.split if are_apart and size > 1 else dataset.streaming_split
+            split = dataset.split if per_process and size > 1 else dataset.streaming_split
             parts: Sequence[Any] = split(size, equal=True)
             return parts
         return [_part(dataset, rank, size) for rank in range(size)]
@@ -89,19 +92,21 @@ def _is_function(dataset: Any) -> bool:
 
 
 def _check(name: str, dataset: Any) -> None:
-    """Raise ConfigError if a dataset cannot be shared out."""
+    """Raise ConfigError if a dataset cannot be split."""
     if hasattr(dataset, "streaming_split"):
         return
     if isinstance(dataset, Iterator):
         raise ConfigError(
-            f"the dataset {name!r} can be read only once, as it is a {type(dataset).__name__}: give a list"
+            f"the dataset {name!r} is a {type(dataset).__name__}, which can be read only once. Pass a list instead"
         )
     if isinstance(dataset, tuple) and dataset and all(getattr(one, "ndim", 0) for one in dataset):
-        raise ConfigError(f"the dataset {name!r} is a tuple of arrays: give list(zip(X, y)), or each a name of its own")
+        raise ConfigError(
+            f"the dataset {name!r} is a tuple of arrays. Pass list(zip(X, y)), or pass each array under its own name"
+        )
     is_sequence = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, str | bytes | Mapping | Set) or not (is_sequence or isinstance(dataset, Iterable)):
         raise ConfigError(
-            f"the dataset {name!r} must be a list, an array, a table or something else with items, not a "
+            f"the dataset {name!r} must be a list, an array, a table or another iterable of rows; got "
             f"{type(dataset).__name__}"
         )
 
@@ -112,10 +117,12 @@ def _part(dataset: Any, rank: int, size: int) -> Any:
         return _EveryNth(dataset, rank, size)
     length = _length(dataset) // size
     if not length and not rank:
-        _log.warning("a dataset has fewer items than there are ranks, %d: all get none, as parts are equal", size)
+        _log.warning(
+            "a dataset has fewer items than the %d ranks; shards have equal length, so all of them are empty", size
+        )
     try:
         part = dataset[rank : length * size : size]
-    except Exception:  # of classes that know single items only
+    except Exception:  # the class does not support slices
         part = None
     return part if type(part) is type(dataset) and _length(part) == length else _EveryNthOfSequence(dataset, rank, size)
 
@@ -126,7 +133,7 @@ def _length(dataset: Any) -> int:
 
 
 class _EveryNth:
-    """Every n-th item of what can be iterated, from the one with the number `rank` on."""
+    """Every n-th item of an iterable, starting at index `rank`."""
 
     def __init__(self, dataset: Any, rank: int, size: int) -> None:
         self._dataset, self._rank, self._size = dataset, rank, size
@@ -136,7 +143,7 @@ class _EveryNth:
 
 
 class _EveryNthOfSequence(_EveryNth):
-    """The same of a sequence, so that a DataLoader can shuffle it."""
+    """Every n-th item of a sequence, with random access so that a DataLoader can shuffle it."""
 
     def __len__(self) -> int:
         return len(self._dataset) // self._size

@@ -1,4 +1,4 @@
-"""JAX in several ranks: `jax.devices()` has the devices of all."""
+"""Distributed JAX training, in which `jax.devices()` lists the devices of all ranks."""
 
 from collections.abc import Callable
 
@@ -7,11 +7,9 @@ from zmesh.train.data_parallel_trainer import DataParallelTrainer
 
 
 class JaxTrainer(DataParallelTrainer):
-    """Runs a function that uses JAX in several processes, after `jax.distributed.initialize`.
+    """Runs a JAX training function in several processes, after calling `jax.distributed.initialize` in each.
 
-    Args:
-        train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: see `DataParallelTrainer`.
+    See `DataParallelTrainer` for the arguments.
     """
 
     def _setup(self) -> Callable[[], None]:

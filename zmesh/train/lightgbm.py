@@ -1,4 +1,4 @@
-"""LightGBM in several ranks: each has a part of the rows, and all grow the same trees."""
+"""Distributed LightGBM training: each rank holds some of the rows, and all ranks build the same trees."""
 
 from typing import Any
 
@@ -10,19 +10,16 @@ from zmesh.tune.integration.lightgbm import TuneReportCheckpointCallback
 class LightGBMTrainer(DataParallelTrainer):
     """Runs a function that calls `lightgbm.train` in several processes.
 
-    The parameters must have `"tree_learner": "data_parallel", "pre_partition": True, **get_network_params()`. Each rank
-    makes its Dataset of its own rows, such as those of `train.get_dataset_shard("train")`.
-
-    Args:
-        train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: see `DataParallelTrainer`.
+    The LightGBM parameters must include `"tree_learner": "data_parallel", "pre_partition": True,
+    **get_network_params()`. Each rank builds its Dataset from its own rows, such as `train.get_dataset_shard("train")`.
+    See `DataParallelTrainer` for the arguments.
     """
 
     _modules = ("lightgbm",)
 
 
 def get_network_params() -> dict[str, Any]:
-    """Return the parameters of LightGBM that connect this rank to the others; {} if it is the only one."""
+    """Return the LightGBM parameters that connect this rank to the others, or {} if it is the only rank."""
     context = get_context()
     if context.get_world_size() == 1:
         return {}
@@ -32,14 +29,10 @@ def get_network_params() -> dict[str, Any]:
 
 
 class RayTrainReportCallback(TuneReportCheckpointCallback):
-    """Reports metrics such as "eval-binary_logloss" after each round, and the model at the end, as `model.txt`.
+    """Reports metrics such as "eval-binary_logloss" after each round, and the final model as `model.txt`.
 
-    Args:
-        metrics, filename, frequency, checkpoint_at_end, results_postprocessing_fn: see
-            `zmesh.tune.integration.boosting.RoundCallback`.
-
-    Example:
-        After `result = trainer.fit()`, `RayTrainReportCallback.get_model(result.checkpoint)` is the model.
+    It takes the same arguments as `zmesh.tune.integration.lightgbm.TuneReportCheckpointCallback`. After `result =
+    trainer.fit()`, load the model with `RayTrainReportCallback.get_model(result.checkpoint)`.
     """
 
     _report = staticmethod(report_with_file)

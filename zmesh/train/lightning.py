@@ -1,7 +1,7 @@
-"""PyTorch Lightning in ranks, under the names of Ray. Needs lightning or pytorch_lightning.
+"""PyTorch Lightning integration, with Ray's names. Requires lightning or pytorch_lightning.
 
-Lightning also finds its ranks by itself, as under torchrun, if `devices` and `num_nodes` of its Trainer say how many
-there are. With `RayLightningEnvironment` they need not.
+Lightning can also discover its ranks from the environment, as under torchrun, if the Trainer's `devices` and
+`num_nodes` match the number of ranks. With `RayLightningEnvironment`, they do not have to.
 """
 
 import importlib
@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from zmesh.runs.checkpoints import Checkpoint
+from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train.context import get_context, report
 from zmesh.train.torch import get_device
 from zmesh.tune.integration.pytorch_lightning import package
@@ -20,36 +20,36 @@ environments: Any = importlib.import_module(f"{package.__name__}.plugins.environ
 
 
 class RayLightningEnvironment(environments.LightningEnvironment):  # type: ignore[misc]
-    """Tells Lightning the place of this rank: `Trainer(plugins=[RayLightningEnvironment()])`."""
+    """Provides the rank and world size to Lightning: `Trainer(plugins=[RayLightningEnvironment()])`."""
 
     def world_size(self) -> int:
-        """Return how many ranks there are."""
+        """Return the total number of ranks."""
         return get_context().get_world_size()
 
     def global_rank(self) -> int:
-        """Return the number of this rank among all."""
+        """Return this worker's global rank."""
         return get_context().get_world_rank()
 
     def local_rank(self) -> int:
-        """Return the number of this rank among those of its host."""
+        """Return this worker's rank among the workers on its host."""
         return get_context().get_local_rank()
 
     def node_rank(self) -> int:
-        """Return the number of its host."""
+        """Return the index of this host."""
         return get_context().get_node_rank()
 
     def set_world_size(self, size: int) -> None:
-        """Do nothing: the trainer of zmesh has set it."""
+        """Do nothing, because the zmesh trainer sets the world size."""
 
     def set_global_rank(self, rank: int) -> None:
-        """Do nothing: the trainer of zmesh has set it."""
+        """Do nothing, because the zmesh trainer sets the rank."""
 
     def teardown(self) -> None:
-        """Do nothing: the ranks end after the function."""
+        """Do nothing, because the rank's process exits after the training function."""
 
 
 class _OwnDevice:
-    """A strategy whose device is that of the rank."""
+    """A mixin that makes a strategy use the rank's device."""
 
     @property
     def root_device(self) -> torch.device:
@@ -62,20 +62,20 @@ class _OwnDevice:
 
 
 class RayDDPStrategy(_OwnDevice, package.strategies.DDPStrategy):  # type: ignore[misc]
-    """`Trainer(strategy=RayDDPStrategy())`: each rank has the whole model."""
+    """DDP, in which each rank holds the whole model: `Trainer(strategy=RayDDPStrategy())`."""
 
 
 class RayFSDPStrategy(_OwnDevice, package.strategies.FSDPStrategy):  # type: ignore[misc]
-    """`Trainer(strategy=RayFSDPStrategy())`: each rank has a part of the model."""
+    """FSDP, in which each rank holds a shard of the model: `Trainer(strategy=RayFSDPStrategy())`."""
 
 
 class RayTrainReportCallback(package.Callback):  # type: ignore[misc]
-    """Reports after each epoch: what the module has logged, with `epoch` and `step`, and `checkpoint.ckpt`."""
+    """Reports the logged metrics, `epoch`, `step` and a `checkpoint.ckpt` file after each epoch."""
 
     CHECKPOINT_NAME = "checkpoint.ckpt"
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        """Report. All ranks come here."""
+        """Report the metrics and the checkpoint. Called on every rank."""
         metrics = {name: value.item() for name, value in trainer.callback_metrics.items()}
         metrics |= {"epoch": trainer.current_epoch, "step": trainer.global_step}
         with tempfile.TemporaryDirectory() as folder:
@@ -86,13 +86,14 @@ class RayTrainReportCallback(package.Callback):  # type: ignore[misc]
 
 
 def prepare_trainer(trainer: Any) -> Any:
-    """Return the Trainer, if its strategy is one of this module.
+    """Check that a Lightning Trainer uses a strategy from this module, and return it.
 
     Raises:
-        RuntimeError: it is another, which would start processes of its own.
+        RuntimeError: The Trainer uses another strategy, which would start its own processes.
     """
     if not isinstance(trainer.strategy, _OwnDevice):
         raise RuntimeError(
-            f"the strategy of the Trainer must be RayDDPStrategy(), not {type(trainer.strategy).__name__}"
+            "the Trainer's strategy must be RayDDPStrategy() or RayFSDPStrategy(); got "
+            f"{type(trainer.strategy).__name__}"
         )
     return trainer

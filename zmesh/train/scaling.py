@@ -1,28 +1,32 @@
-"""`ScalingConfig`: how many ranks there are, and what each of them needs."""
+"""`ScalingConfig`: the number of ranks and the resources of each."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from zmesh._base.validation import is_integer
+from zmesh._options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
+from zmesh._runs.types import PlacementStrategy
 from zmesh.exceptions import ConfigError
-from zmesh.options.tasks import ACCELERATOR, SHARE_OF_ACCELERATOR
 from zmesh.util.placement_group import STRATEGIES
 
 
 @dataclass
 class ScalingConfig:
-    """How many processes train together, and what each of them needs.
+    """The number of training workers and the resources of each.
 
     Attributes:
-        num_workers: how many; `(2, 8)`: as many of 2 to 8 as there is room for, also after a host has left or come. 0:
-            the function runs in this process, e.g. for a debugger, or under torchrun.
-        use_gpu: whether each gets a GPU.
-        resources_per_worker: `{"CPU": 1, "GPU": 1}` and names of custom resources; by default one CPU or one GPU.
-        placement_strategy: "PACK": on as few hosts as possible; "SPREAD", "STRICT_PACK" and "STRICT_SPREAD" are others,
-            see `zmesh.util.placement_group`.
-        accelerator_type: GPUs that its host must have, e.g. "A100".
+        num_workers: Number of workers. A pair such as `(2, 8)` makes the run elastic: it uses as many workers in that
+            range as fit, and adapts when hosts join or leave. 0 runs the function in the calling process, for debugging
+            or under torchrun.
+        use_gpu: Whether each worker gets a GPU.
+        resources_per_worker: A dict such as `{"CPU": 1, "GPU": 1}`, which may include custom resources. Default: one
+            CPU, or one GPU if `use_gpu` is true.
+        placement_strategy: "PACK" uses as few hosts as possible. For "SPREAD", "STRICT_PACK" and "STRICT_SPREAD", see
+            `zmesh.util.placement_group`.
+        accelerator_type: The GPU type that each worker's host must have, such as "A100".
 
     Raises:
-        ConfigError: a value is invalid; the text says what would do.
+        ConfigError: A value is invalid.
 
     Example:
         >>> zmesh.train.ScalingConfig(num_workers=2).bundle
@@ -32,48 +36,50 @@ class ScalingConfig:
     num_workers: int | tuple[int, int] = 1
     use_gpu: bool = False
     resources_per_worker: Mapping[str, float] | None = None
-    placement_strategy: str = "PACK"
+    placement_strategy: PlacementStrategy = "PACK"
     accelerator_type: str | None = None
 
     def __post_init__(self) -> None:
         both = self.num_workers if isinstance(self.num_workers, tuple | list) else (self.num_workers,) * 2
         is_range = isinstance(self.num_workers, tuple | list)
-        if len(both) != 2 or not all(_is_count(one) for one in both) or both[0] > both[1] or (is_range and not both[0]):
+        if len(both) != 2 or not all(is_integer(n, 0) for n in both) or both[0] > both[1] or (is_range and not both[0]):
             raise ConfigError(
-                "num_workers must be a whole number, 0 for this process, or two of them such as (2, 8) for the least "
-                f"and the most, not {self.num_workers!r}. In a search: {{'scaling_config': {{'num_workers': ...}}}}"
+                "num_workers must be a positive integer, 0 to train in this process, or a (min, max) pair such as "
+                f"(2, 8); got {self.num_workers!r}. To tune it, use {{'scaling_config': {{'num_workers': ...}}}}"
             )
         if self.placement_strategy not in STRATEGIES:
             known = ", ".join(STRATEGIES)
-            raise ConfigError(f"placement_strategy must be one of {known}, not {self.placement_strategy!r}")
+            raise ConfigError(f"placement_strategy must be one of {known}; got {self.placement_strategy!r}")
         given = self.resources_per_worker or {}
         if not isinstance(given, Mapping):
-            raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}, not {given!r}')
+            raise ConfigError(f'resources_per_worker must be a dict such as {{"CPU": 2, "GPU": 1}}; got {given!r}')
         for name, amount in given.items():
             if name in ("cpu", "gpu", "cpus", "gpus"):
-                raise ConfigError(f"resources_per_worker has {name!r}: did you mean {name[:3].upper()!r}?")
+                raise ConfigError(
+                    f"invalid resource name {name!r} in resources_per_worker; did you mean {name[:3].upper()!r}?"
+                )
             if isinstance(amount, bool) or not isinstance(amount, int | float) or amount < 0:
-                raise ConfigError(f"{name} in resources_per_worker must be a number from 0, not {amount!r}")
+                raise ConfigError(f"{name} in resources_per_worker must be a non-negative number; got {amount!r}")
         if self.use_gpu and given.get("GPU") == 0:
-            raise ConfigError('use_gpu=True, but resources_per_worker says {"GPU": 0}: leave one of them out')
+            raise ConfigError('use_gpu=True conflicts with {"GPU": 0} in resources_per_worker. Remove one of them')
         if given.get("GPU") and not self.use_gpu:
-            raise ConfigError(f"resources_per_worker has {given['GPU']} GPUs: say use_gpu=True, too")
+            raise ConfigError(f"resources_per_worker requests {given['GPU']} GPUs, which requires use_gpu=True")
         if not self.bundle:
-            raise ConfigError('a rank must need something, if little: resources_per_worker={"CPU": 0.1}')
+            raise ConfigError('each worker must reserve some resource, such as resources_per_worker={"CPU": 0.1}')
 
     @property
     def least(self) -> int:
-        """The smallest number of processes."""
+        """The minimum number of workers."""
         return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[0]
 
     @property
     def most(self) -> int:
-        """The largest number of processes."""
+        """The maximum number of workers."""
         return self.num_workers if isinstance(self.num_workers, int) else self.num_workers[1]
 
     @property
     def bundle(self) -> dict[str, float]:
-        """What one process needs, {resource: amount}."""
+        """The resources of one worker, as {resource: amount}."""
         default = {"GPU": 1.0} if self.use_gpu else {"CPU": 1.0}
         given = default if self.resources_per_worker is None else dict(self.resources_per_worker)
         if self.use_gpu:
@@ -81,7 +87,3 @@ class ScalingConfig:
         if self.accelerator_type is not None:
             given[f"{ACCELERATOR}{self.accelerator_type}"] = SHARE_OF_ACCELERATOR
         return {name: float(amount) for name, amount in given.items() if amount}
-
-
-def _is_count(value: object) -> bool:
-    return isinstance(value, int) and not isinstance(value, bool) and value >= 0

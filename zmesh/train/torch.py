@@ -1,6 +1,6 @@
-"""`TorchTrainer`, and what its function calls to use the GPU of its rank, and to share the work with the others.
+"""`TorchTrainer`, and helpers that prepare models and data loaders for distributed training.
 
-torch is imported in the ranks, and in the program only if that does so.
+This module imports torch only in the ranks, so the driver does not pay for the import.
 """
 
 import contextlib
@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.settings import RunConfig
 from zmesh.exceptions import ConfigError
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.settings import RunConfig
-from zmesh.train.context import Place, current
+from zmesh.train._types import TrainingFunction
+from zmesh.train.context import RankInfo, current
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 from zmesh.train.datasets import DataConfig
 from zmesh.train.scaling import ScalingConfig
@@ -33,11 +34,11 @@ _log = logging.getLogger("zmesh.train")
 
 @dataclass
 class TorchConfig:
-    """How the ranks are connected.
+    """Settings for the torch.distributed process group.
 
     Attributes:
-        backend: "nccl" or "gloo"; by default nccl with GPUs, else gloo.
-        timeout_s: how long a collective operation may take, in seconds.
+        backend: The backend, such as "nccl" or "gloo". Default: "nccl" with GPUs, otherwise "gloo".
+        timeout_s: Timeout for collective operations, in seconds.
     """
 
     backend: str | None = None
@@ -45,29 +46,29 @@ class TorchConfig:
 
     def __post_init__(self) -> None:
         if self.backend is not None and self.backend.split(":")[-1] not in BACKENDS:
-            raise ConfigError(f"backend must be one of {', '.join(BACKENDS)}, not {self.backend!r}")
+            raise ConfigError(f"backend must be one of {', '.join(BACKENDS)}; got {self.backend!r}")
         if self.timeout_s <= 0:
-            raise ConfigError(f"timeout_s must be above 0, not {self.timeout_s}")
+            raise ConfigError(f"timeout_s must be positive; got {self.timeout_s}")
 
 
 class TorchTrainer(DataParallelTrainer):
-    """Runs a training function of PyTorch in several processes, whose torch.distributed is connected.
+    """Runs a PyTorch training function in several processes that form a torch.distributed process group.
+
+    A typical function calls `prepare_data_loader` and `prepare_model`, and then `train.report` in its training loop.
 
     Args:
         train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: see `DataParallelTrainer`.
-        torch_config: how the ranks are connected.
+            resume_from_checkpoint: See `DataParallelTrainer`.
+        torch_config: Settings for the process group.
 
     Example:
-        A function takes four steps: `prepare_data_loader`, `prepare_model`, the loop, `train.report`.
-
         >>> from zmesh.train.torch import TorchTrainer
         >>> trainer = TorchTrainer(lambda: None, scaling_config=zmesh.train.ScalingConfig(num_workers=2))
     """
 
     def __init__(
         self,
-        train_loop_per_worker: Callable[..., Any],
+        train_loop_per_worker: TrainingFunction,
         *,
         train_loop_config: dict[str, Any] | None = None,
         torch_config: TorchConfig | None = None,
@@ -110,49 +111,49 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
     distributed.init_process_group(backend, timeout=timedelta(seconds=config.timeout_s), **alone)
 
 
-def _place() -> Place:
-    member = current()
-    return Place.here() if member is None else member.place
+def _rank_info() -> RankInfo:
+    session = current()
+    return RankInfo.from_environment() if session is None else session.rank_info
 
 
 def get_devices() -> "list[torch.device]":
-    """Return the GPUs of this rank, or the CPU if it has none."""
+    """Return this rank's GPUs, or the CPU device if it has none."""
     import torch
 
-    place = _place()
+    rank_info = _rank_info()
     if not torch.cuda.is_available():
         return [torch.device("cpu")]
-    return [torch.device("cuda", number) for number in place.devices or (place.local_rank,)]
+    return [torch.device("cuda", number) for number in rank_info.devices or (rank_info.local_rank,)]
 
 
 def get_device() -> "torch.device":
-    """Return the GPU of this rank, or the CPU if it has none."""
+    """Return this rank's first GPU, or the CPU device if it has none."""
     return get_devices()[0]
 
 
 def prepare_model(
     model: "torch.nn.Module",
     move_to_device: "bool | torch.device" = True,
-    parallel_strategy: str | None = "ddp",
+    parallel_strategy: Literal["ddp", "fsdp"] | None = "ddp",
     parallel_strategy_kwargs: dict[str, Any] | None = None,
 ) -> "torch.nn.Module":
-    """Move a model to the device of this rank, and have all ranks train it together.
+    """Move a model to this rank's device and wrap it for distributed training.
 
     Args:
-        model: the same in all ranks.
-        move_to_device: whether, or to which.
-        parallel_strategy: "ddp" (DistributedDataParallel: each rank has the whole model), "fsdp"
-            (FullyShardedDataParallel: each has a part of it), or None. With a single rank there is nothing to do.
-        parallel_strategy_kwargs: for those classes.
+        model: The model. It must be the same on every rank.
+        move_to_device: Whether to move the model, or the device to move it to.
+        parallel_strategy: "ddp" for DistributedDataParallel, where each rank holds the whole model; "fsdp" for
+            FullyShardedDataParallel, where each holds a shard; or None. With a single rank, the model is not wrapped.
+        parallel_strategy_kwargs: Keyword arguments for the wrapper class.
     """
     import torch
 
     if parallel_strategy not in ("ddp", "fsdp", None):
-        raise ConfigError(f'parallel_strategy must be "ddp", "fsdp" or None, not {parallel_strategy!r}')
+        raise ConfigError(f'parallel_strategy must be "ddp", "fsdp" or None; got {parallel_strategy!r}')
     device = move_to_device if isinstance(move_to_device, torch.device) else get_device()
     if move_to_device:
         model = model.to(device)
-    if parallel_strategy is None or _place().world_size == 1:
+    if parallel_strategy is None or _rank_info().world_size == 1:
         return model
     settings = dict(parallel_strategy_kwargs or {})
     if parallel_strategy == "fsdp":
@@ -169,35 +170,41 @@ def prepare_data_loader(
     add_dist_sampler: bool = True,
     move_to_device: bool = True,
     auto_transfer: bool = True,
-) -> Any:
-    """Return a loader that gives this rank its part of the batches, on its device.
+) -> "DataLoader[Any]":
+    """Return a data loader that yields this rank's share of the batches, on this rank's device.
 
-    It has the attributes of the loader: call `loader.sampler.set_epoch(epoch)` before each epoch, or with several
-    ranks all epochs have the same order.
+    The result has the attributes of the original loader. With several ranks, call `loader.sampler.set_epoch(epoch)`
+    before each epoch; otherwise every epoch uses the same order.
+
+    A custom `batch_sampler` must split the samples itself; pass `add_dist_sampler=False` with it.
 
     Args:
-        data_loader: over a dataset that is the same in all ranks.
-        add_dist_sampler: whether the ranks share the samples. An IterableDataset has to do that itself.
-        move_to_device: whether batches are moved.
-        auto_transfer: whether the loop goes on while a batch is copied to the GPU; the loader needs `pin_memory=True`.
+        data_loader: A loader whose dataset is the same on every rank.
+        add_dist_sampler: Split the samples across the ranks. An IterableDataset must split itself.
+        move_to_device: Move each batch to this rank's device.
+        auto_transfer: Copy batches to the GPU asynchronously. This requires `pin_memory=True` on the loader.
 
     Raises:
-        ConfigError: the samples are to be shared, and the `batch_sampler` is not torch's BatchSampler.
+        ConfigError: The samples must be split, but the loader has a custom `batch_sampler`.
     """
-    place = _place()
-    loader = _shared_out(data_loader, place) if add_dist_sampler and place.world_size > 1 else data_loader
-    if add_dist_sampler and place.world_size == 1 and not hasattr(loader.sampler, "set_epoch"):
+    rank_info = _rank_info()
+    loader = (
+        _with_distributed_sampler(data_loader, rank_info)
+        if add_dist_sampler and rank_info.world_size > 1
+        else data_loader
+    )
+    if add_dist_sampler and rank_info.world_size == 1 and not hasattr(loader.sampler, "set_epoch"):
         with contextlib.suppress(AttributeError):  # it is a list
             loader.sampler.set_epoch = _ignore_epoch
     return _MovingLoader(loader, get_device(), auto_transfer) if move_to_device else loader
 
 
 def _ignore_epoch(epoch: int) -> None:
-    """Do nothing: the sampler of a single rank draws another order by itself, as after a run has shrunk."""
+    """Do nothing. A single rank's sampler reshuffles by itself, for example after an elastic run has shrunk."""
 
 
-def _shared_out(loader: "DataLoader[Any]", place: Place) -> "DataLoader[Any]":
-    """Return a loader like this one with a DistributedSampler, or this one if it has its part already."""
+def _with_distributed_sampler(loader: "DataLoader[Any]", rank_info: RankInfo) -> "DataLoader[Any]":
+    """Return a copy of the loader with a DistributedSampler, or the loader itself if it needs none."""
     from torch.utils import data
 
     batches = loader.batch_sampler  # a batch_size has made one, too
@@ -211,27 +218,28 @@ def _shared_out(loader: "DataLoader[Any]", place: Place) -> "DataLoader[Any]":
         settings |= {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
     elif batches is not None:
         raise ConfigError(
-            f"a loader with a {type(batches).__name__} as batch_sampler cannot be shared out: let it give each rank "
-            "equally many batches of its own, and pass add_dist_sampler=False"
+            f"cannot split a loader with a {type(batches).__name__} as batch_sampler across ranks. Make it yield the "
+            "same number of distinct batches on each rank, and pass add_dist_sampler=False"
         )
-    if place.rank == 0 and not isinstance(sampler, data.SequentialSampler | data.RandomSampler):
+    if rank_info.rank == 0 and not isinstance(sampler, data.SequentialSampler | data.RandomSampler):
         _log.warning(
-            "the %s of a loader is replaced: the ranks draw from the whole dataset. add_dist_sampler=False keeps it",
+            "replacing the loader's %s with a DistributedSampler over the whole dataset. Pass add_dist_sampler=False "
+            "to keep it",
             type(sampler).__name__,
         )
     shuffle = not isinstance(sampler, data.SequentialSampler)
-    shared: Any = data.DistributedSampler(loader.dataset, place.world_size, place.rank, shuffle)
+    shared: Any = data.DistributedSampler(loader.dataset, rank_info.world_size, rank_info.rank, shuffle)
     return data.DataLoader(loader.dataset, sampler=shared, **settings)
 
 
 class _MovingLoader:
-    """A DataLoader whose batches are on a device."""
+    """Wraps a DataLoader and moves its batches to a device."""
 
-    def __init__(self, loader: "DataLoader[Any]", device: "torch.device", goes_on: bool) -> None:
-        self._loader, self._device, self._goes_on = loader, device, goes_on
+    def __init__(self, loader: "DataLoader[Any]", device: "torch.device", non_blocking: bool) -> None:
+        self._loader, self._device, self._non_blocking = loader, device, non_blocking
 
     def __iter__(self) -> Iterator[Any]:
-        return (_moved(batch, self._device, self._goes_on) for batch in self._loader)
+        return (_moved(batch, self._device, self._non_blocking) for batch in self._loader)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -240,27 +248,27 @@ class _MovingLoader:
         return getattr(self._loader, name)
 
 
-def _moved(batch: Any, device: "torch.device", goes_on: bool) -> Any:
+def _moved(batch: Any, device: "torch.device", non_blocking: bool) -> Any:
     """Return a batch with all its tensors on a device."""
     if hasattr(batch, "to"):
-        return batch.to(device, non_blocking=goes_on)
+        return batch.to(device, non_blocking=non_blocking)
     if isinstance(batch, Mapping):
-        return {name: _moved(part, device, goes_on) for name, part in batch.items()}
+        return {name: _moved(part, device, non_blocking) for name, part in batch.items()}
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
-        return type(batch)(*(_moved(part, device, goes_on) for part in batch))
+        return type(batch)(*(_moved(part, device, non_blocking) for part in batch))
     if isinstance(batch, list | tuple):
-        return type(batch)(_moved(part, device, goes_on) for part in batch)
+        return type(batch)(_moved(part, device, non_blocking) for part in batch)
     return batch
 
 
 def enable_reproducibility(seed: int = 0) -> None:
-    """Seed all generators of this process, and have torch use deterministic algorithms only."""
+    """Seed the Python, NumPy and torch generators of this process, and restrict torch to deterministic algorithms."""
     import torch
 
     random.seed(seed)
     torch.manual_seed(seed)
     if "numpy" in sys.modules:
         sys.modules["numpy"].random.seed(seed)
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # else matrices on a GPU are an error from now on
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # required by cuBLAS in deterministic mode
     torch.use_deterministic_algorithms(True)
     torch.backends.cudnn.benchmark = False

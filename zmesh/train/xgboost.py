@@ -1,4 +1,4 @@
-"""XGBoost in several ranks: each has a part of the rows, and all grow the same trees. Needs xgboost 2.1 or later."""
+"""Distributed XGBoost training: each rank holds some of the rows. Requires xgboost 2.1 or later."""
 
 import threading
 from collections.abc import Callable
@@ -10,13 +10,10 @@ from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback
 
 
 class XGBoostTrainer(DataParallelTrainer):
-    """Runs a function that calls `xgboost.train` in several processes, which are connected.
+    """Runs a function that calls `xgboost.train` in several connected processes, which build the same trees.
 
-    Each rank makes its DMatrix of its own rows, such as those of `train.get_dataset_shard("train")`.
-
-    Args:
-        train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: see `DataParallelTrainer`.
+    Each rank builds its DMatrix from its own rows, such as `train.get_dataset_shard("train")`. See
+    `DataParallelTrainer` for the arguments.
     """
 
     _modules = ("xgboost",)
@@ -26,7 +23,7 @@ class XGBoostTrainer(DataParallelTrainer):
 
 
 def _connect() -> None:
-    """Connect this rank to the others, which find each other by a tracker in rank 0."""
+    """Connect this rank to the others through a tracker that runs on rank 0."""
     from xgboost import collective
     from xgboost.tracker import RabitTracker
 
@@ -42,20 +39,16 @@ def _connect() -> None:
 
 
 class RayTrainReportCallback(TuneReportCheckpointCallback):
-    """Reports metrics such as "eval-logloss" after each round, and the model at the end, as `model.ubj`.
+    """Reports metrics such as "eval-logloss" after each round, and the final model as `model.ubj`.
 
-    Args:
-        metrics, filename, frequency, checkpoint_at_end, results_postprocessing_fn: see
-            `zmesh.tune.integration.boosting.RoundCallback`.
-
-    Example:
-        After `result = trainer.fit()`, `RayTrainReportCallback.get_model(result.checkpoint)` is the model.
+    It takes the same arguments as `zmesh.tune.integration.xgboost.TuneReportCheckpointCallback`. After `result =
+    trainer.fit()`, load the model with `RayTrainReportCallback.get_model(result.checkpoint)`.
     """
 
     _report = staticmethod(report_with_file)
 
     def after_training(self, model: Any) -> Any:
-        """See TrainingCallback."""
+        """Report the final model if `checkpoint_at_end` is set and the last round did not save it."""
         metrics, is_saved = self._last
         if self._saves_last and not is_saved:
             self._report(metrics, self._filename, model.save_model)

@@ -1,23 +1,24 @@
-"""Parameter search on the mesh: `tune.minimize(f, space)`. Names and semantics are those of Ray Tune.
+"""Hyperparameter tuning with Ray Tune's API. The simplest entry point is `tune.minimize(f, space)`.
 
-begin       minimize, maximize
-in a trial  report, get_checkpoint, get_context
-spaces      uniform, loguniform, randint, choice, grid_search, sample_from and others
-control     Tuner, TuneConfig, RunConfig, FailureConfig, CheckpointConfig; schedulers, search, stopper
-results     ResultGrid, Result, Checkpoint
-for Ray     run, run_experiments, register_trainable, CLIReporter; logger, integration
+Run a search     minimize, maximize
+Inside a trial   report, get_checkpoint, get_context
+Search spaces    uniform, loguniform, randint, choice, grid_search, sample_from and others
+Full control     Tuner, TuneConfig, RunConfig, FailureConfig, CheckpointConfig; schedulers, search, stopper
+Results          ResultGrid, Result, Checkpoint
+Older Ray APIs   run, run_experiments, register_trainable, CLIReporter; logger, integration
 """
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # at run time each name is imported when it is first used: the processes of trials need few of them
+from zmesh._base.lazy import lazy_exports
+
+if TYPE_CHECKING:  # at run time names are imported on first use, because trial processes need few of them
+    from zmesh._runs.checkpoints import Checkpoint
+    from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig, SyncConfig
     from zmesh.exceptions import TuneError
-    from zmesh.runs.checkpoints import Checkpoint
-    from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig, SyncConfig
     from zmesh.tune import logger, schedulers, search, stopper
+    from zmesh.tune._execution.resources import PlacementGroupFactory
     from zmesh.tune.callback import Callback
-    from zmesh.tune.execution.resources import PlacementGroupFactory
     from zmesh.tune.experiment_analysis import Experiment, ExperimentAnalysis, run, run_experiments
     from zmesh.tune.progress import CLIReporter
     from zmesh.tune.reporting import TrialStopped, TuneContext, get_checkpoint, get_context, report
@@ -43,12 +44,12 @@ if TYPE_CHECKING:  # at run time each name is imported when it is first used: th
     from zmesh.tune.trainables import Trainable, register_trainable, with_parameters, with_resources
     from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, maximize, minimize
 
-_HOME = {  # {module: the names that live there}
+_EXPORTS = {
     "zmesh.exceptions": ("TuneError",),
-    "zmesh.runs.checkpoints": ("Checkpoint",),
-    "zmesh.runs.settings": ("CheckpointConfig", "FailureConfig", "RunConfig", "SyncConfig"),
+    "zmesh._runs.checkpoints": ("Checkpoint",),
+    "zmesh._runs.settings": ("CheckpointConfig", "FailureConfig", "RunConfig", "SyncConfig"),
     "zmesh.tune.callback": ("Callback",),
-    "zmesh.tune.execution.resources": ("PlacementGroupFactory",),
+    "zmesh.tune._execution.resources": ("PlacementGroupFactory",),
     "zmesh.tune.experiment_analysis": ("Experiment", "ExperimentAnalysis", "run", "run_experiments"),
     "zmesh.tune.progress": ("CLIReporter",),
     "zmesh.tune.reporting": ("TrialStopped", "TuneContext", "get_checkpoint", "get_context", "report"),
@@ -129,21 +130,5 @@ __all__ = [
 ]
 
 
-def _find(name: str) -> Any:
-    """Import a name when it is first used."""
-    if name in _MODULES:
-        return importlib.import_module(f"zmesh.tune.{name}")
-    home = next((module for module, names in _HOME.items() if name in names), None)
-    if home is None:
-        raise AttributeError(f"module 'zmesh.tune' has no attribute {name!r}")
-    value = getattr(importlib.import_module(home), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted(__all__)
-
-
 if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
-    __getattr__ = _find
+    __getattr__, __dir__ = lazy_exports(__name__, _EXPORTS, _MODULES)

@@ -1,54 +1,55 @@
-"""What a program may hear of a search while it runs. Names are Ray Tune's."""
+"""Callbacks that observe a running experiment. The names are Ray Tune's."""
 
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from zmesh.runs.checkpoints import Checkpoint
+    from zmesh._runs.checkpoints import Checkpoint
     from zmesh.tune.experiment import Trial
 
 
 class Callback:
-    """Subclass it. Its methods run in the process that called `fit`, and what they raise ends the search.
+    """Base class for experiment callbacks. Pass instances in `RunConfig(callbacks=[...])`.
 
-    `iteration` counts the rounds of the search, `trials` are all trials until now.
+    The methods run in the process that called `fit`, and an exception in one stops the experiment. `iteration` counts
+    the steps of the control loop, and `trials` lists all trials created so far.
     """
 
     def setup(self, stop: Any = None, num_samples: int | None = None, **info: Any) -> None:
-        """Prepare, before the first trial."""
+        """Called once before the first trial starts."""
 
     def on_step_begin(self, iteration: int, trials: "list[Trial]", **info: Any) -> None:
-        """Note that a round of the search begins."""
+        """Called at the start of each step of the control loop."""
 
     def on_step_end(self, iteration: int, trials: "list[Trial]", **info: Any) -> None:
-        """Note that it has ended."""
+        """Called at the end of each step of the control loop."""
 
     def on_trial_start(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial was given to a process."""
+        """Called when a trial is assigned to an actor."""
 
     def on_trial_restore(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial goes on from a checkpoint."""
+        """Called when a trial resumes from a checkpoint."""
 
     def on_trial_result(
         self, iteration: int, trials: "list[Trial]", trial: "Trial", result: dict[str, Any], **info: Any
     ) -> None:
-        """Note a report."""
+        """Called when a trial reports a result."""
 
     def on_trial_save(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial has a new checkpoint, `trial.checkpoint`."""
+        """Called when a trial has a new checkpoint, available as `trial.checkpoint`."""
 
     def on_checkpoint(
         self, iteration: int, trials: "list[Trial]", trial: "Trial", checkpoint: "Checkpoint", **info: Any
     ) -> None:
-        """Note a checkpoint."""
+        """Called with each checkpoint that a trial reports."""
 
     def on_trial_complete(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial has ended without an error."""
+        """Called when a trial finishes without an error."""
 
     def on_trial_recover(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial has failed, and is tried again."""
+        """Called when a trial has failed and will be retried."""
 
     def on_trial_error(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """Note that a trial has failed for good."""
+        """Called when a trial has failed and will not be retried."""
 
     def on_experiment_end(self, trials: "list[Trial]", **info: Any) -> None:
-        """Note that the search is over."""
+        """Called when the experiment has finished."""

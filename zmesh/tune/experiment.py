@@ -1,4 +1,4 @@
-"""A trial: one config, and what came of it. The module has the name that Ray's has. No I/O, no clock."""
+"""`Trial`: one config and its results. The module has the same name as in Ray, and uses no I/O or clock."""
 
 import re
 from dataclasses import dataclass, field
@@ -6,42 +6,56 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, ClassVar
 
-from zmesh.runs.checkpoints import Checkpoint, folder_name
-from zmesh.runs.metrics import flat, lookup, score
-from zmesh.runs.settings import CheckpointConfig
-from zmesh.tune.reporting import Row
+from zmesh._runs.checkpoints import Checkpoint, folder_name
+from zmesh._runs.metrics import flat, lookup, score
+from zmesh._runs.settings import CheckpointConfig
+from zmesh.tune._execution.session import Row
 
 PENDING, RUNNING, PAUSED, TERMINATED, ERROR = "PENDING", "RUNNING", "PAUSED", "TERMINATED", "ERROR"
 
-# What each result has besides the metrics of the trial.
-OWN_KEYS = (
-    *("training_iteration", "time_total_s", "time_this_iter_s", "timestamp", "date", "done", "trial_id", "config"),
-    *("iterations_since_restore", "time_since_restore", "pid", "hostname", "node_ip", "checkpoint_dir_name"),
+# The keys that are added to every result.
+AUTO_RESULT_KEYS = (
+    "training_iteration",
+    "time_total_s",
+    "time_this_iter_s",
+    "timestamp",
+    "date",
+    "done",
+    "trial_id",
+    "config",
+    "iterations_since_restore",
+    "time_since_restore",
+    "pid",
+    "hostname",
+    "node_ip",
+    "checkpoint_dir_name",
 )
 
 
 @dataclass(slots=True, eq=False)
 class Trial:
-    """One config, and what came of it.
+    """One evaluation of the trainable with one config. Several field names are stored in `study.db`.
 
     Attributes:
-        number: 0 for the first trial of the study.
-        trial_id, name, config: what the function gets.
-        trainable_name: that of the function.
-        folder: the name of its folder, and `local_path` the whole path on the host of the program.
-        former: [(report, config)] of the configs that it had until these reports, if a scheduler has changed it.
+        number: The trial's index in the study, starting at 0.
+        trial_id, name: Its unique ID and its display name.
+        config: The config passed to the trainable.
+        trainable_name: The name of the trainable.
+        folder: The name of its directory.
+        local_path: The full path of that directory on the driver's host.
+        former: Earlier configs that a scheduler has replaced, as (last iteration, config) pairs.
         status: PENDING, RUNNING, PAUSED, TERMINATED or ERROR.
-        rows: all its reports.
-        kept: indices of the reports whose checkpoints are kept.
-        where: pid, hostname and node_ip of the process that runs it.
-        checkpoint: the latest.
-        failures, losses: how often it failed, and how often its host left.
-        error: why it has ended, if its status is ERROR.
-        repeats: whether reports were taken back since it was saved last.
-        pruned: whether the scheduler has ended it early.
-        begun: (report, seconds) from which it went on, each time it ran.
-        start: the same for the next time, until it has reported.
-        parameters: paths of what was drawn in `config`; () if the searcher has a space of its own.
+        rows: All its reports.
+        kept: The indices of the reports whose checkpoints are retained.
+        where: The pid, hostname and node_ip of the process that runs it.
+        checkpoint: Its latest checkpoint.
+        failures, losses: The number of times it failed, and the number of times its host left the cluster.
+        error: The exception that ended it, if its status is ERROR.
+        repeats: Whether reports have been discarded since it was last saved.
+        pruned: Whether the scheduler stopped it early.
+        begun: The (iteration, elapsed seconds) from which each of its attempts started.
+        start: The (iteration, elapsed seconds) of the next attempt, until that attempt reports.
+        parameters: The paths of the sampled values in `config`, or () if the searcher has its own search space.
     """
 
     PENDING: ClassVar = PENDING
@@ -77,16 +91,16 @@ class Trial:
 
     @property
     def path(self) -> str:
-        """`local_path`."""
+        """An alias of `local_path`."""
         return self.local_path
 
     def is_finished(self) -> bool:
-        """Return whether it has ended, well or with an error."""
+        """Return whether the trial has finished, with or without an error."""
         return self.status in (TERMINATED, ERROR)
 
     @property
     def metric_analysis(self) -> dict[str, dict[str, float]]:
-        """{metric: {"min", "max", "avg", "last": its value}} over all reports, of the metrics that are numbers."""
+        """The "min", "max", "avg" and "last" value of each numeric metric over all reports."""
         found: dict[str, list[float]] = {}
         for row in self.rows:
             for name, value in flat(row[3]).items():
@@ -99,11 +113,11 @@ class Trial:
 
     @property
     def last_result(self) -> dict[str, Any]:
-        """The latest result, {} if there is none."""
+        """The latest result, or an empty dict."""
         return self.result(-1) if self.rows else {}
 
     def result(self, index: int) -> dict[str, Any]:
-        """Return a report with all that each result has. What is nested is there by its path, such as "a/b", too."""
+        """Return the report at `index` with the automatic metrics. Nested metrics also get keys such as "a/b"."""
         iteration, timestamp, seconds, metrics, checkpoint = self.rows[index]
         if dict in map(type, metrics.values()):
             metrics = metrics | flat(metrics)
@@ -128,7 +142,7 @@ class Trial:
 
     @property
     def evaluated_params(self) -> dict[str, Any]:
-        """{path: value} of what was drawn, such as {"a/b": 1}."""
+        """The sampled parameters by path, such as `{"a/b": 1}`."""
         if not self.parameters:
             return flat(self.config)
         found = {}
@@ -141,17 +155,17 @@ class Trial:
 
     @property
     def experiment_tag(self) -> str:
-        """A short text with its number and `evaluated_params`, as part of a name of a file."""
+        """The trial's number and `evaluated_params` as a short string that is safe in file names."""
         drawn = {name.rpartition("/")[2]: value for name, value in sorted(self.evaluated_params.items())}
         texts = [f"{name}={value:.4f}" if type(value) is float else f"{name}={value}" for name, value in drawn.items()]
         return re.sub("[^\\w=.,-]+", "_", "_".join([str(self.number), *([",".join(texts)] if texts else [])]))
 
     def checkpoints(self) -> list[tuple[Checkpoint, int]]:
-        """Return (checkpoint, index of its report) of all that are still kept."""
+        """Return (checkpoint, report index) for each retained checkpoint."""
         return [(checkpoint, index) for index in self.kept if (checkpoint := self.rows[index][4]) is not None]
 
     def add(self, row: Row) -> None:
-        """Note a report. It replaces those with its number or a higher one, if the trial went on from before them."""
+        """Append a report, first discarding any with the same or a later iteration number."""
         if self.start is not None:
             self.former = [(min(until, self.start[0]), config) for until, config in self.former]
             self.start = None
@@ -166,7 +180,7 @@ class Trial:
             self.checkpoint = row[4]
 
     def keep_best(self, config: CheckpointConfig) -> None:
-        """Let go of checkpoints that are not to be kept. The latest is."""
+        """Release the checkpoints that `config` does not retain. The latest is always retained."""
         kept = self.checkpoints()
         if config.num_to_keep is None or len(kept) <= config.num_to_keep:
             return
@@ -181,20 +195,20 @@ class Trial:
                 self.kept.remove(at)
 
     def copy_from(self, donor: "Trial", config: dict[str, Any]) -> None:
-        """Go on from the checkpoint of another trial, and from its number of reports, with a config."""
+        """Continue from another trial's checkpoint and iteration, with a new config."""
         if self.rows:
             self.former.append((self.rows[-1][0], self.config))
         self.checkpoint, self.config, self.start = donor.checkpoint, config, donor.reached
 
     @property
     def reached(self) -> tuple[int, float]:
-        """(report, seconds) that belong to its checkpoint; (0, 0.0) if it has none."""
+        """The (iteration, elapsed seconds) of the trial's checkpoint, or (0, 0.0) if it has none."""
         if self.start is not None:
             return self.start
         return (self.rows[self.kept[-1]][0], self.rows[self.kept[-1]][2]) if self.kept else (0, 0.0)
 
     def undo_copy(self) -> None:
-        """Take back the state and config of another trial if this one has not run with them."""
+        """Revert `copy_from` if the trial has not reported since."""
         if self.former and self.rows and self.former[-1][0] >= self.rows[-1][0]:
             _, self.config = self.former.pop()
             self.checkpoint = self.rows[self.kept[-1]][4] if self.kept else None

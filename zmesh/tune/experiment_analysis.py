@@ -1,72 +1,78 @@
-"""`tune.run`, the older way to begin a search, and what it returns."""
+"""`tune.run`, Ray's older API for running an experiment, and the `ExperimentAnalysis` that it returns."""
 
 import os
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
 
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
+from zmesh._runs.types import Mode, Scope
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.settings import CheckpointConfig, FailureConfig, RunConfig
+from zmesh.tune._storage.reader import open_experiment
 from zmesh.tune.experiment import Trial
-from zmesh.tune.record.study_file import found_at
-from zmesh.tune.result_grid import ResultGrid, results_in
-from zmesh.tune.trainables import trainable_of, with_resources
-from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, split
+from zmesh.tune.result_grid import ResultGrid, load_results
+from zmesh.tune.trainables import to_trainable_spec, with_resources
+from zmesh.tune.tuner import ResumeConfig, TuneConfig, Tuner, split_settings
 
 if TYPE_CHECKING:
     import pandas
 
+    from zmesh.tune._types import ExperimentOptions, ResourceRequest, SearchOptions, TrainableLike
+
 
 class ExperimentAnalysis:
-    """What `tune.run` returns: the results of a search as dicts, tables and trials.
+    """The results of an experiment as dicts, DataFrames and trials. Returned by `tune.run`.
 
     Args:
-        experiment_path: the folder or URL of a search, also of an earlier program.
-        default_metric, default_mode: what is compared; by default the goal of the search.
+        experiment_path: The directory or URL of an experiment, which may have been run by another program.
+        default_metric, default_mode: The metric to compare, and "min" or "max". Default: the experiment's objective.
 
     Attributes:
-        trials: all of them, with `trial_id`, `config`, `last_result`, `status` and `checkpoint`.
-        experiment_path: the folder.
+        trials: All trials, each with `trial_id`, `config`, `last_result`, `status` and `checkpoint`.
+        experiment_path: The experiment's directory or URL.
 
     Raises:
-        ConfigError: the folder holds no search.
+        ConfigError: The path does not contain an experiment.
     """
 
     def __init__(
         self,
         experiment_path: str | os.PathLike[str] | ResultGrid,
         default_metric: str | None = None,
-        default_mode: str | None = None,
+        default_mode: Mode | None = None,
     ) -> None:
         if not isinstance(experiment_path, ResultGrid):
-            with found_at(experiment_path) as place:
-                experiment_path = results_in(*place)
+            with open_experiment(experiment_path) as place:
+                experiment_path = load_results(*place)
         self._grid = experiment_path
-        self._goal = default_metric, default_mode
+        self.default_metric, self.default_mode = default_metric, default_mode
         self.trials, self.experiment_path = self._grid.trials, self._grid.experiment_path
 
-    def get_best_trial(self, metric: str | None = None, mode: str | None = None, scope: str = "last") -> Trial:
-        """Return the best trial; see ResultGrid.get_best_result."""
-        return self._grid.get_best_trial(metric or self._goal[0], mode or self._goal[1], scope)
+    def get_best_trial(self, metric: str | None = None, mode: Mode | None = None, scope: Scope = "last") -> Trial:
+        """Return the best trial. See `ResultGrid.get_best_result`."""
+        return self._grid.get_best_trial(metric or self.default_metric, mode or self.default_mode, scope)
 
     def get_best_config(
-        self, metric: str | None = None, mode: str | None = None, scope: str = "last"
+        self, metric: str | None = None, mode: Mode | None = None, scope: Scope = "last"
     ) -> dict[str, Any]:
         """Return the config of the best trial."""
         return self.get_best_trial(metric, mode, scope).config
 
     def get_best_checkpoint(
-        self, trial: Trial, metric: str | None = None, mode: str | None = None
+        self, trial: Trial, metric: str | None = None, mode: Mode | None = None
     ) -> Checkpoint | None:
-        """Return the kept checkpoint of a trial whose report was best."""
+        """Return the trial's retained checkpoint with the best metric, or None if it has no checkpoints."""
         goals = self._grid.goals or ((None, None),)
-        metric, mode = metric or self._goal[0] or goals[0][0], mode or self._goal[1] or goals[0][1]
+        metric, mode = (
+            metric or self.default_metric or goals[0][0],
+            mode or self.default_mode or cast("Mode | None", goals[0][1]),
+        )
         if metric is None or mode is None:
-            raise ConfigError('say what is best: get_best_checkpoint(trial, metric="loss", mode="min")')
+            raise ConfigError('a metric and a mode are required: get_best_checkpoint(trial, metric="loss", mode="min")')
         return self._grid.result_of(trial).get_best_checkpoint(metric, mode)
 
     def get_last_checkpoint(self, trial: Trial | None = None) -> Checkpoint | None:
-        """Return the latest checkpoint of a trial, by default of the best one."""
+        """Return the latest checkpoint of a trial. Default: the best trial."""
         return (trial or self.best_trial).checkpoint
 
     @property
@@ -76,65 +82,65 @@ class ExperimentAnalysis:
 
     @property
     def best_config(self) -> dict[str, Any]:
-        """Its config."""
+        """The config of the best trial."""
         return self.best_trial.config
 
     @property
     def best_result(self) -> dict[str, Any]:
-        """That report."""
+        """The last report of the best trial."""
         return self.best_trial.last_result
 
     @property
     def best_checkpoint(self) -> Checkpoint | None:
-        """The kept checkpoint of that trial whose report was best."""
+        """The best retained checkpoint of the best trial."""
         return self.get_best_checkpoint(self.best_trial)
 
     @property
     def best_path(self) -> str:
-        """The folder of that trial."""
+        """The directory of the best trial."""
         return self._grid.result_of(self.best_trial).path
 
     @property
     def best_dataframe(self) -> "pandas.DataFrame":
-        """All its reports as a table."""
+        """All reports of the best trial as a DataFrame."""
         return self._grid.result_of(self.best_trial).metrics_dataframe
 
     @property
     def results(self) -> dict[str, dict[str, Any]]:
-        """{trial ID: last report}."""
+        """The last report of each trial, by trial ID."""
         return {trial.trial_id: trial.last_result for trial in self.trials}
 
     @property
     def results_df(self) -> "pandas.DataFrame":
-        """The last reports as a table."""
+        """The last report of each trial as a DataFrame indexed by trial ID."""
         return self.dataframe().set_index("trial_id")
 
     @property
     def best_result_df(self) -> "pandas.DataFrame":
-        """The last report of the best trial as a table."""
+        """The last report of the best trial as a DataFrame."""
         return self.results_df.loc[[self.best_trial.trial_id]]
 
     @property
     def trial_dataframes(self) -> "dict[str, pandas.DataFrame]":
-        """{trial ID: all its reports as a table}."""
+        """A DataFrame of all reports for each trial, by trial ID."""
         return {trial.trial_id: self._grid.result_of(trial).metrics_dataframe for trial in self.trials}
 
     def get_all_configs(self) -> dict[str, dict[str, Any]]:
-        """Return {trial ID: config}."""
+        """Return the config of each trial, by trial ID."""
         return {trial.trial_id: trial.config for trial in self.trials}
 
-    def dataframe(self, metric: str | None = None, mode: str | None = None) -> "pandas.DataFrame":
-        """Return a table of all trials; see ResultGrid.get_dataframe."""
+    def dataframe(self, metric: str | None = None, mode: Mode | None = None) -> "pandas.DataFrame":
+        """Return a DataFrame with one row per trial. See `ResultGrid.get_dataframe`."""
         return self._grid.get_dataframe(metric, mode)
 
 
 def run(
-    run_or_experiment: Any,
+    run_or_experiment: "TrainableLike",
     *,
     config: Mapping[str, Any] | None = None,
-    resources_per_trial: Any = None,
+    resources_per_trial: "ResourceRequest | None" = None,
     max_failures: int = 0,
-    fail_fast: bool | str = False,
+    fail_fast: bool | Literal["raise"] = False,
     keep_checkpoints_num: int | None = None,
     checkpoint_score_attr: str | None = None,
     checkpoint_freq: int = 0,
@@ -143,25 +149,26 @@ def run(
     resume: bool | str = False,
     resume_config: ResumeConfig | None = None,
     raise_on_failed_trial: bool = True,
-    **settings: Any,
+    **settings: "Unpack[SearchOptions]",
 ) -> ExperimentAnalysis:
-    """Run a search; new programs use `Tuner`.
+    """Run an experiment. New programs should use `Tuner`.
 
     Args:
-        run_or_experiment: a function that takes a config, or its registered name.
-        config: the search space.
-        resources_per_trial: see `with_resources`.
-        max_failures, fail_fast: see FailureConfig.
-        keep_checkpoints_num, checkpoint_score_attr, checkpoint_freq, checkpoint_at_end: see CheckpointConfig; a score
-            that begins with "min-" is better if it is less.
-        local_dir: an older name of `storage_path`.
-        resume: whether the search of this `name` goes on also if it had ended. One that was interrupted always does.
-        resume_config: which of its trials go on; "ERRORED" in `resume` has those that failed go on, too.
-        raise_on_failed_trial: whether a trial that failed raises an error at the end.
-        settings: all of TuneConfig and RunConfig.
+        run_or_experiment: A trainable, or the name of a registered one.
+        config: The search space.
+        resources_per_trial: See `with_resources`.
+        max_failures, fail_fast: See `FailureConfig`.
+        keep_checkpoints_num, checkpoint_score_attr, checkpoint_freq, checkpoint_at_end: See `CheckpointConfig`. Prefix
+            the score attribute with "min-" if lower is better.
+        local_dir: An older name for `storage_path`.
+        resume: Resume the experiment with this `name` even if it has finished. An interrupted experiment always
+            resumes. A string that contains "ERRORED" also resumes failed trials.
+        resume_config: Which trials to resume.
+        raise_on_failed_trial: Raise an error at the end if any trial failed.
+        settings: Any field of `TuneConfig` or `RunConfig`.
 
     Raises:
-        TuneError: a trial failed.
+        TuneError: A trial failed and `raise_on_failed_trial` is true.
 
     Example:
         >>> analysis = zmesh.tune.run(lambda config: {"loss": config["x"]}, config={"x": 3}, metric="loss", mode="min")
@@ -179,8 +186,8 @@ def run(
     given = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
     if local_dir is not None:
         given["storage_path"] = local_dir
-    tune_config, run_config = split(given | settings)
-    trainable = trainable_of(run_or_experiment)
+    tune_config, run_config = split_settings({**given, **settings})
+    trainable = to_trainable_spec(run_or_experiment)
     if resources_per_trial is not None:
         trainable = with_resources(trainable, resources_per_trial)
     if resume and resume_config is None:
@@ -198,27 +205,29 @@ def run(
 
 
 class Experiment:
-    """A search as `run_experiments` takes it.
+    """The specification of an experiment for `run_experiments`.
 
     Args:
-        name: of the search.
-        run: what is tuned, or its registered name.
-        settings: those of `run`.
+        name: The name of the experiment.
+        run: A trainable, or the name of a registered one.
+        settings: Keyword arguments for `tune.run`.
     """
 
-    def __init__(self, name: str, run: Any, **settings: Any) -> None:
+    def __init__(self, name: str, run: "TrainableLike", **settings: "Unpack[ExperimentOptions]") -> None:
         self.name, self.run, self.settings = name, run, settings
 
 
-def run_experiments(experiments: Any, **settings: Any) -> list[Trial]:
-    """Run searches one after the other, and return all their trials; new programs use `Tuner`.
+def run_experiments(
+    experiments: Experiment | Iterable[Experiment] | dict[str, dict[str, Any]], **settings: "Unpack[ExperimentOptions]"
+) -> list[Trial]:
+    """Run experiments one after another and return all their trials. New programs should use `Tuner`.
 
     Args:
-        experiments: an Experiment, a list of them, or `{name: {"run": trainable, "config": {...}, ...}}`.
-        settings: those of `run`, for all of them.
+        experiments: An `Experiment`, a list of them, or `{name: {"run": trainable, "config": {...}, ...}}`.
+        settings: Keyword arguments for `tune.run` that apply to every experiment.
 
     Raises:
-        TuneError: a trial failed.
+        TuneError: A trial failed.
 
     Example:
         >>> trials = zmesh.tune.run_experiments({"one": {"run": lambda config: config["x"], "config": {"x": 3}}})

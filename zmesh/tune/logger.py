@@ -1,6 +1,6 @@
-"""Callbacks that write what trials report: as CSV, as JSON lines, for TensorBoard. Names are Ray Tune's.
+"""Callbacks that log trial results as CSV, JSON lines or TensorBoard events. The names are Ray Tune's.
 
-None is used unless a program asks for it: `RunConfig(callbacks=[CSVLoggerCallback()])`.
+No logger is enabled by default. Enable one with `RunConfig(callbacks=[CSVLoggerCallback()])`.
 """
 
 import csv
@@ -9,64 +9,64 @@ import os
 import re
 from typing import TYPE_CHECKING, Any
 
-from zmesh._spreadsheets import escape_formula
-from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import flat
+from zmesh._base.extras import missing_package
+from zmesh._base.spreadsheets import escape_formula
+from zmesh._runs.metrics import flat
 from zmesh.tune.callback import Callback
 
 if TYPE_CHECKING:
-    from zmesh.runs.checkpoints import Checkpoint
+    from zmesh._runs.checkpoints import Checkpoint
     from zmesh.tune.experiment import Trial
 
 
 class LoggerCallback(Callback):
-    """Subclass it to write elsewhere, or into `trial.local_path`, the folder of a trial.
+    """Base class for loggers. Subclasses can write to the trial directory, `trial.local_path`, or elsewhere.
 
-    What it raises switches it off, with a warning; the search goes on.
+    A logger that raises an exception is disabled with a warning, and the experiment continues.
     """
 
     def log_trial_start(self, trial: "Trial") -> None:
-        """Note that a trial begins, or goes on."""
+        """Called when a trial starts or resumes."""
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
-        """Note a report."""
+        """Called when a trial reports a result."""
 
     def log_trial_save(self, trial: "Trial") -> None:
-        """Note a checkpoint, which is `trial.checkpoint`."""
+        """Called when a trial has a new checkpoint, available as `trial.checkpoint`."""
 
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
-        """Note that a trial has ended."""
+        """Called when a trial finishes."""
 
     def on_trial_start(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """See Callback."""
+        """Create the trial directory and call `log_trial_start`."""
         os.makedirs(trial.local_path, exist_ok=True)
         self.log_trial_start(trial)
 
     def on_trial_result(
         self, iteration: int, trials: "list[Trial]", trial: "Trial", result: dict[str, Any], **info: Any
     ) -> None:
-        """See Callback."""
+        """Call `log_trial_result`."""
         self.log_trial_result(iteration, trial, result)
 
     def on_checkpoint(
         self, iteration: int, trials: "list[Trial]", trial: "Trial", checkpoint: "Checkpoint", **info: Any
     ) -> None:
-        """See Callback."""
+        """Call `log_trial_save`."""
         self.log_trial_save(trial)
 
     def on_trial_complete(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """See Callback."""
+        """Call `log_trial_end`."""
         self.log_trial_end(trial)
 
     def on_trial_error(self, iteration: int, trials: "list[Trial]", trial: "Trial", **info: Any) -> None:
-        """See Callback."""
+        """Call `log_trial_end` with `failed=True`."""
         self.log_trial_end(trial, failed=True)
 
 
 class CSVLoggerCallback(LoggerCallback):
-    """Writes `progress.csv` in the folder of each trial. The first report of a trial chooses the columns.
+    """Writes `progress.csv` to each trial directory. A trial's first report determines the columns.
 
-    Text that a spreadsheet would run as a formula, such as `=1+1`, is written with an apostrophe before it.
+    Strings that a spreadsheet would evaluate as a formula, such as `=1+1`, are prefixed with an apostrophe.
     """
 
     def __init__(self) -> None:
@@ -85,18 +85,18 @@ class CSVLoggerCallback(LoggerCallback):
             writer.writerow(_cell(row.get(name)) for name in columns)
 
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
-        """Forget it."""
+        """Discard the trial's column names."""
         self._columns.pop(trial.trial_id, None)
 
 
 def _cell(value: Any) -> str:
-    """Return a value as text that is no formula. Negative numbers, of whichever type, stay numbers."""
+    """Format a value so that it cannot be read as a formula. Negative numbers of any type are not escaped."""
     text = "" if value is None else str(value)
     return text if re.fullmatch(r"-(inf|\d+\.?\d*([eE][-+]?\d+)?)", text) else escape_formula(text)
 
 
 class JsonLoggerCallback(LoggerCallback):
-    """Writes `params.json` and `result.json`, with one report a line, in the folder of each trial."""
+    """Writes `params.json` and `result.json`, with one report per line, to each trial directory."""
 
     def log_trial_start(self, trial: "Trial") -> None:
         """Write the config."""
@@ -104,13 +104,13 @@ class JsonLoggerCallback(LoggerCallback):
             json.dump(trial.config, file, default=str, skipkeys=True)
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
-        """Write a line."""
+        """Append the result as one line."""
         with open(os.path.join(trial.local_path, "result.json"), "a") as file:
             file.write(json.dumps(result, default=str, skipkeys=True) + "\n")
 
 
 class TBXLoggerCallback(LoggerCallback):
-    """Writes for TensorBoard, into the folder of each trial: `tensorboard --logdir FOLDER`.
+    """Writes TensorBoard events to each trial directory. View them with `tensorboard --logdir DIRECTORY`.
 
     Raises:
         ConfigError: tensorboardX is not installed.
@@ -120,12 +120,12 @@ class TBXLoggerCallback(LoggerCallback):
         try:
             import tensorboardX
         except ImportError:
-            raise ConfigError("TBXLoggerCallback needs tensorboardX: pip install tensorboardX") from None
+            raise missing_package("TBXLoggerCallback", "tensorboardX", install="tensorboardX") from None
         self._make = tensorboardX.SummaryWriter
         self._writers: dict[str, Any] = {}  # {trial: writer}
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
-        """Write all numbers."""
+        """Write the numeric metrics as scalars."""
         if trial.trial_id not in self._writers:
             self._writers[trial.trial_id] = self._make(trial.local_path, flush_secs=30)
         for name, value in flat({key: value for key, value in result.items() if key != "config"}).items():
@@ -133,7 +133,7 @@ class TBXLoggerCallback(LoggerCallback):
                 self._writers[trial.trial_id].add_scalar(name, value, result["training_iteration"])
 
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
-        """Write the config beside the last result, and close the files."""
+        """Write the config and the last result as hyperparameters, and close the writer."""
         writer = self._writers.pop(trial.trial_id, None)
         if writer is None:
             return
@@ -148,5 +148,5 @@ class TBXLoggerCallback(LoggerCallback):
 
 
 def pretty_print(result: dict[str, Any]) -> str:
-    """Return a result as a text to print."""
+    """Format a result as indented JSON."""
     return json.dumps(result, default=str, skipkeys=True, indent=2)

@@ -1,60 +1,63 @@
-"""What came of a search: the results of all its trials, and the best of them."""
+"""The results of an experiment, with methods to find, tabulate and plot the best trials."""
 
 import os
 from collections.abc import Iterator, Sequence
 from math import inf
 from operator import ge
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from zmesh._urls import join, redact, split_query
+from zmesh._base.urls import join, redact, split_query
+from zmesh._runs import results
+from zmesh._runs.metrics import flat, lookup, score
+from zmesh._runs.results import table
+from zmesh._runs.settings import CheckpointConfig
+from zmesh._runs.storage import Storage, is_url, plain_path
+from zmesh._runs.types import FileSystem, Mode, Scope
 from zmesh.exceptions import ConfigError, TuneError
-from zmesh.runs import results
-from zmesh.runs.metrics import flat, lookup, score
-from zmesh.runs.results import table
-from zmesh.runs.settings import CheckpointConfig
-from zmesh.runs.storage import Storage, is_url, plain_path
+from zmesh.tune._plots import draw, draw_front
+from zmesh.tune._storage.optuna_views import load_study
+from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
+from zmesh.tune._storage.study_db import StudyDB
 from zmesh.tune.experiment import ERROR, PENDING, RUNNING, TERMINATED, Trial
-from zmesh.tune.plots import draw, draw_front
-from zmesh.tune.record.optuna_tables import load_study
-from zmesh.tune.record.study_file import Record, found_at, read, read_checkpoint_config
-from zmesh.tune.search.searcher import goals_of
+from zmesh.tune.search.searcher import parse_objectives
 
 if TYPE_CHECKING:
+    import optuna
     import pandas
     from matplotlib.figure import Figure
 
 
 class Result(results.Result):
-    """What came of one trial. For the attributes see `zmesh.runs.results.Result`."""
+    """The result of one trial. See `zmesh.air.Result` for the attributes."""
 
     @classmethod
-    def from_path(cls, path: str | os.PathLike[str], storage_filesystem: Any = None) -> "Result":
-        """Return the result of the trial with this folder or URL: `path` of a result, also of an earlier program.
+    def from_path(cls, path: str | os.PathLike[str], storage_filesystem: "FileSystem | None" = None) -> "Result":
+        """Load a trial's result from its directory or URL, which is the `path` of an earlier result.
 
         Raises:
-            ConfigError: no trial has it.
+            ConfigError: The path does not belong to a trial.
         """
         is_far = storage_filesystem is not None or is_url(path)
         base, query = split_query(os.fspath(path))
         folder, name = os.path.split(base.rstrip("/") if is_far else plain_path(path))
-        with found_at(folder + query, storage_filesystem) as place:
-            grid = results_in(*place)
+        with open_experiment(folder + query, storage_filesystem) as place:
+            grid = load_results(*place)
         for trial, result in zip(grid.trials, grid, strict=True):
             if trial.folder == name:
                 return result
-        raise ConfigError(f"no trial of the search in {redact(folder)} has the folder {name}")
+        raise ConfigError(f"the experiment in {redact(folder)} has no trial with the directory {name}")
 
 
 SCOPES = {"last": 1, "last-5-avg": 5, "last-10-avg": 10, "avg": 0, "all": 0}  # {scope: how many reports; 0: all}
 
 
 class ResultGrid:
-    """The results of all trials that have reported or ended, in the order in which they began.
+    """The results of all trials that have reported or finished, in order of creation.
 
     Attributes:
-        trials: as schedulers and callbacks see them.
-        goals: (metric, mode) of what is compared.
-        experiment_path: the folder with the files of the search, or its URL.
+        trials: The `Trial` objects, as seen by schedulers and callbacks.
+        goals: The (metric, mode) of each objective.
+        experiment_path: The experiment's directory or URL.
     """
 
     def __init__(
@@ -70,7 +73,8 @@ class ResultGrid:
         self._checkpoints = checkpoints or CheckpointConfig()
         self.trials = [trial for trial in trials if trial.rows or trial.status not in (PENDING, RUNNING)]
         self.goals, self._folder = goals, folder
-        self._metric, self._mode = goals[0] if len(goals) == 1 else (metric, mode)
+        self._metric, best = goals[0] if len(goals) == 1 else (metric, mode)
+        self._mode = cast("Mode | None", best)
         self.experiment_path = experiment_path
 
     def __len__(self) -> int:
@@ -92,84 +96,95 @@ class ResultGrid:
 
     @property
     def errors(self) -> list[BaseException]:
-        """The errors of the trials that failed."""
+        """The exceptions of the failed trials."""
         return [trial.error for trial in self.trials if trial.error is not None]
 
     @property
     def num_errors(self) -> int:
-        """How many trials failed."""
+        """The number of failed trials."""
         return sum(trial.status == ERROR for trial in self.trials)
 
     @property
     def num_terminated(self) -> int:
-        """How many trials ended without an error."""
+        """The number of trials that finished without an error."""
         return sum(trial.status == TERMINATED for trial in self.trials)
 
     @property
     def best(self) -> Result:
-        """The result that `get_best_result()` returns."""
+        """The best result. Equivalent to `get_best_result()`."""
         return self.get_best_result()
 
     def get_best_result(
-        self, metric: str | None = None, mode: str | None = None, scope: str = "last", filter_nan_and_inf: bool = True
+        self,
+        metric: str | None = None,
+        mode: Mode | None = None,
+        scope: Scope = "last",
+        filter_nan_and_inf: bool = True,
     ) -> Result:
-        """Return the result with the best metric.
+        """Return the result with the best value of a metric.
 
         Args:
-            metric, mode: what is compared, and whether "min" or "max" is best; by default those of the search.
-            scope: which reports of a trial count: "last", "all" (its best one), or the mean of some: "avg",
-                "last-5-avg", "last-10-avg".
-            filter_nan_and_inf: whether NaN and infinite numbers never win.
+            metric: The metric to compare. Default: the experiment's metric.
+            mode: "min" or "max". Default: the experiment's mode.
+            scope: Which of a trial's reports to compare: "last", "all" (its best report), or an average: "avg",
+                "last-5-avg" or "last-10-avg".
+            filter_nan_and_inf: Ignore NaN and infinite values.
 
         Raises:
-            ConfigError: there is no metric or mode.
-            TuneError: no trial has reported the metric.
+            ConfigError: No metric or mode was specified, here or for the experiment.
+            TuneError: No trial reported the metric.
         """
         return self.result_of(self.get_best_trial(metric, mode, scope, filter_nan_and_inf))
 
     def get_best_trial(
-        self, metric: str | None = None, mode: str | None = None, scope: str = "last", filter_nan_and_inf: bool = True
+        self,
+        metric: str | None = None,
+        mode: Mode | None = None,
+        scope: Scope = "last",
+        filter_nan_and_inf: bool = True,
     ) -> Trial:
-        """Return the trial of the best result; see `get_best_result`."""
+        """Return the trial with the best result. See `get_best_result`."""
         if len(self.trials) == 1:
             return self.trials[0]
         known, failed = self._reported()
-        goals_of(metric, mode)
+        parse_objectives(metric, mode)
         metric, mode = metric or self._metric, mode or self._mode
         if metric is None or mode is None:
-            several = ", or take pareto()" if self.goals else ""
-            raise ConfigError(f'say what is best: get_best_result(metric="loss", mode="min"){several}{failed}')
+            several = ". For several objectives, use pareto()" if self.goals else ""
+            raise ConfigError(
+                f'a metric and a mode are required: get_best_result(metric="loss", mode="min"){several}{failed}'
+            )
         if scope not in SCOPES:
-            raise ConfigError(f"scope must be one of {', '.join(SCOPES)}, not {scope!r}")
+            raise ConfigError(f"scope must be one of {', '.join(SCOPES)}; got {scope!r}")
         scored = [(self._score(trial, metric, mode, scope, filter_nan_and_inf), trial) for trial in self.trials]
         found = [(value, trial) for value, trial in scored if value is not None]
         if not found:
             if metric in known:
                 raise TuneError(f"all values of {metric!r} are NaN or infinite{failed}")
-            raise TuneError(f"no trial has reported {metric!r}, but {', '.join(known)}{failed}")
+            raise TuneError(f"no trial reported {metric!r}; the reported metrics are {', '.join(known)}{failed}")
         return max(found, key=lambda pair: pair[0])[1]
 
     def _reported(self) -> tuple[dict[str, None], str]:
-        """Return the names of all metrics, and a text about trials that failed.
+        """Return the names of all reported metrics, and an error message suffix that describes failed trials.
 
         Raises:
-            TuneError: there are no results.
+            TuneError: There are no results.
         """
         failed = f"; {self.num_errors} trials failed, the first with {self.errors[0]!r}" if self.errors else ""
         known = dict.fromkeys(name for trial in self.trials for name in flat(trial.rows[-1][3] if trial.rows else {}))
         if not known:
-            what = failed or ": a function returns a number or a dict, or calls tune.report"
-            raise TuneError(f"no trial has reported a result{what}")
+            what = failed or ". The trainable must return a number or a dict, or call tune.report()"
+            raise TuneError(f"no trial reported a result{what}")
         return known, failed
 
-    def pareto(self, metrics: Sequence[str] | None = None, modes: Sequence[str] | None = None) -> list[Result]:
-        """Return the results that no other beats: none is as good in all metrics, and better in one.
+    def pareto(self, metrics: Sequence[str] | None = None, modes: Sequence[Mode] | None = None) -> list[Result]:
+        """Return the Pareto-optimal results: those for which no other is as good in all metrics and better in one.
 
         Args:
-            metrics, modes: what is compared, and whether "min" or "max" is best; by default the goals of the search.
+            metrics, modes: The metrics to compare, and "min" or "max" for each. Default: the experiment's objectives.
 
         Raises:
-            ConfigError: there are no goals.
+            ConfigError: No metrics were specified, here or for the experiment.
 
         Example:
             >>> space = {"x": zmesh.tune.grid_search([1, 2, 3])}
@@ -178,9 +193,9 @@ class ResultGrid:
             >>> [result.config["x"] for result in results.pareto()]
             [1, 2]
         """
-        goals = self.goals if metrics is None else goals_of(list(metrics), modes)
+        goals = self.goals if metrics is None else parse_objectives(list(metrics), modes)
         if not goals:
-            raise ConfigError('say what is compared: pareto(["error", "seconds"], ["min", "min"])')
+            raise ConfigError('metrics and modes are required: pareto(["error", "seconds"], ["min", "min"])')
         scored = []
         for trial in self.trials:
             scores = [score(lookup(trial.last_result, metric, None), mode) for metric, mode in goals]
@@ -193,17 +208,18 @@ class ResultGrid:
                 front.append((scores, trial))
         return [self.result_of(trial) for _, trial in sorted(front, key=lambda pair: pair[1].number)]
 
-    def plot(self, metric: str | None = None, mode: str | None = None) -> "Figure":
-        """Draw how the search went, and what each parameter did: a figure of matplotlib, which notebooks show.
+    def plot(self, metric: str | None = None, mode: Mode | None = None) -> "Figure":
+        """Plot the experiment's progress and the effect of each parameter as a matplotlib figure.
 
-        Of several goals it draws the first two against each other, with the results that no other beats.
+        Notebooks display the figure automatically. With several objectives, the first two are plotted against each
+        other and the Pareto front is highlighted.
 
         Args:
-            metric, mode: what is drawn; by default the goal of the search.
+            metric, mode: The metric to plot, and "min" or "max". Default: the experiment's objective.
 
         Raises:
-            ConfigError: there is no metric, or matplotlib is not installed.
-            TuneError: there are no results.
+            ConfigError: No metric was specified, or matplotlib is not installed.
+            TuneError: There are no results.
 
         Example:
             >>> results.plot().savefig("search.png")  # doctest: +SKIP
@@ -213,11 +229,11 @@ class ResultGrid:
             return draw_front(self.trials, {result.metrics["trial_id"] for result in self.pareto()}, self.goals)
         metric, mode = metric or self._metric, mode or self._mode
         if metric is None or mode not in ("min", "max"):
-            raise ConfigError('say what to draw: plot(metric="loss", mode="min")')
+            raise ConfigError('a metric and a mode are required: plot(metric="loss", mode="min")')
         return draw(self.trials, metric, mode)
 
-    def to_optuna(self) -> Any:
-        """Return the search as an `optuna.Study` in memory, for Optuna's plots and importances.
+    def to_optuna(self) -> "optuna.Study":
+        """Return the experiment as an in-memory `optuna.Study`, for Optuna's plots and parameter importances.
 
         Raises:
             ConfigError: Optuna is not installed.
@@ -242,14 +258,14 @@ class ResultGrid:
         iteration, timestamp, seconds, metrics, _ = trial.rows[index]
         return {"training_iteration": iteration, "timestamp": timestamp, "time_total_s": seconds, **metrics}
 
-    def get_dataframe(self, filter_metric: str | None = None, filter_mode: str | None = None) -> "pandas.DataFrame":
-        """Return a table of pandas with one row a trial: its last report, and columns such as "config/lr".
+    def get_dataframe(self, filter_metric: str | None = None, filter_mode: Mode | None = None) -> "pandas.DataFrame":
+        """Return a DataFrame with each trial's last report as one row, including columns such as "config/lr".
 
         Args:
-            filter_metric, filter_mode: take the report of each trial that is best by this metric instead.
+            filter_metric, filter_mode: Use each trial's best report by this metric and mode instead of its last.
         """
         if (filter_metric is None) != (filter_mode is None):
-            raise ConfigError("filter_metric and filter_mode go together")
+            raise ConfigError("filter_metric and filter_mode must be specified together")
         rows = []
         for trial in self.trials:
             places = range(len(trial.rows))
@@ -266,20 +282,22 @@ class ResultGrid:
         return f"ResultGrid({len(self)} trials, {self.num_errors} failed, in {redact(self.experiment_path)!r})"
 
 
-def results_in(folder: str, storage: Storage | None = None, checkpoints: CheckpointConfig | None = None) -> ResultGrid:
-    """Return what came of the search in a folder until now; it may run at the same time.
+def load_results(
+    folder: str, storage: Storage | None = None, checkpoints: CheckpointConfig | None = None
+) -> ResultGrid:
+    """Load the current results of an experiment, which may still be running.
 
     Args:
-        folder: of the search.
-        storage: where its checkpoints are if they are not in the folder.
-        checkpoints: which of these are listed; by default those that the search has kept for their score.
+        folder: The experiment directory.
+        storage: The remote storage that holds any checkpoints missing from the directory.
+        checkpoints: Selects the checkpoints to list. Default: the experiment's own CheckpointConfig.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: The directory does not contain an experiment.
     """
     place = folder if storage is None else storage.url
-    if not Record.is_in(folder):
-        raise ConfigError(f"there is no search in {redact(place)}: give the folder that has its study.db")
-    trials, goals = read(folder, storage)
+    if not StudyDB.exists_in(folder):
+        raise ConfigError(f"no experiment found in {redact(place)}. Pass the directory that contains its study.db")
+    trials, goals = read_trials(folder, storage)
     checkpoints = checkpoints or read_checkpoint_config(folder)
     return ResultGrid(trials, goals, place, folder, checkpoints=checkpoints)

@@ -1,4 +1,7 @@
-"""Rules that end trials, or the whole search, by what was reported. Names are Ray Tune's."""
+"""Stoppers, which stop trials or the whole experiment based on results. The names are Ray Tune's.
+
+Stoppers are pickled into `study.db`, so their class and attribute names are a stored format.
+"""
 
 import time
 from collections import deque
@@ -7,24 +10,25 @@ from datetime import timedelta
 from math import sqrt
 from typing import Any
 
+from zmesh._runs.metrics import lookup
+from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import lookup
 
 
 class Stopper:
-    """Subclass it: it is called with each report."""
+    """Base class for stoppers. An instance is called with every result."""
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
-        """Return whether this trial ends now."""
+        """Return whether to stop this trial."""
         raise NotImplementedError
 
     def stop_all(self) -> bool:
-        """Return whether all trials end now, and no other starts."""
+        """Return whether to stop all trials and start no more."""
         return False
 
 
 class MaximumIterationStopper(Stopper):
-    """Ends each trial at its report number `max_iter`."""
+    """Stops each trial after `max_iter` iterations."""
 
     def __init__(self, max_iter: int) -> None:
         self._max = max_iter
@@ -35,7 +39,7 @@ class MaximumIterationStopper(Stopper):
 
 
 class FunctionStopper(Stopper):
-    """Ends a trial when `function(trial_id, result)` is true."""
+    """Stops a trial when `function(trial_id, result)` returns true."""
 
     def __init__(self, function: Callable[[str, dict[str, Any]], bool]) -> None:
         self._function = function
@@ -46,7 +50,7 @@ class FunctionStopper(Stopper):
 
 
 class NoopStopper(Stopper):
-    """Ends nothing."""
+    """Never stops a trial."""
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
         """See Stopper."""
@@ -54,10 +58,10 @@ class NoopStopper(Stopper):
 
 
 class TimeoutStopper(NoopStopper):
-    """Ends the search after a time, as `time_budget_s` does.
+    """Stops the experiment after a time limit, like `time_budget_s`.
 
     Args:
-        timeout: seconds or a timedelta, from the first look on.
+        timeout: Seconds or a timedelta, counted from the first call to `stop_all`.
     """
 
     def __init__(self, timeout: float | timedelta) -> None:
@@ -71,7 +75,7 @@ class TimeoutStopper(NoopStopper):
 
 
 class CombinedStopper(Stopper):
-    """Ends a trial, or all, when one of several stoppers does."""
+    """Stops a trial, or the experiment, when any of the given stoppers does."""
 
     def __init__(self, *stoppers: Stopper) -> None:
         self._stoppers = stoppers
@@ -87,15 +91,16 @@ class CombinedStopper(Stopper):
 
 
 class TrialPlateauStopper(Stopper):
-    """Ends a trial whose metric has stopped changing.
+    """Stops a trial whose metric has reached a plateau.
 
     Args:
-        metric: the metric.
-        std: the trial ends when the standard deviation of its last results is at most this.
-        num_results: how many results these are.
-        grace_period: reports before the first look.
-        metric_threshold: only end trials whose metric is below (mode "min") or above it (mode "max").
-        mode: "min" or "max", if there is a threshold.
+        metric: The metric to monitor.
+        std: Stop when the standard deviation of the latest results is at most this value.
+        num_results: Number of results over which to compute the standard deviation.
+        grace_period: Minimum number of iterations before a trial can be stopped.
+        metric_threshold: If set, only stop trials whose metric has reached this value: at most it for mode "min", or at
+            least it for mode "max".
+        mode: "min" or "max". Required with `metric_threshold`.
     """
 
     def __init__(
@@ -105,10 +110,10 @@ class TrialPlateauStopper(Stopper):
         num_results: int = 4,
         grace_period: int = 4,
         metric_threshold: float | None = None,
-        mode: str | None = None,
+        mode: Mode | None = None,
     ) -> None:
         if metric_threshold is not None and mode not in ("min", "max"):
-            raise ConfigError(f'metric_threshold needs mode="min" or "max", not {mode!r}')
+            raise ConfigError(f'mode must be "min" or "max" when metric_threshold is set; got {mode!r}')
         self._metric, self._std, self._grace_period = metric, std, grace_period
         self._threshold, self._sign = metric_threshold, -1 if mode == "min" else 1
         self._count = num_results
@@ -127,22 +132,20 @@ class TrialPlateauStopper(Stopper):
 
 
 class ExperimentPlateauStopper(Stopper):
-    """Ends the search when its best results have stopped changing.
+    """Stops the experiment when its best results have reached a plateau.
 
     Args:
-        metric, mode: what is compared; "min" or "max".
-        std: the search ends when the standard deviation of the best results is at most this.
-        top: how many results these are.
-        patience: that has to hold for so many reports in a row.
+        metric, mode: The metric to monitor, and "min" or "max".
+        std: Stop when the standard deviation of the best results is at most this value.
+        top: Number of best results over which to compute the standard deviation.
+        patience: Number of consecutive reports for which the condition must hold.
     """
 
-    def __init__(
-        self, metric: str, std: float = 0.001, top: int = 10, mode: str = "min", patience: int = 0
-    ) -> None:  # fmt: skip
+    def __init__(self, metric: str, std: float = 0.001, top: int = 10, mode: Mode = "min", patience: int = 0) -> None:
         if mode not in ("min", "max") or top < 2 or std <= 0 or patience < 0:
             raise ConfigError(
-                'ExperimentPlateauStopper needs mode="min" or "max", top of at least 2, std above 0 and patience of at '
-                f"least 0, not {mode!r}, {top}, {std} and {patience}"
+                f'mode must be "min" or "max", top at least 2, std positive and patience non-negative; got {mode!r}, '
+                f"{top}, {std} and {patience}"
             )
         self._metric, self._std, self._top, self._patience = metric, std, top, patience
         self._sign = 1 if mode == "min" else -1

@@ -1,49 +1,40 @@
-"""What is tuned: a function, the data that all its trials share, and the resources that each trial needs."""
+"""Trainables: the functions and classes that are tuned, with their shared parameters and resource requests."""
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from types import GeneratorType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from zmesh import api
-from zmesh.exceptions import ConfigError, TuneError
-from zmesh.object_ref import ObjectRef
-from zmesh.runs import scratch
-from zmesh.runs.checkpoints import Checkpoint
-from zmesh.runs.metrics import plain
-from zmesh.runs.settings import CheckpointConfig, RunConfig
-from zmesh.tune.execution.resources import PlacementGroupFactory, Resources, resources_of
-from zmesh.tune.reporting import (
-    Running,
-    TrialStopped,
-    amend,
-    get_checkpoint,
-    get_context,
-    is_decision_due,
-    report,
-)
+from zmesh._api import functions as api
+from zmesh._runs.settings import RunConfig
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.exceptions import ConfigError
+from zmesh.tune._execution.resources import PlacementGroupFactory, Resources, normalize_resources
+from zmesh.tune.reporting import get_context
 
-RETURNED = "_metric"  # the name of a number that a function returns
+if TYPE_CHECKING:
+    from zmesh.tune._types import ResourceRequest, TrainableLike
+
+DEFAULT_METRIC = "_metric"  # the metric name for a bare number that a function returns
 
 _registered: dict[str, Any] = {}  # {name: trainable}
 
 
 @dataclass(frozen=True)
-class Prepared:
-    """A function with what `with_parameters` and `with_resources` gave it.
+class TrainableSpec:
+    """A trainable together with the settings from `with_parameters` and `with_resources`.
 
     Attributes:
-        function: takes the config.
-        parameters: {name: ref of a keyword argument}.
-        resources: options of the actor that runs a trial, such as `{"num_cpus": 2}`; or see `with_resources`.
-        run_config: that of the search, unless the Tuner gets one.
-        keys: the names that its config may have; (): all.
-        needs: {resource: amount} of a trial with the processes that it starts, so that as many run as fit; {}: those
-            that `resources` has.
-        classes: those that configs may hold; the packages that define them are imported once on each host.
+        function: The function or `Trainable` class. It receives the config.
+        parameters: {name: ref} for its extra keyword arguments.
+        resources: The options of the trial's actor, such as `{"num_cpus": 2}`, or another form that `with_resources`
+            accepts.
+        run_config: The RunConfig to use if the Tuner is not given one.
+        keys: The keys allowed in the config, or () for any.
+        needs: {resource: amount} for a trial and the processes it starts, used to compute how many trials fit. If
+            empty, `resources` is used.
+        classes: Classes that configs may contain. Their packages are preloaded once per host.
     """
 
     function: Callable[..., Any]
@@ -60,68 +51,69 @@ class Prepared:
         return str(getattr(named, "__name__", type(named).__name__)).strip("<>")  # of "<lambda>", as folders have it
 
     def __call__(self, config: dict[str, Any]) -> Any:
-        """Call the function here, outside any search."""
+        """Call the function directly, outside an experiment."""
         return self.function(config, **{name: api.get(ref) for name, ref in self.parameters.items()})
 
 
-def trainable_of(function: Any) -> Prepared:
-    """Return what is tuned.
+def to_trainable_spec(function: Any) -> TrainableSpec:
+    """Convert a function, class, trainer or registered name to a `TrainableSpec`.
 
     Raises:
-        TypeError: it cannot be called with a config.
+        ConfigError: The name is not registered, or the class is not a `Trainable`.
+        TypeError: The value is not callable.
     """
     if isinstance(function, str):
         if function not in _registered:
-            raise ConfigError(f"there is no trainable {function!r}: register_trainable({function!r}, f) makes one")
+            raise ConfigError(f"unknown trainable {function!r}. Register it with register_trainable({function!r}, f)")
         function = _registered[function]
     if hasattr(function, "as_trainable") and not isinstance(function, type):  # a trainer
         function = function.as_trainable()
-    if isinstance(function, Prepared):
+    if isinstance(function, TrainableSpec):
         return function
     if isinstance(function, type) and not issubclass(function, Trainable):
-        raise ConfigError(f"{function.__name__} is a class: let it be a subclass of tune.Trainable")
+        raise ConfigError(f"the class {function.__name__} must be a subclass of tune.Trainable")
     if isinstance(function, type) and hasattr(function, "default_resource_request"):
-        return Prepared(function, resources=function.default_resource_request)
+        return TrainableSpec(function, resources=function.default_resource_request)
     if not callable(function):
-        raise TypeError(f"a trainable is a function that takes a config, not {function!r}")
-    return Prepared(function)
+        raise TypeError(f"the trainable must be a function that takes a config; got {function!r}")
+    return TrainableSpec(function)
 
 
-def check_call(prepared: Prepared) -> None:
-    """Find out whether trials can call the function, or the `setup` of the class.
+def check_call(prepared: TrainableSpec) -> None:
+    """Check that the function, or the class's `setup`, accepts a config and the extra parameters.
 
     Raises:
-        TypeError: they cannot.
+        TypeError: The signature does not match.
     """
     function, given = prepared.function, prepared.parameters
     is_class = isinstance(function, type) and issubclass(function, Trainable)
     try:
         signature = inspect.signature(function.setup if is_class else function)  # type: ignore[attr-defined]
-    except ValueError:  # of some built-in functions nothing is known
+    except ValueError:  # some built-in functions have no signature
         return
     try:
         signature.bind(*([None] if is_class else []), {}, **given)
     except TypeError as error:
         known = "".join(f", {name}=" for name in given)
         raise TypeError(
-            f"{prepared.__name__} must take one argument, the config of the trial, and those of with_parameters: "
-            f"it cannot be called with (config{known}): {error}"
+            f"{prepared.__name__} must take one argument, the trial's config, plus any from with_parameters; it "
+            f"cannot be called with (config{known}): {error}"
         ) from None
 
 
-def register_trainable(name: str, trainable: Any) -> None:
-    """Give a trainable a name, by which `Tuner` and `run` of this process know it.
+def register_trainable(name: str, trainable: "TrainableLike") -> None:
+    """Register a trainable under a name that `Tuner` and `run` accept in this process.
 
     Example:
         >>> zmesh.tune.register_trainable("identity", lambda config: config["x"])
         >>> zmesh.tune.minimize("identity", {"x": 3}).best.metrics["_metric"]
         3
     """
-    _registered[name] = trainable_of(trainable)
+    _registered[name] = to_trainable_spec(trainable)
 
 
-def with_parameters(trainable: Any, **parameters: Any) -> Prepared:
-    """Give all trials the same large values, as keyword arguments. They are stored once; each trial may change its own.
+def with_parameters(trainable: "Callable[..., object] | TrainableLike", **parameters: object) -> TrainableSpec:
+    """Pass large values to every trial as keyword arguments. They are stored once, and each trial gets its own copy.
 
     Example:
         >>> def train(config, data):
@@ -130,75 +122,39 @@ def with_parameters(trainable: Any, **parameters: Any) -> Prepared:
         >>> zmesh.tune.minimize(trainable, {"x": 6}).best.metrics["loss"]
         0
     """
-    made = trainable_of(trainable)
+    made = to_trainable_spec(trainable)
     refs = {name: value if isinstance(value, ObjectRef) else api.put(value) for name, value in parameters.items()}
     return replace(made, parameters=made.parameters | refs)
 
 
-def with_resources(trainable: Any, resources: Any) -> Prepared:
-    """Say what each trial needs; by default one CPU.
+def with_resources(trainable: "Callable[..., object] | TrainableLike", resources: "ResourceRequest") -> TrainableSpec:
+    """Set the resources that each trial reserves. Without this, a trial reserves one CPU.
 
     Args:
-        trainable: a function.
-        resources: `{"cpu": 2, "gpu": 0.5, "memory": bytes}`, and names of custom resources. Or a PlacementGroupFactory,
-            if the trial makes tasks or actors that need resources of their own. Or a function that takes the config and
-            returns one of these: then each trial has a process of its own.
+        trainable: A function or `Trainable` class.
+        resources: A dict such as `{"cpu": 2, "gpu": 0.5, "memory": bytes}`, which may include custom resources. Use a
+            `PlacementGroupFactory` if the trial creates tasks or actors that need their own resources. Also accepts a
+            function that takes the config and returns either; each trial then runs in a new process.
 
     Raises:
-        ConfigError: an amount is no number of at least 0.
+        ConfigError: An amount is not a non-negative number.
 
     Example:
         >>> trainable = zmesh.tune.with_resources(lambda config: config["x"], {"cpu": 2})
     """
-    return replace(trainable_of(trainable), resources=resources_of(resources))
-
-
-def call(trial: Running, function: Callable[..., Any], parameters: dict[str, Any]) -> None:
-    """Run the function of a trial, and report what it yields and returns.
-
-    After other reports, what it returns is added to the last of them, and may also be something else, such as a model.
-    """
-    returned = function(trial.given.config, **parameters)
-    if isinstance(returned, GeneratorType):
-        returned = _drain(trial, returned)
-    before = {} if trial.last is None else trial.last[3]
-    if returned is None or (before and not isinstance(returned, dict) and not _is_number(plain(returned))):
-        return
-    trial.report(before | _named(returned), last=True)
-
-
-def _drain(trial: Running, values: "GeneratorType[Any, Any, Any]") -> Any:
-    """Report what a generator yields, and return what it returns."""
-    try:
-        while True:
-            trial.report(_named(next(values)))
-    except StopIteration as end:
-        return end.value
-    finally:
-        values.close()
-
-
-def _named(value: Any) -> dict[str, Any]:
-    if isinstance(value, dict):
-        return value
-    number = plain(value)
-    if not _is_number(number):
-        raise TuneError(f"a trial returns or yields a number, or a dict of metrics, not {value!r:.80}")
-    return {RETURNED: number}
-
-
-def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float)
+    return replace(to_trainable_spec(trainable), resources=normalize_resources(resources))
 
 
 class Trainable:
-    """Subclass it. `step` returns the metrics of a step; a trial ends when these have `done=True`, or by a limit.
+    """Base class for class-based trainables.
 
-    A classmethod `default_resource_request(config)` may return what a trial needs, as `with_resources` takes it.
+    Implement `step` to return the metrics of one iteration. The trial finishes when the metrics contain `done=True` or
+    a stopping condition is met. To request resources, define a classmethod `default_resource_request(config)` that
+    returns a value accepted by `with_resources`.
 
     Attributes:
-        config: that of the trial.
-        training_iteration: how many steps have ended.
+        config: The trial's config.
+        training_iteration: The number of completed steps.
 
     Example:
         >>> class Counter(zmesh.tune.Trainable):
@@ -218,7 +174,7 @@ class Trainable:
 
     @property
     def iteration(self) -> int:
-        """The same as `training_iteration`."""
+        """An alias of `training_iteration`."""
         return self.training_iteration
 
     @property
@@ -233,82 +189,28 @@ class Trainable:
 
     @property
     def trial_resources(self) -> PlacementGroupFactory | None:
-        """What is reserved for the trial."""
+        """The resources reserved for the trial."""
         return get_context().get_trial_resources()
 
     @property
     def logdir(self) -> str | None:
-        """The path of the folder of the trial."""
+        """The trial directory."""
         return get_context().get_trial_dir()
 
     def setup(self, config: dict[str, Any], **parameters: Any) -> None:
-        """Prepare the first step. `parameters` are those of `with_parameters`."""
+        """Initialize the trainable before the first step. `parameters` come from `with_parameters`."""
 
     def step(self) -> dict[str, Any]:
-        """Do a step and return its metrics."""
-        raise NotImplementedError(f"{type(self).__name__} needs a method step(), which returns metrics")
+        """Run one training iteration and return its metrics."""
+        raise NotImplementedError(f"{type(self).__name__} must implement step(), which returns a dict of metrics")
 
     def save_checkpoint(self, checkpoint_dir: str) -> dict[str, Any] | None:
-        """Write the state into a directory, or return it as a dict."""
-        raise NotImplementedError(f"{type(self).__name__} needs a method save_checkpoint(checkpoint_dir)")
+        """Save the state by writing files to `checkpoint_dir` or by returning a dict."""
+        raise NotImplementedError(f"{type(self).__name__} must implement save_checkpoint(checkpoint_dir)")
 
     def load_checkpoint(self, checkpoint: Any) -> None:
-        """Take over a state: the path of the directory, or the dict."""
-        raise NotImplementedError(f"{type(self).__name__} needs a method load_checkpoint(checkpoint)")
+        """Restore the state from the directory path or the dict that `save_checkpoint` produced."""
+        raise NotImplementedError(f"{type(self).__name__} must implement load_checkpoint(checkpoint)")
 
     def cleanup(self) -> None:
-        """Free what `setup` took; called at the end of the trial."""
-
-
-def function_of(cls: type[Trainable], config: CheckpointConfig, pauses: bool) -> Callable[..., None]:
-    """Return a function that runs the steps of a class, and saves its state as often as the config says.
-
-    Args:
-        cls: the class.
-        config: how often that is.
-        pauses: whether trials may have to go on later: then the state is saved when that is decided, too.
-    """
-    saves_last = config.checkpoint_at_end is None and cls.save_checkpoint is not Trainable.save_checkpoint
-
-    def run(values: dict[str, Any], **parameters: Any) -> None:
-        one = cls(values, **parameters)
-        is_wanted = False  # a checkpoint, if the trial ends now
-        try:
-            checkpoint = get_checkpoint()
-            if checkpoint is not None:
-                _load(one, checkpoint)
-            while True:  # until `report` ends it
-                is_wanted = bool(config.checkpoint_at_end)  # amid a step, the state may be of no use
-                metrics = one.step()
-                one.training_iteration += 1
-                often = config.checkpoint_frequency
-                is_due = (bool(often) and one.training_iteration % often == 0) or (pauses and is_decision_due())
-                is_wanted = (is_wanted or saves_last) and not is_due  # a second one would undo what PBT has copied
-                with _saved(one) if is_due else nullcontext() as made:
-                    report(metrics, made)
-        except TrialStopped:
-            if is_wanted:
-                with _saved(one) as made:
-                    amend(made)
-            raise
-        finally:
-            one.cleanup()
-
-    run.__name__ = run.__qualname__ = cls.__name__
-    return run
-
-
-@contextmanager
-def _saved(one: Trainable) -> Iterator[Checkpoint]:
-    """Give a checkpoint of an object for the time of a block."""
-    with scratch.folder() as path:
-        state = one.save_checkpoint(path)
-        made = Checkpoint.from_dict(state) if isinstance(state, dict) else Checkpoint.from_directory(path)
-        made.set_metadata({"training_iteration": one.training_iteration, "is_dict": isinstance(state, dict)})
-        yield made
-
-
-def _load(one: Trainable, checkpoint: Checkpoint) -> None:
-    facts = checkpoint.get_metadata()
-    one.load_checkpoint(checkpoint.to_dict() if facts["is_dict"] else checkpoint.path)
-    one.training_iteration = facts["training_iteration"]
+        """Release the resources acquired in `setup`. Called when the trial ends."""

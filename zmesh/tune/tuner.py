@@ -1,4 +1,4 @@
-"""`Tuner`, and the functions that make one: `minimize`, `maximize` and `run`."""
+"""`Tuner`, its configuration, and the `minimize` and `maximize` shortcuts."""
 
 import logging
 import os
@@ -8,52 +8,67 @@ from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
 from enum import StrEnum
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
-from zmesh._urls import redact, split_query
+from zmesh._base.urls import redact, split_query
+from zmesh._base.validation import check_integer
+from zmesh._runs.metrics import flat, plain
+from zmesh._runs.settings import RunConfig
+from zmesh._runs.storage import Storage, is_url, plain_path
+from zmesh._runs.types import FileSystem, Mode
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import flat, plain
-from zmesh.runs.settings import RunConfig
-from zmesh.runs.storage import Storage, is_url, plain_path
-from zmesh.tune.execution.driver import Driver
+from zmesh.tune._execution.controller import TuneController
+from zmesh.tune._execution.invocation import wrap_trainable_class
+from zmesh.tune._storage.backups import has_backups
+from zmesh.tune._storage.schema import FILE
+from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
+from zmesh.tune._study import Study, StudyConfig
 from zmesh.tune.experiment import Trial
 from zmesh.tune.progress import Progress
-from zmesh.tune.record.keepers import has_keepers
-from zmesh.tune.record.study_file import FILE, Record, make_room
-from zmesh.tune.result_grid import ResultGrid, results_in
+from zmesh.tune.result_grid import ResultGrid, load_results
 from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, create_scheduler
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
+from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
-from zmesh.tune.search.searcher import goals_of, restore_state, with_own_state
-from zmesh.tune.search.variants import classes, merged, outline, parts
+from zmesh.tune.search.searcher import parse_objectives, restore_state, stateful_searcher
 from zmesh.tune.stopper import FunctionStopper, Stopper
-from zmesh.tune.study import Rules, Study
-from zmesh.tune.trainables import check_call, function_of, trainable_of
+from zmesh.tune.trainables import check_call, to_trainable_spec
+
+if TYPE_CHECKING:
+    from zmesh.tune._types import SearchOptions, TrainableLike
 
 _log = logging.getLogger("zmesh.tune")
 
 
 @dataclass
 class TuneConfig:
-    """How to search.
+    """The objective, search algorithm, scheduler and limits of an experiment.
+
+    When the time budget runs out, the reports so far count. A trial that does not report is interrupted, and killed if
+    it is still running 10 s later. Trials that reserve no resources run one per CPU by default.
+
+    By default, a reused process resets the parameters, script variables and the seeds of `random`, NumPy and torch for
+    each trial. It is replaced if a trial calls `torch.distributed.init_process_group`, or leaves behind a timer or a
+    thread that runs your code; threads inside installed packages may remain. With `reuse_actors=True`, script variables
+    and all threads are kept, and a thread's reports count for whichever trial is running.
 
     Attributes:
-        metric: the key of the reports that counts. A list names several goals: see `ResultGrid.pareto`.
-        mode: "min" or "max"; for several goals a list, unless it is the same for all.
-        search_alg: proposes configs; by default grid and random search. Or its name, such as "optuna".
-        scheduler: ends trials early; by default all run to their end. Or its name, such as "asha".
-        num_samples: how often each point of the grids is tried, with new random values; -1: until a limit.
-        max_concurrent_trials: how many run at a time; None: as many as fit.
-        time_budget_s: seconds, or a timedelta, for all trials together.
-        reuse_actors: whether a process runs one trial after the other. None: unless they use GPUs.
-        trial_name_creator, trial_dirname_creator: functions that take a trial, with its `trial_id` and `config`, and
-            return its name, and the name of its folder.
+        metric: The reported metric to optimize. Pass a list for several objectives; see `ResultGrid.pareto`.
+        mode: "min" or "max". With several objectives, either one mode for all or a list with one per metric.
+        search_alg: A searcher, or its name, such as "optuna". Default: grid and random search.
+        scheduler: A trial scheduler, or its name, such as "asha". By default, every trial runs to completion.
+        num_samples: Number of times to sample each grid point. -1 samples until a stopping condition is met.
+        max_concurrent_trials: Maximum number of concurrent trials. None runs as many as fit.
+        time_budget_s: Time limit for the whole experiment, in seconds or as a timedelta.
+        reuse_actors: Whether one process runs several trials in sequence. If None, it does unless trials use GPUs.
+        trial_name_creator, trial_dirname_creator: Functions that take a `Trial`, with its `trial_id` and `config`, and
+            return its name and its directory name.
     """
 
     metric: str | Sequence[str] | None = None
-    mode: str | Sequence[str] | None = None
-    search_alg: Searcher | None = None
-    scheduler: TrialScheduler | None = None
+    mode: Mode | Sequence[Mode] | None = None
+    search_alg: Searcher | str | None = None
+    scheduler: TrialScheduler | str | None = None
     num_samples: int = 1
     max_concurrent_trials: int | None = None
     time_budget_s: float | timedelta | None = None
@@ -62,45 +77,48 @@ class TuneConfig:
     trial_dirname_creator: Callable[[Trial], str] | None = None
 
     def __post_init__(self) -> None:
-        goals_of(self.metric, self.mode)
+        parse_objectives(self.metric, self.mode)
         self.num_samples, self.max_concurrent_trials = plain(self.num_samples), plain(self.max_concurrent_trials)
-        _check_count("num_samples", self.num_samples, "-1 (until a limit)", also=-1)
-        if self.max_concurrent_trials is not None:
-            _check_count("max_concurrent_trials", self.max_concurrent_trials, "None (as many as fit)", also=0)
+        check_integer("num_samples", self.num_samples, special={-1: "unlimited samples"})
+        check_integer("max_concurrent_trials", self.max_concurrent_trials, 0, special={None: "as many as fit"})
         if not isinstance(self.budget_s, int | float) or self.budget_s <= 0:
-            raise ConfigError(f"time_budget_s must be seconds above 0, or a timedelta, not {self.time_budget_s!r}")
+            raise ConfigError(
+                f"time_budget_s must be a positive number of seconds or a timedelta; got {self.time_budget_s!r}"
+            )
         if isinstance(self.scheduler, str):
             self.scheduler = create_scheduler(self.scheduler)
         if isinstance(self.search_alg, str):
             self.search_alg = create_searcher(self.search_alg)
         if self.search_alg is not None and not isinstance(self.search_alg, Searcher):
-            raise ConfigError(f"search_alg must be a Searcher, e.g. BasicVariantGenerator(), not {self.search_alg!r}")
+            raise ConfigError(
+                f"search_alg must be a Searcher, such as BasicVariantGenerator(); got {self.search_alg!r}"
+            )
         if self.scheduler is not None and not isinstance(self.scheduler, TrialScheduler):
-            raise ConfigError(f"scheduler must be a TrialScheduler, e.g. ASHAScheduler(), not {self.scheduler!r}")
+            raise ConfigError(f"scheduler must be a TrialScheduler, such as ASHAScheduler(); got {self.scheduler!r}")
 
     @property
     def goals(self) -> tuple[tuple[str, str], ...]:
-        """(metric, mode) of each of several goals; () if there is one, or none."""
-        return goals_of(self.metric, self.mode)
+        """The (metric, mode) of each objective if there are several, otherwise ()."""
+        return parse_objectives(self.metric, self.mode)
 
     @property
     def budget_s(self) -> float:
-        """The time budget in seconds."""
+        """The time budget in seconds, or infinity if there is none."""
         budget = self.time_budget_s
         return inf if budget is None else budget.total_seconds() if isinstance(budget, timedelta) else budget
 
 
 @dataclass
 class ResumeConfig:
-    """Which trials go on when a search does, of those that had finished, had not, and had failed.
+    """What to do with finished, unfinished and failed trials when an experiment is restored.
 
     Attributes:
-        finished, unfinished, errored: "resume": from their last checkpoint; "restart": from the beginning; "skip": they
-            stay as they are. Or a member of ResumeType.
+        finished, unfinished, errored: "resume" continues from the latest checkpoint, "restart" starts from the
+            beginning, and "skip" leaves the trials unchanged. `ResumeType` members are also accepted.
     """
 
     class ResumeType(StrEnum):
-        """What becomes of a trial."""
+        """What to do with a restored trial."""
 
         RESUME = "resume"
         RESTART = "restart"
@@ -113,27 +131,23 @@ class ResumeConfig:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if value not in tuple(self.ResumeType):
-                raise ConfigError(f'{name} must be "resume", "restart" or "skip", not {value!r}')
-
-
-def _check_count(name: str, value: Any, otherwise: str, also: int = 1) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or (value < 1 and value != also):
-        raise ConfigError(f"{name} must be a whole number from 1, or {otherwise}, not {value!r}")
+                raise ConfigError(f'{name} must be "resume", "restart" or "skip"; got {value!r}')
 
 
 class Tuner:
-    """Finds good parameters for a function by calling it with many configs in parallel.
+    """Searches for good hyperparameters by running a trainable with many configs in parallel.
 
     Args:
-        trainable: a function that takes a config, and calls `tune.report` or returns its result. Or a trainer, such as
-            a TorchTrainer: then `train_loop_config` in the space is for its function.
-        param_space: the config, with `tune.uniform` and the like where values are to be found.
-        tune_config: how to search.
-        run_config: names, limits, what happens after errors.
+        trainable: A function that takes a config and either calls `tune.report` or returns its result. Also accepts a
+            `Trainable` class, a registered name, or a trainer such as `TorchTrainer`. For a trainer, put the parameters
+            of its function under `train_loop_config` in the search space.
+        param_space: The search space: a config in which the values to tune are domains such as `tune.uniform(0, 1)`.
+        tune_config: The objective, search algorithm and scheduler.
+        run_config: The name, storage location, stopping rules and failure handling.
 
     Raises:
-        ConfigError: a setting is invalid, or does not go with another.
-        TypeError: the trainable does not take a config.
+        ConfigError: A setting is invalid or conflicts with another.
+        TypeError: The trainable does not accept a config.
 
     Example:
         >>> def train(config):
@@ -146,7 +160,7 @@ class Tuner:
 
     def __init__(
         self,
-        trainable: Any,
+        trainable: "TrainableLike",
         *,
         param_space: Mapping[str, Any] | None = None,
         tune_config: TuneConfig | None = None,
@@ -154,81 +168,87 @@ class Tuner:
         _infers_metric: bool = False,
         _resumes: ResumeConfig | None = None,
     ) -> None:
-        prepared = trainable_of(trainable)
+        prepared = to_trainable_spec(trainable)
         check_call(prepared)
         if not isinstance(param_space, Mapping | None):
-            raise ConfigError(f'param_space must be a dict, e.g. {{"x": tune.uniform(0, 1)}}, not {param_space!r}')
+            raise ConfigError(f'param_space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {param_space!r}')
         unknown = [name for name in param_space or () if prepared.keys and name not in prepared.keys]
         if unknown:
             raise ConfigError(
-                f"param_space of a {prepared.__name__} may have {' and '.join(prepared.keys)}, not {unknown[0]!r}: "
-                f'{{"{prepared.keys[0]}": {{"{unknown[0]}": ...}}}}'
+                f"param_space for a {prepared.__name__} accepts only {' and '.join(prepared.keys)}; got "
+                f"{unknown[0]!r}. "
+                f'Use {{"{prepared.keys[0]}": {{"{unknown[0]}": ...}}}}'
             )
         made_for = getattr(param_space, "algo_class", prepared.function)  # configs of zmesh.rl are for one algorithm
         if isinstance(prepared.function, type) and prepared.function is not made_for:
             raise ConfigError(
-                f"param_space is a {type(param_space).__name__}: try {made_for.__name__!r}, not {prepared.__name__!r}"
+                f"param_space is a {type(param_space).__name__}, so the trainable must be {made_for.__name__!r}; got "
+                f"{prepared.__name__!r}"
             )
         for name, given, cls in (("tune_config", tune_config, TuneConfig), ("run_config", run_config, RunConfig)):
             if not isinstance(given, cls | None):
-                raise ConfigError(f"{name} must be a {cls.__name__}(...), not {given!r}")
+                raise ConfigError(f"{name} must be a {cls.__name__}; got {given!r}")
         self._space = dict(param_space or {})
         self._config = tune_config or TuneConfig()
         self._run = run_config or prepared.run_config or RunConfig()
         if isinstance(prepared.function, type):
-            pauses = self._config.scheduler is not None and self._config.scheduler.pauses
-            made = function_of(prepared.function, self._run.checkpoint_config, pauses)
+            pauses = isinstance(self._config.scheduler, TrialScheduler) and self._config.scheduler.pauses
+            made = wrap_trainable_class(prepared.function, self._run.checkpoint_config, pauses)
             prepared = replace(prepared, function=made)
         else:
             self._run.checkpoint_config.check_for_function()
         self._trainable = replace(prepared, classes=tuple(dict.fromkeys(classes(self._space))))
         for callback in self._run.callbacks:
             if not hasattr(callback, "on_trial_result"):
-                raise ConfigError(f"callbacks must be objects of a subclass of tune.Callback, not {callback!r}")
+                raise ConfigError(f"callbacks must be instances of tune.Callback; got {callback!r}")
         self._called = repr(trainable) if isinstance(trainable, str) else prepared.__name__
         self._run.check_storage()
-        self._infers = _infers_metric  # take the only metric that trials report
-        self._folder: str | None = None  # of the search that `restore` found
-        self._storage: Storage | None = None  # where it is, if that is a URL
-        self._ran_in: tuple[str, Storage | None] | None = None  # both, of the search of the last `fit`
+        self._infers = _infers_metric  # use the only reported number as the metric
+        self._folder: str | None = None  # the directory that `restore` found
+        self._storage: Storage | None = None  # its remote storage, if any
+        self._ran_in: tuple[str, Storage | None] | None = None  # (directory, storage) of the last `fit`
         self._resumes = _resumes
         self._is_used = False
-        self._rules = self._make_rules()
+        self._rules = self._study_config()
 
-    def _make_rules(self) -> Rules:
-        """Check what depends on each other, and return what the study goes by."""
+    def _study_config(self) -> StudyConfig:
+        """Check that the settings are consistent, and return the study's configuration."""
         config, run = self._config, self._run
         searcher = config.search_alg or BasicVariantGenerator()
         scheduler = config.scheduler or FIFOScheduler()
+        assert not isinstance(searcher, str)  # TuneConfig has resolved the names
+        assert not isinstance(scheduler, str)
         goals = config.goals or searcher.goals
         if goals and config.goals and searcher.goals and config.goals != searcher.goals:
             raise ConfigError(
-                f"the goals are named twice, name them in TuneConfig only: {config.goals}, {searcher.goals}"
+                f"TuneConfig and the searcher have different objectives: {config.goals} and {searcher.goals}. Specify "
+                "them only in TuneConfig"
             )
         metric = None if goals else _agreed("metric", config.metric, scheduler, searcher)
         mode = None if goals else _agreed("mode", config.mode, scheduler, searcher)
-        goals_of(metric, mode)  # the scheduler or the searcher may have named a mode that there is not
+        parse_objectives(metric, mode)  # validates a mode that came from the scheduler or the searcher
         scheduler.set_search_properties(metric, mode)
         if scheduler.needs_metric and not ((scheduler.metric or self._infers) and scheduler.mode):
             name = type(scheduler).__name__
             raise ConfigError(
-                f"{name} compares one metric: {name}(metric={goals[0][0]!r}, mode={goals[0][1]!r})"
+                f"{name} supports only one metric. Select it with {name}(metric={goals[0][0]!r}, mode={goals[0][1]!r})"
                 if goals
                 else f'{name} needs a metric and a mode: TuneConfig(metric="loss", mode="min")'
             )
-        facts = {"num_samples": config.num_samples, "goals": goals, "infers_metric": self._infers}
+        facts: dict[str, Any] = {"num_samples": config.num_samples, "goals": goals, "infers_metric": self._infers}
+        facts["time_budget_s"] = None if config.time_budget_s is None else config.budget_s
         took = searcher.set_search_properties(metric, mode, self._space, **facts)
         if not took:
             unknown = ["/".join(map(str, path)) for path, part in parts(self._space) if not isinstance(part, Function)]
             if unknown:
                 raise ConfigError(
-                    f"{type(searcher).__name__} has a search space of its own, so param_space may hold constants only, "
-                    f"not {', '.join(unknown)}"
+                    f"{type(searcher).__name__} has its own search space, so param_space may contain only constants; "
+                    f"got domains for {', '.join(unknown)}"
                 )
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
         if isinstance(searcher, BasicVariantGenerator):  # it counts by itself, as grids have more points
             samples, total = -1, searcher.total
-        return Rules(
+        return StudyConfig(
             searcher=searcher,
             scheduler=scheduler,
             stopper=self._stopper(metric, mode),
@@ -253,82 +273,90 @@ class Tuner:
         if isinstance(stop, dict):
             for key, value in flat(stop).items():
                 if not isinstance(value, int | float):
-                    raise ConfigError(f"stop={{{key!r}: ...}} needs a number, not {value!r}")
+                    raise ConfigError(f"stop[{key!r}] must be a number; got {value!r}")
                 if key == metric and mode == "min":
-                    _log.warning("stop={%r: %s} ends a trial as soon as %s is at least %s", key, value, key, value)
+                    _log.warning(
+                        'stop={%r: %s} stops a trial as soon as %s is at least %s, even though mode is "min"',
+                        key,
+                        value,
+                        key,
+                        value,
+                    )
             return None
         if stop is None or isinstance(stop, Stopper):
             return stop
         if not callable(stop):
-            raise ConfigError(f"stop must be a dict, a function (trial_id, result) -> bool or a Stopper, not {stop!r}")
+            raise ConfigError(f"stop must be a dict, a function (trial_id, result) -> bool or a Stopper; got {stop!r}")
         return FunctionStopper(stop)
 
     def fit(self) -> ResultGrid:
-        """Run the search, and return what came of it.
+        """Run the experiment and return its results.
 
-        Trials that fail do not raise: see `errors` of the result.
+        Failed trials do not raise an exception by default. See `ResultGrid.errors`.
+
+        A trial that has not reported must return a number, a dict or None. `sys.exit(0)` finishes a trial successfully.
+        If `fail_fast` stops the experiment, `restore` resumes the trials that were running.
 
         Raises:
-            ConfigError: another program runs a search of this name now, or one that was interrupted had another space.
-            TaskUnschedulableError: no host has the resources of a trial.
-            PlacementGroupUnschedulableError: the mesh has no room for the ranks of a trainer.
-            TaskError: a trial failed, and `fail_fast` is "raise".
-            SerializationError: the trainable cannot be pickled; the text names what prevents it.
+            ConfigError: Another program is running an experiment with this name, or an interrupted experiment with this
+                name has a different search space.
+            TaskUnschedulableError: No host has the resources for a trial.
+            PlacementGroupUnschedulableError: The cluster cannot fit the ranks of a trainer.
+            TaskError: A trial failed and `fail_fast` is "raise".
+            SerializationError: The trainable cannot be pickled. The message names the object that prevents it.
         """
         if self._is_used:
-            self._rules = self._make_rules()
+            self._rules = self._study_config()
         self._is_used = True
         rules, run = self._rules, self._run
         name = self._trainable.__name__
         folder = self._folder or run.folder(name)
         storage = self._storage or run.storage(folder)
         self._ran_in = folder, storage
-        is_new = self._resumes is None and make_room(folder, storage)
-        record = Record(folder, storage, is_shared=True, is_new=is_new)
+        is_new = self._resumes is None and archive_finished_run(folder, storage)
+        db = StudyDB(folder, storage, is_shared=True, is_new=is_new)
         try:
-            study = self._study(record, name)
-            record.note_checkpoints(asdict(run.checkpoint_config))
-            callbacks = list(run.callbacks)
+            study = self._study(db, name)
+            db.save_checkpoint_config(asdict(run.checkpoint_config))
+            callbacks: list[Any] = list(run.callbacks)
             samples, total = self._config.num_samples, rules.total
             for callback in callbacks:
                 callback.setup(stop=run.stop, num_samples=samples, total_num_samples=total, folder=folder)
-            record.begin()
-            Driver(
+            db.increment_version()
+            TuneController(
                 self._trainable,
                 study,
                 stop=flat(run.stop) if isinstance(run.stop, dict) else {},
                 budget_s=self._config.budget_s,
                 reuse=self._config.reuse_actors,
                 log_files=run.log_files,
-                record=record,
+                db=db,
                 callbacks=callbacks,
                 progress=Progress(os.path.basename(folder), run.verbose, total, run.progress_reporter),
             ).run()
-            record.note(ended=True)
+            db.set_metadata(ended=True)
         except KeyboardInterrupt:
             how = (
-                f"start the program again with name={run.name!r}"
+                f"run the program again with name={run.name!r}"
                 if run.name
-                else f"see Tuner.restore({folder!r}, {self._called})"
+                else f"call Tuner.restore({folder!r}, {self._called}).fit()"
             )
-            _log.warning("the search was interrupted; to go on, %s", how)
+            _log.warning("the experiment was interrupted. To resume it, %s", how)
             raise
         finally:
-            record.close()
+            db.close()
         errors = [trial.error for trial in study.trials if trial.error is not None]
         if errors and run.failure_config.fail_fast == "raise":
             raise errors[0]
         if errors and run.verbose:
             count = len(study.trials)
-            _log.warning(
-                "%d of %d trials failed, the first with %r; results.errors has all", len(errors), count, errors[0]
-            )
-        place = record.place, record.folder
+            _log.warning("%d of %d trials failed, the first with %r; see results.errors", len(errors), count, errors[0])
+        place = db.location, db.folder
         return ResultGrid(study.trials, study.goals, *place, rules.metric, rules.mode, run.checkpoint_config)
 
-    def _study(self, record: Record, name: str) -> Study:
-        """Return the study: a new one, or that of the record, so that it goes on."""
-        facts = record.facts()
+    def _study(self, db: StudyDB, name: str) -> Study:
+        """Create the study, restoring its state from the database if the experiment has run before."""
+        facts = db.metadata()
         drawn = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
         prefix = facts.get("prefix") or uuid.uuid4().hex[:8]
         study = Study(self._rules, prefix, name)
@@ -336,88 +364,99 @@ class Tuner:
         if "prefix" in facts:
             if facts["trainable"] != name:
                 raise ConfigError(
-                    f"the search in {record.folder} is of {facts['trainable']}, not of {name}: "
-                    "give that, or choose another name"
+                    f"the experiment in {db.folder} was run with the trainable {facts['trainable']}, not {name}. "
+                    "Pass the same trainable or choose a different name"
                 )
             before = facts.get("drawn", drawn)
             changed = ", ".join(sorted(key for key in before | drawn if before.get(key) != drawn.get(key)))
             if changed:
                 raise ConfigError(
-                    f"the search in {record.folder} has another space, which differs in {changed}: "
-                    "give the same, or choose another name"
+                    f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
+                    "space or choose a different name"
                 )
-            trials = record.load()
+            trials = db.load()
             for trial in trials:
-                trial.config = merged(self._space, trial.config)  # refs and actors are not in the record
+                trial.config = merged(self._space, trial.config)  # refs and actor handles are not stored
             searcher.resume(facts["seed"], len(trials))
-            own = with_own_state(searcher)
+            own = stateful_searcher(searcher)
             if own is not None and "searcher" in facts:
                 restore_state(own, facts["searcher"])
             unfinished = [trial for trial in trials if not trial.is_finished()]
             study.resume(trials, **vars(self._resumes or ResumeConfig()))
             for trial in unfinished:
-                if trial.is_finished():  # it is not to go on
-                    record.keep_checkpoints(trial, last=True)
-            _log.warning("going on with the search in %s: %d trials have ended", record.folder, study.ended_count)
+                if trial.is_finished():  # it is being skipped
+                    db.persist_checkpoints(trial, last=True)
+            _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
             return study
-        record.note(prefix=prefix, drawn=drawn, trainable=name, seed=getattr(searcher, "seed", None))
-        record.note_space(self._space)
+        db.set_metadata(prefix=prefix, drawn=drawn, trainable=name, seed=getattr(searcher, "seed", None))
+        db.save_search_space(self._space)
         for space in (self._space, None):  # `restore` can be given a space that holds refs or actors
             try:
-                record.note(settings=(space, self._config, self._run))
+                db.set_metadata(settings=(space, self._config, self._run))
                 return study
             except Exception as error:  # whatever the objects of the program raise when they are pickled
                 cause = error
-        _log.warning("Tuner.restore() will not work for this search, as its settings cannot be pickled: %s", cause)
+        _log.warning(
+            "Tuner.restore() will not work for this experiment because its settings cannot be pickled: %s", cause
+        )
         return study
 
     @classmethod
-    def can_restore(cls, path: str | os.PathLike[str], storage_filesystem: Any = None) -> bool:
-        """Return whether a folder, a URL, or another host under this name holds a search."""
+    def can_restore(cls, path: str | os.PathLike[str], storage_filesystem: "FileSystem | None" = None) -> bool:
+        """Return whether an experiment exists at a path, URL or name, including as a backup on another host."""
         return _find(path, storage_filesystem) is not None
 
     @classmethod
     def restore(
         cls,
         path: str | os.PathLike[str],
-        trainable: Any,
+        trainable: "TrainableLike",
         resume_unfinished: bool = True,
         resume_errored: bool = False,
         restart_errored: bool = False,
         param_space: Mapping[str, Any] | None = None,
-        storage_filesystem: Any = None,
+        storage_filesystem: "FileSystem | None" = None,
         num_samples: int | None = None,
     ) -> "Tuner":
-        """Return a Tuner that goes on with a search whose program has ended; then call `fit`.
+        """Restore an experiment whose program has exited. Call `fit` on the returned Tuner to resume it.
 
         Args:
-            path: its folder or URL, `experiment_path` of a ResultGrid; or its name.
-            trainable: the same function as before.
-            resume_unfinished: whether trials that had not ended go on, from their last checkpoint.
-            resume_errored, restart_errored: whether trials that failed do, from there or from the beginning.
-            param_space: the space, if it holds what cannot be pickled; by default that of the search.
-            storage_filesystem: as in RunConfig.
-            num_samples: as in TuneConfig, with the trials that there are, so that a search that has ended gets more.
+            path: The experiment's directory or URL (`ResultGrid.experiment_path`), or its name.
+            trainable: The same trainable as in the original run.
+            resume_unfinished: Resume unfinished trials from their latest checkpoints.
+            resume_errored: Resume failed trials from their latest checkpoints.
+            restart_errored: Restart failed trials from the beginning.
+            param_space: The original search space. Required only if it could not be pickled.
+            storage_filesystem: See `RunConfig`.
+            num_samples: A new total for `TuneConfig.num_samples`, including the existing trials. Use it to extend a
+                finished experiment.
 
         Raises:
-            ConfigError: the folder holds no search.
+            ConfigError: There is no experiment at `path`.
         """
         found = _find(path, storage_filesystem)
         if found is None:
-            raise ConfigError(f"there is no search in {redact(os.fspath(path))}: give the folder that has its study.db")
+            raise ConfigError(
+                f"no experiment found in {redact(os.fspath(path))}. Pass the directory that contains its study.db"
+            )
         folder, storage = found
-        record = Record(folder, storage, is_shared=not Record.is_in(folder))
+        db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
         try:
-            settings = record.settings()
+            settings = db.settings()
         finally:
-            record.close(forget=False)
+            db.close(forget=False)
         if settings is None:
-            raise ConfigError(f"the settings of the search in {folder} could not be pickled: run it again by its name")
+            raise ConfigError(
+                f"cannot restore the experiment in {folder} because its settings could not be pickled. Run it again "
+                "with the same name instead"
+            )
         space, tune_config, run_config = settings
         if num_samples is not None:
             tune_config = replace(tune_config, num_samples=num_samples)
         if space is None and param_space is None:
-            raise ConfigError(f"give param_space=, too: that of the search in {folder} could not be pickled")
+            raise ConfigError(
+                f"param_space is required because the search space of the experiment in {folder} could not be pickled"
+            )
         made = cls(
             trainable,
             param_space=space if param_space is None else param_space,
@@ -433,18 +472,20 @@ class Tuner:
         return made
 
     def get_results(self) -> ResultGrid:
-        """Return what has come of the search until now: after Ctrl-C, or of a search that was restored.
+        """Return the results so far, for example after Ctrl-C or `restore`.
 
         Raises:
-            ConfigError: there is no search yet.
+            ConfigError: The Tuner has not been run or restored.
         """
         if self._ran_in is None:
-            raise ConfigError("there are no results yet: call fit(), or Tuner.restore() for those of another program")
-        return results_in(*self._ran_in, self._run.checkpoint_config)
+            raise ConfigError(
+                "there are no results yet. Call fit(), or use Tuner.restore() to load an earlier experiment"
+            )
+        return load_results(*self._ran_in, self._run.checkpoint_config)
 
 
 def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage | None] | None:
-    """Return the folder of a search, which may not be there yet, and its storage if that is a URL."""
+    """Return an experiment's local directory, which may not exist yet, and its remote storage. None if not found."""
     if filesystem is not None or is_url(path):
         storage = Storage(os.fspath(path), filesystem)
         name = split_query(storage.url)[0].rpartition("/")[2]
@@ -452,37 +493,39 @@ def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage |
     folders = [plain_path(path)]
     if os.path.basename(path) == path:
         folders.append(RunConfig(name=os.fspath(path)).folder(""))
-    return next(((folder, None) for folder in folders if Record.is_in(folder) or has_keepers(folder)), None)
+    return next(((folder, None) for folder in folders if StudyDB.exists_in(folder) or has_backups(folder)), None)
 
 
 def _agreed(what: str, given: Any, scheduler: TrialScheduler, searcher: Searcher) -> str | None:
-    """Return the metric or mode, wherever it is named."""
+    """Return the metric or mode from whichever component specifies it. Raise ConfigError if they disagree."""
     named = {"TuneConfig": given, "the scheduler": getattr(scheduler, what), "the searcher": getattr(searcher, what)}
     values = {place: value for place, value in named.items() if value is not None}
     if len(set(values.values())) > 1:
-        says = ", ".join(f"{place} says {value!r}" for place, value in values.items())
-        raise ConfigError(f"the {what} is named twice, name it in TuneConfig only: {says}")
+        says = ", ".join(f"{place} has {value!r}" for place, value in values.items())
+        raise ConfigError(f"conflicting values for {what}: {says}. Specify it only in TuneConfig")
     return next(iter(values.values()), None)
 
 
 def _concurrent(given: int | None, searcher: Searcher) -> int:
-    """Return how many trials may run at a time; 0: as many as fit."""
+    """Return the maximum number of concurrent trials, or 0 for as many as fit."""
     own = searcher.max_concurrent if isinstance(searcher, BasicVariantGenerator | ConcurrencyLimiter) else 0
     if given and own and given != own:
-        raise ConfigError(f"max_concurrent_trials={given}, but the searcher says {own}: name it in one place")
+        raise ConfigError(
+            f"max_concurrent_trials={given} conflicts with the searcher's max_concurrent={own}. Specify only one"
+        )
     return given or own
 
 
-def minimize(trainable: Any, space: Mapping[str, Any], **settings: Any) -> ResultGrid:
-    """Find the parameters for which a function returns or reports the least.
+def minimize(trainable: "TrainableLike", space: Mapping[str, Any], **settings: "Unpack[SearchOptions]") -> ResultGrid:
+    """Search for the parameters that minimize the value that a function returns or reports.
 
     Args:
-        trainable: a function that takes a config. It returns a number, or a dict, or calls `tune.report`.
-        space: the config, with `tune.uniform` and the like where values are to be found.
-        settings: all of TuneConfig and RunConfig, such as `metric`, `num_samples`, `time_budget_s` and `name`. If the
-            trials report one number only, `metric` is not needed; a list of them is several goals, and `mode` may be
-            a list, too. By default `num_samples` is 100, or 1 if nothing is drawn; and trials that report more than
-            once are compared by ASHA.
+        trainable: A function that takes a config and returns a number or a dict, or calls `tune.report`.
+        space: The search space: a config in which the values to tune are domains such as `tune.uniform(0, 1)`.
+        settings: Any field of `TuneConfig` or `RunConfig`, such as `metric`, `num_samples`, `time_budget_s` or `name`.
+            `metric` is optional if trials report only one number. For several objectives, pass a list of metrics and
+            optionally a list as `mode`. `num_samples` defaults to 100, or to 1 if the space has no random domains. By
+            default, ASHA stops poor trials early if they report more than once.
 
     Example:
         >>> results = zmesh.tune.minimize(lambda config: (config["x"] - 2) ** 2, {"x": zmesh.tune.grid_search([1, 2])})
@@ -492,8 +535,8 @@ def minimize(trainable: Any, space: Mapping[str, Any], **settings: Any) -> Resul
     return _search("min", trainable, space, settings)
 
 
-def maximize(trainable: Any, space: Mapping[str, Any], **settings: Any) -> ResultGrid:
-    """Find the parameters for which a function returns or reports the most; see `minimize`.
+def maximize(trainable: "TrainableLike", space: Mapping[str, Any], **settings: "Unpack[SearchOptions]") -> ResultGrid:
+    """Search for the parameters that maximize the value that a function returns or reports. See `minimize`.
 
     Example:
         >>> results = zmesh.tune.maximize(lambda config: config["x"], {"x": zmesh.tune.grid_search([1, 2])})
@@ -503,17 +546,17 @@ def maximize(trainable: Any, space: Mapping[str, Any], **settings: Any) -> Resul
     return _search("max", trainable, space, settings)
 
 
-def _search(mode: str, trainable: Any, space: Mapping[str, Any], settings: dict[str, Any]) -> ResultGrid:
+def _search(mode: str, trainable: Any, space: Mapping[str, Any], settings: Mapping[str, Any]) -> ResultGrid:
     if not isinstance(space, Mapping):
-        raise ConfigError(f'the space must be a dict, e.g. {{"x": tune.uniform(0, 1)}}, not {space!r}')
+        raise ConfigError(f'space must be a dict, such as {{"x": tune.uniform(0, 1)}}; got {space!r}')
     is_drawn = any(isinstance(part, Domain) and not isinstance(part, Function) for _, part in parts(space))
     if isinstance(settings.get("mode"), str):
-        raise ConfigError(f"{mode}imize looks for the {mode}imum: mode= is for a list of metrics")
+        raise ConfigError(f"{mode}imize() already sets the mode. Pass mode= only as a list, with a list of metrics")
     several = not isinstance(settings.get("metric"), str | None)
     scheduler = None if several else ASHAScheduler(max_t=2**32)  # good trials run to their own end
     defaults = {"mode": mode, "num_samples": 100 if is_drawn else 1, "scheduler": scheduler}
-    tune_config, run_config = split(defaults | settings)
-    prepared = trainable_of(trainable)
+    tune_config, run_config = split_settings({**defaults, **settings})
+    prepared = to_trainable_spec(trainable)
     return Tuner(
         trainable,
         param_space=space,
@@ -523,15 +566,15 @@ def _search(mode: str, trainable: Any, space: Mapping[str, Any], settings: dict[
     ).fit()
 
 
-def split(settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the settings that are of TuneConfig, and those of RunConfig.
+def split_settings(settings: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split keyword arguments into those for TuneConfig and those for RunConfig.
 
     Raises:
-        TypeError: one is of neither.
+        TypeError: An argument belongs to neither.
     """
     known = [{one.name for one in fields(cls)} for cls in (TuneConfig, RunConfig)]
     unknown = [name for name in settings if name not in known[0] | known[1]]
     if unknown:
-        raise TypeError(f"there is no setting {unknown[0]!r}; there are {', '.join(sorted(known[0] | known[1]))}")
+        raise TypeError(f"unknown setting {unknown[0]!r}; valid settings are {', '.join(sorted(known[0] | known[1]))}")
     first, second = ({name: value for name, value in settings.items() if name in names} for names in known)
     return first, second

@@ -1,12 +1,13 @@
-"""Helpers with Ray's names: pools, queues, placement groups, serializers. They use the public functions only."""
+"""Utilities with Ray's names: actor pools, queues, placement groups and serializers."""
 
 import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from zmesh import api, cluster
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh.exceptions import ConfigError
-from zmesh.options.limits import check_whole
 from zmesh.remote_function import RemoteFunction
 
 # As in Ray, `zmesh.util.placement_group` is the function; the module of that name is what imports name.
@@ -42,7 +43,7 @@ __all__ = [
 
 
 def get_node_ip_address() -> str:
-    """Return the address at which other hosts reach the node of this process; "127.0.0.1" for a private node.
+    """Return the address at which other hosts reach this process's node, or "127.0.0.1" for a private node.
 
     Example:
         >>> zmesh.util.get_node_ip_address()
@@ -53,10 +54,13 @@ def get_node_ip_address() -> str:
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[Any]:
-    """Return the names of the living actors in the namespace of this program, or in all namespaces.
+    """Return the names of the live named actors.
+
+    Args:
+        all_namespaces: List the actors of all namespaces, not only those of this program's namespace.
 
     Returns:
-        A list of strings; with `all_namespaces`, of dicts {"namespace": ..., "name": ...}.
+        A list of names or, with `all_namespaces`, a list of dicts with the keys `namespace` and `name`.
 
     Example:
         >>> settings = zmesh.remote(dict).options(name="settings").remote()
@@ -73,23 +77,23 @@ def list_named_actors(all_namespaces: bool = False) -> list[Any]:
 def as_completed(
     refs: Iterable[Any], *, chunk_size: int = 10, yield_obj_refs: bool = False, timeout: float | None = None
 ) -> Iterator[Any]:
-    """Yield the values of refs in the order in which they are ready.
+    """Yield the values of ObjectRefs in the order in which they become ready. Raises the same errors as `zmesh.get`.
 
     Args:
-        refs: ObjectRefs.
-        chunk_size: ignored; each value is yielded at once.
-        yield_obj_refs: yield the refs instead of their values.
-        timeout: seconds for all refs together; None: without limit.
+        refs: The ObjectRefs.
+        chunk_size: Ignored; each value is yielded as soon as it is ready.
+        yield_obj_refs: Yield the refs instead of their values.
+        timeout: Maximum number of seconds to wait for all refs. Default: no limit.
 
     Raises:
-        GetTimeoutError: not all refs were ready in time.
-        TaskError: a task raised; later values are not yielded.
+        GetTimeoutError: Not all refs were ready in time.
+        TaskError: A task raised an exception. No further values are yielded.
 
     Example:
         >>> list(zmesh.util.as_completed([zmesh.put(1)]))
         [1]
     """
-    check_whole("chunk_size", chunk_size)
+    check_integer("chunk_size", chunk_size, 1, INT32_MAX)
     for ref in api.as_completed(refs, timeout):
         yield ref if yield_obj_refs else api.get(ref)
 
@@ -102,35 +106,35 @@ def map_unordered(
     chunk_size: int = 10,
     yield_obj_refs: bool = False,
 ) -> Iterator[Any]:
-    """Yield the result of `fn.remote(item)` for each item, in the order in which they are ready.
+    """Yield the result of `fn.remote(item)` for each item, in the order in which they become ready.
 
-    Each item is a task of its own; for many small calls `zmesh.map_unordered` is faster.
+    Each item is a separate task. For many small calls, `zmesh.map_unordered` is faster.
 
     Args:
-        fn: a remote function.
-        items: read as results are taken, so they may be endless.
-        backpressure_size: largest number of unfinished calls, from 1 on; None: without limit.
-        chunk_size: ignored; each result is yielded at once.
-        yield_obj_refs: yield refs instead of values.
+        fn: A remote function.
+        items: The input. It is read as results are consumed, so it may be infinite.
+        backpressure_size: Maximum number of unfinished tasks, at least 1, or None for no limit.
+        chunk_size: Ignored; each result is yielded as soon as it is ready.
+        yield_obj_refs: Yield refs instead of values.
 
     Raises:
-        TaskError: a task raised; later results are not yielded.
+        TaskError: A task raised an exception. No further results are yielded.
 
     Example:
         >>> sorted(zmesh.util.map_unordered(zmesh.remote(abs), [-1, -2]))
         [1, 2]
     """
-    check_whole("chunk_size", chunk_size)
+    check_integer("chunk_size", chunk_size, 1, INT32_MAX)
     if backpressure_size is not None:
-        check_whole("backpressure_size", backpressure_size)
+        check_integer("backpressure_size", backpressure_size, 1, INT32_MAX)
     if not isinstance(fn, RemoteFunction):
         raise ConfigError(
-            f"map_unordered() takes a remote function, not {fn!r}: decorate it with @zmesh.remote, or use "
-            "zmesh.map_unordered, which takes plain functions"
+            f"map_unordered() takes a remote function; got {fn!r}. Decorate it with @zmesh.remote, or use "
+            "zmesh.map_unordered, which accepts regular functions"
         )
     source = iter(items)
-    under_way: list[Any] = [fn.remote(item) for item in itertools.islice(source, backpressure_size)]
-    while under_way:
-        ready, under_way = api.wait(under_way)
-        under_way += [fn.remote(item) for item in itertools.islice(source, 1)]
+    in_flight: list[Any] = [fn.remote(item) for item in itertools.islice(source, backpressure_size)]
+    while in_flight:
+        ready, in_flight = api.wait(in_flight)
+        in_flight += [fn.remote(item) for item in itertools.islice(source, 1)]
         yield ready[0] if yield_obj_refs else api.get(ready[0])

@@ -13,7 +13,7 @@ import weakref
 from collections import defaultdict, deque
 from typing import Any, ClassVar
 
-from zmesh import api
+from zmesh._api import functions as api
 from zmesh.exceptions import ActorError
 from zmesh.remote_function import remote
 

@@ -10,11 +10,11 @@ import os
 import socket
 import sys
 import threading
-from pathlib import Path
 from typing import Any
 
+from zmesh import _system
+from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
-from zmesh.runtime.values import serialization
 
 _ADVICE = (
     "Writes to a copy would be lost. Return the results from the calls instead; if they only read the array, open it "
@@ -80,7 +80,7 @@ def _reduce_memmap(array: Any) -> Any:
 
 @functools.cache
 def _boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text()
+    return _system.boot_id()
 
 
 def _file_identity(path: Any) -> tuple[str, int, int] | None:

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def private_api(package: str, tested: str) -> Iterator[None]:
-    """Guard a few lines that use private names of a package, which any of its releases may change.
+    """Guard a few lines that use a package's private names, which any of its releases may change.
 
     Args:
-        package: its name for pip.
-        tested: a version that is known to work.
+        package: The package's name for pip.
+        tested: A version that is known to work.
 
     Raises:
-        ImportError: the installed version lacks a name, or its signature has changed.
+        ImportError: The installed version lacks a name, or a signature has changed.
     """
     try:
         yield

@@ -1,63 +1,64 @@
-"""A barrier that programs, tasks and actors of the mesh share. An actor counts the callers that wait.
+"""A barrier shared by programs, tasks and actors across the mesh. An actor counts the waiting callers.
 
-A caller that dies while it waits does not count.
+A caller that dies while waiting is no longer counted.
 """
 
 import asyncio
 import threading
 from typing import Any
 
-from zmesh.util.liveness import CallerTracker, TrackedCaller, start
+from zmesh.util._liveness import CallerTracker, TrackedCaller, start_actor
 
 __all__ = ["Barrier", "BrokenBarrierError"]
 
 
 class BrokenBarrierError(threading.BrokenBarrierError):
-    """Not all callers arrived before the timeout of one of them. All that waited get this error."""
+    """A caller's timeout expired before all parties arrived. Every waiting caller receives this error."""
 
 
-class _Meeting(CallerTracker):
-    """The actor."""
+class _BarrierActor(CallerTracker):
+    """Counts the waiting callers and releases them together."""
 
     def __init__(self, parties: int) -> None:
         super().__init__()
         self._parties = parties
-        self._waiting: dict[int, asyncio.Future[int]] = {}  # {number of a waiting caller: its place, or -1 if broken}
+        self._waiting: dict[int, asyncio.Future[int]] = {}  # {caller's number: its arrival index, or -1 if broken}
 
     async def wait(self, held: list[Any], number: int, timeout: float | None) -> int:
-        """Wait for all callers, and return how many arrived before this one; -1 if not all arrived in time."""
-        mine: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._waiting[number] = mine
-        self.watch(held[0], number)
+        """Wait for all parties. Return the number that arrived before this caller, or -1 on timeout."""
+        arrival: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._waiting[number] = arrival
+        self.monitor(held[0], number)
         if len(self._waiting) == self._parties:
-            self._end(list(range(self._parties)))
+            self._release_all(list(range(self._parties)))
         try:
-            return await asyncio.wait_for(asyncio.shield(mine), timeout)
+            return await asyncio.wait_for(asyncio.shield(arrival), timeout)
         except TimeoutError:
-            if not mine.done():
-                self._end([-1] * len(self._waiting))
-            return mine.result()
+            if not arrival.done():
+                self._release_all([-1] * len(self._waiting))
+            return arrival.result()
 
-    def _end(self, places: list[int]) -> None:
+    def _release_all(self, indexes: list[int]) -> None:
         waiting, self._waiting = self._waiting, {}
-        for future, place in zip(waiting.values(), places, strict=True):
-            future.set_result(place)
+        for future, index in zip(waiting.values(), indexes, strict=True):
+            future.set_result(index)
 
-    def left(self, number: int) -> None:
-        """Forget a caller that died: the others wait for another one."""
+    def on_disconnect(self, number: int) -> None:
+        """Stop counting a caller that died, so that the others wait for a replacement."""
         future = self._waiting.pop(number, None)
         if future is not None:
             future.set_result(-1)
 
 
 class Barrier:
-    """A barrier for the whole mesh: `wait` returns when `parties` callers wait. It may be passed to tasks. Any thread.
+    """A mesh-wide barrier: `wait` returns once `parties` callers are waiting. Thread-safe.
 
-    It can be used again and again. The tasks that wait must all run at once; a placement group ensures that.
+    It is reusable, and can be passed to tasks and actors. A caller that dies while waiting is no longer counted. The
+    waiting tasks must all be able to run at the same time; a placement group guarantees that.
 
     Args:
-        parties: number of callers that must wait, from 1 on.
-        actor_options: options of the actor that counts them, as for `.options()`.
+        parties: Number of callers that must wait, at least 1.
+        actor_options: Options for the actor that counts them, as for `.options()`.
 
     Example:
         >>> start = zmesh.util.barrier.Barrier(1)
@@ -66,29 +67,30 @@ class Barrier:
     """
 
     def __init__(self, parties: int, actor_options: dict[str, Any] | None = None) -> None:
-        self.actor = start(_Meeting, "parties", parties, actor_options)
+        self.actor = start_actor(_BarrierActor, "parties", parties, actor_options)
         self.parties = parties
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait until all callers wait, and return how many arrived before this one.
+        """Wait until all parties are waiting, and return the number that arrived before this caller.
 
         Args:
-            timeout: seconds to wait; None: without limit.
+            timeout: Maximum number of seconds to wait. Default: no limit.
 
         Raises:
-            BrokenBarrierError: the timeout of one caller passed before all had arrived.
+            BrokenBarrierError: One caller's timeout expired before all parties arrived. Every waiting caller receives
+                this error, which is a subclass of the one in `threading`.
         """
         caller = TrackedCaller(self.actor)
-        return self._place(caller, caller.ask("wait", timeout))
+        return self._arrival_index(caller, caller.call("wait", timeout))
 
     async def wait_async(self, timeout: float | None = None) -> int:
-        """Do the same in a coroutine."""
+        """The coroutine version of `wait`."""
         caller = TrackedCaller(self.actor)
-        return self._place(caller, await caller.ask_async("wait", timeout))
+        return self._arrival_index(caller, await caller.call_async("wait", timeout))
 
-    def _place(self, caller: TrackedCaller, place: int) -> int:
-        """Leave the barrier, and return the place, or raise if that says that the barrier is broken."""
-        caller.leave()
-        if place < 0:
+    def _arrival_index(self, caller: TrackedCaller, index: int) -> int:
+        """Disconnect and return the arrival index, or raise BrokenBarrierError if it is negative."""
+        caller.disconnect()
+        if index < 0:
             raise BrokenBarrierError(f"fewer than {self.parties} callers reached the barrier before a timeout")
-        return place
+        return index

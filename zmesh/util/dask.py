@@ -1,4 +1,4 @@
-"""A scheduler for dask: each task of a graph is a task of the mesh, and what tasks hand to each other stays there."""
+"""A dask scheduler. Each task of a graph runs as a zmesh task, and intermediate results stay in the mesh."""
 
 import sys
 import warnings
@@ -18,10 +18,10 @@ from dask.task_spec import Alias, DataNode, GraphNode, Task, TaskRef
 from dask.tokenize import normalize_token
 from dask.utils import funcname, key_split
 
-from zmesh import api
-from zmesh.cluster import nodes
+from zmesh._api import functions as api
+from zmesh._api.cluster import nodes
+from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import LocalProtocolError
-from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
 from zmesh.util._private_api import private_api
@@ -31,7 +31,11 @@ with private_api("dask", "2026.11"):
 
 __all__ = ["get", "persist"]
 
-_BOOKED = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource of an annotation: option of a task}
+_RESOURCE_OPTIONS = {
+    "CPU": "num_cpus",
+    "GPU": "num_gpus",
+    "memory": "memory",
+}  # {resource of an annotation: option of a task}
 _COLLECTIONS = ("dask.array", "dask.bag", "dask.dataframe")
 _GROUPING = ("shuffle-group", "groupby-part")  # tasks of Bag.groupby that choose the partition of a key
 _STORE_WARNING = (
@@ -41,20 +45,22 @@ _STORE_WARNING = (
 
 
 def get(dsk: Any, keys: Any, **_: Any) -> Any:
-    """Compute keys of a dask graph in the mesh: `dask.config.set(scheduler=get)`, or `x.compute(scheduler=get)`.
+    """Compute keys of a dask graph in the mesh. Thread-safe.
 
-    Only the values of these keys come to this process. Any thread.
+    Select it with `dask.config.set(scheduler=get)` or `x.compute(scheduler=get)`. Only the values of the requested keys
+    are transferred to this process.
 
     Args:
-        dsk: a graph, or an expression that has one.
-        keys: a key, or a list of keys or of such lists.
+        dsk: A graph, or an expression that has one.
+        keys: A key, or an arbitrarily nested list of keys.
 
     Returns:
-        The value of a key; for a list a tuple.
+        The value of the key, or a tuple for a list of keys.
 
     Raises:
-        KeyError: the graph does not have a key.
-        TaskError: a task raised an exception; the error is also an instance of its class. Other tasks are cancelled.
+        KeyError: A key is not in the graph.
+        TaskError: A task raised an exception; the error is also an instance of its class. The other tasks are
+            cancelled.
 
     Example:
         >>> import dask
@@ -78,11 +84,11 @@ def get(dsk: Any, keys: Any, **_: Any) -> Any:
 
 
 def persist(collections: Iterable[Any], **options: Any) -> list[Any]:
-    """Begin to compute collections, and return others that refer to the results, which stay in the mesh.
+    """Start computing collections, and return new ones that refer to the results, which stay in the mesh.
 
-    dask calls it for `x.persist(scheduler=get)`. It does not wait for the tasks.
+    dask calls this for `x.persist(scheduler=get)`. It does not wait for the tasks.
     """
-    return list(dask.persist(*collections, traverse=False, scheduler=_refer, **options))
+    return list(dask.persist(*collections, traverse=False, scheduler=_get_lazily, **options))
 
 
 normalize_token.register(ObjectRef, ObjectRef.hex)  # dask names what it computes after the tasks of a graph
@@ -92,25 +98,25 @@ get.persist = persist  # type: ignore[attr-defined]  # where `dask.persist` look
 def _report(
     ends: dict[Any, ObjectRef[Any]], start: Any, start_state: Any, pretask: Any, posttask: Any, finish: Any
 ) -> None:
-    """Wait for all tasks, and tell callbacks such as dask's ProgressBar how many have ended."""
+    """Wait for all tasks, and report progress to callbacks such as dask's ProgressBar."""
     del start_state, posttask
     keys = {ref: key for key, ref in ends.items()}
     state: dict[str, Any] = {"waiting": dict.fromkeys(ends), "ready": (), "running": (), "finished": {}}
-    for tell in start:
-        tell(ends)
+    for callback in start:
+        callback(ends)
     try:
         for ref in api.as_completed(ends.values()):
             api.get(ref)  # raises the error of the task
             key = keys[ref]
             state["finished"][key] = state["waiting"].pop(key)
-            for tell in pretask:
-                tell(key, ends, state)
+            for callback in pretask:
+                callback(key, ends, state)
     finally:
-        for tell in finish:
-            tell(ends, state, bool(state["waiting"]))
+        for callback in finish:
+            callback(ends, state, bool(state["waiting"]))
 
 
-def _refer(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
+def _get_lazily(dsk: Any, keys: list[Any], **_: Any) -> list[Task]:
     """Return tasks that fetch the results. Other schedulers can run them, and dask may make them part of others."""
     refs, _ends = _submit(dsk, keys, StoreLease())
     return [_Persisted(key, api.get, refs[key]) for key in keys]
@@ -136,14 +142,14 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
 def _submit(
     dsk: Any, keys: list[Any], lease: StoreLease
 ) -> tuple[dict[Any, ObjectRef[Any]], dict[Any, ObjectRef[Any]]]:
-    """Submit the tasks that these keys need, in the order that dask finds best for memory.
+    """Submit the tasks that these keys depend on, in the order that dask considers best for memory use.
 
     Returns:
-        ({key: its value} of the keys, {key: a ref that is ready when it ends} of all tasks). Other values are freed
-        when the last task that needs them has ended.
+        ({key: ref to its value} for the requested keys, {key: ref that is ready when the task finishes} for all tasks).
+        Intermediate values are freed when the last task that needs them finishes.
     """
-    told = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
-    resources, retries = told.get("resources", {}), told.get("retries", {})
+    annotations = dsk.__dask_annotations__() if hasattr(dsk, "__dask_annotations__") else {}
+    resources, retries = annotations.get("resources", {}), annotations.get("retries", {})
     graph, _ = cull(convert_legacy_graph(dsk if hasattr(dsk, "keys") else dsk.__dask_graph__()), keys)
     graph = {key: _with_key(node, key) for key, node in graph.items()}
     if any(_stores_into_memory(node, graph) for node in graph.values()):
@@ -152,7 +158,7 @@ def _submit(
     replace_partds(graph, lease)
     # A shuffle starts further workers, for its actor and for tasks that wait for it. These are forked with the imports.
     _run.__preload__ = [name for name in _COLLECTIONS if name in sys.modules]  # type: ignore[attr-defined]
-    if not told:  # it would hold for other keys
+    if not annotations:  # it would hold for other keys
         graph = fuse_linear_task_spec(graph, keys)  # a chain is one task: no value passes between its parts
     users = Counter(needed for node in graph.values() for needed in node.dependencies)
     users.update(keys)  # these are never freed
@@ -168,8 +174,8 @@ def _submit(
         elif isinstance(node, _Persisted):
             (values[key],) = node.args
         else:
-            booked = tuple(resources.get(key, {}).items())
-            run = _runner(_name_of(node), bool(needs), booked, retries.get(key, 0), hashes_keys)
+            required = tuple(resources.get(key, {}).items())
+            run = _runner(_name_of(node), bool(needs), required, retries.get(key, 0), hashes_keys)
             values[key], ends[key] = run.remote(node, needs, *(values[one] for one in needs))
         for one in needs:
             users[one] -= 1
@@ -215,7 +221,7 @@ def _resolve(argument: Any, scope: Mapping[Any, Any]) -> Any:
 
 
 def _name_of(node: Task) -> str:
-    """Return the name of a task in logs and errors: collections have keys such as "sum-0c3f", others none that tell."""
+    """Return a task's name for logs and errors. Collections have keys such as "sum-0c3f"; other keys say little."""
     name = str(key_split(node.key))
     return name if name != node.key else str(funcname(node.func))
 
@@ -224,9 +230,9 @@ def _name_of(node: Task) -> str:
 def _runner(
     name: str, needs: bool, resources: tuple[tuple[str, float], ...], retries: int, hashes_keys: bool
 ) -> RemoteFunction[..., Any]:
-    """Return what runs a task. One with inputs goes first, as it frees them: so few inputs wait in memory."""
-    options: dict[str, Any] = {_BOOKED[one]: amount for one, amount in resources if one in _BOOKED}
-    options["resources"] = {one: amount for one, amount in resources if one not in _BOOKED}
+    """Return the remote function that runs a task. Tasks with inputs have priority, because they free memory."""
+    options: dict[str, Any] = {_RESOURCE_OPTIONS[one]: amount for one, amount in resources if one in _RESOURCE_OPTIONS}
+    options["resources"] = {one: amount for one, amount in resources if one not in _RESOURCE_OPTIONS}
     if retries:
         options |= {"max_retries": retries, "retry_exceptions": True}
     if hashes_keys:

@@ -1,4 +1,4 @@
-"""A backend for joblib, and so for scikit-learn: its batches of calls run in workers of the mesh."""
+"""A joblib backend, also used by scikit-learn, that runs batches of calls in the mesh's workers."""
 
 import sys
 import threading
@@ -11,10 +11,11 @@ from typing import Any
 import joblib
 from joblib.parallel import ParallelBackendBase
 
-from zmesh import api
-from zmesh.cluster import cluster_resources
-from zmesh.executor import Executor, value_of
-from zmesh.object_ref import ObjectRef
+from zmesh._api import functions as api
+from zmesh._api.cluster import cluster_resources
+from zmesh._parallel.executor import Executor
+from zmesh._parallel.worker import value_of
+from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 from zmesh.util._memmaps import ByReference, FileView, writable_map_of
 from zmesh.util._private_api import private_api
@@ -27,13 +28,13 @@ __all__ = ["register", "register_ray"]
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it
 _ARRAYS = ("numpy", "pandas", "scipy")  # packages of their classes
 
-# The workers of the last `Parallel`, which have imported their modules: {what they are: (them, what they were given)}.
-_spare: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
+# The warm workers of the last `Parallel`: {configuration: (executor, its initializer and arguments)}.
+_idle_executors: dict[tuple[Any, ...], tuple[Executor, tuple[Any, ...]]] = {}
 _lock = threading.Lock()
 
 
 def register() -> None:
-    """Make the backend known to joblib, for `joblib.parallel_config(backend="zmesh")`.
+    """Register the backend with joblib, for use with `joblib.parallel_config(backend="zmesh")`.
 
     Example:
         >>> import joblib
@@ -47,12 +48,12 @@ def register() -> None:
 
 
 def register_ray() -> None:
-    """Make the backend known to joblib as "ray", for programs that were written for Ray."""
+    """Register the backend with joblib under the name "ray", for programs written for Ray."""
     joblib.register_parallel_backend("ray", MeshBackend)
 
 
 class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
-    """What joblib calls. A `Parallel` has one, and a pool of workers that no other `Parallel` uses."""
+    """The backend that joblib calls. Each `Parallel` has one, with a pool of workers for its exclusive use."""
 
     default_n_jobs = -1
     supports_retrieve_callback = True
@@ -65,7 +66,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     _workers: Executor | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return the number of workers that `n_jobs` asks for: -1 means all CPUs of the mesh."""
+        """Return the number of workers for `n_jobs`. -1 means all CPUs in the mesh."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None:
@@ -73,7 +74,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return n_jobs if n_jobs > 0 else max(1, int(cluster_resources().get("CPU", 1)) + 1 + n_jobs)
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **given: Any) -> int:
-        """Get workers, and return their number. `initializer` and `initargs` are those of an executor."""
+        """Acquire workers and return their number. `initializer` and `initargs` are as for an Executor."""
         self.parallel = parallel
         given = self.backend_kwargs | given
         count = self.effective_n_jobs(n_jobs)
@@ -85,7 +86,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # The program has another ID after `zmesh.shutdown()`.
         self._kind = get_runtime_context().get_job_id(), count, threads, *map(id, self._given)
         with _lock:
-            self._workers, _ = _spare.pop(self._kind, (None, ()))
+            self._workers, _ = _idle_executors.pop(self._kind, (None, ()))
         if self._workers is None:
             variables = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
             options = {"runtime_env": {"env_vars": variables}} if threads else None
@@ -94,7 +95,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return count
 
     def start_call(self) -> None:
-        """Forget the arrays of the last call: they may have been changed since."""
+        """Forget the arrays shared by the previous call, which may have been modified since."""
         self._shared: dict[int, tuple[weakref.ref[Any], ObjectRef[Any]]] = {}  # {id of an array: (it, its object)}
 
     stop_call = start_call
@@ -112,7 +113,7 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return future
 
     def _share(self, value: Any) -> Any:
-        """Return the ref of a large array or table, which is put when it is met first; anything else as it is."""
+        """Return a ref for a large array or table, storing it on first use. Return other values unchanged."""
         if writable_map_of(value) is not None:
             return FileView(value)
         if type(value).__module__.partition(".")[0] not in _ARRAYS or _size(value) < SHARED_BYTES:
@@ -123,25 +124,25 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return shared[key][1]
 
     def retrieve_result_callback(self, out: "Future[Any]") -> Any:
-        """Return the results of a batch that has ended."""
+        """Return the results of a finished batch."""
         results, seconds = out.result()
         super().batch_completed(len(results), seconds)
         return results
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
-        """Do nothing: this time is that since the batch was sent, and on a busy machine batches would stay small."""
+        """Do nothing. This duration includes queueing, so on a busy machine it would keep batches small."""
 
     def terminate(self) -> None:
-        """Leave the workers to the next `Parallel`."""
+        """Keep the workers for reuse by the next `Parallel`."""
         workers, self._workers = self._workers, None
         if workers is not None:
             with _lock:
-                _spare.clear()
-                _spare[self._kind] = workers, self._given
+                _idle_executors.clear()
+                _idle_executors[self._kind] = workers, self._given
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Kill the workers, with the calls that run."""
+        """Kill the workers, along with their running calls."""
         if self._workers is not None:
             self._workers.kill_workers()
             self._workers = None
@@ -152,17 +153,17 @@ class MeshBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
 
 def _size(value: Any) -> int:
-    """Return the bytes of an array or table; of a sparse matrix those of its values."""
+    """Return the size in bytes of an array or table, or of a sparse matrix's values."""
     data = getattr(value, "data", None)
     return max(sys.getsizeof(value), *(getattr(one, "nbytes", 0) for one in (value, data)))
 
 
 def _run(batch: Any) -> tuple[list[Any], float]:
     """Run a batch in a worker. Return the results, and the seconds that it took."""
-    begun = monotonic()
+    started_s = monotonic()
     register()  # its calls may name the backend, too
     batch.items = [
         (function, tuple(map(value_of, args)), {name: value_of(one) for name, one in kwargs.items()})
         for function, args, kwargs in batch.items
     ]
-    return batch(), monotonic() - begun
+    return batch(), monotonic() - started_s

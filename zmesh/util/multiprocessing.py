@@ -9,22 +9,23 @@ from functools import partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from typing import Any
 
-from zmesh.executor import Executor
-from zmesh.executor_map import call_each, chunks_of
-from zmesh.options.limits import check_whole
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._parallel.chunks import call_each, chunks_of
+from zmesh._parallel.executor import Executor
 
 __all__ = ["AsyncResult", "IMapIterator", "Pool"]
 
-AHEAD_MAX = 4096  # `imap` submits so many calls before the first of them has ended
+IN_FLIGHT_MAX = 4096  # maximum number of unfinished calls of one `imap`
 
 
 class AsyncResult:
-    """The result of a call of a Pool that does not wait. Any thread.
+    """The result of an asynchronous Pool call. Thread-safe.
 
     Args:
-        futures: of the parts of the call.
-        joined: makes the result of the results of the parts.
-        callback, error_callback: called with the result or the error, before `get` returns it.
+        futures: The futures of the call's chunks.
+        joined: Combines the results of the chunks into the final result.
+        callback: Called with the result before `get` returns it.
+        error_callback: Called with the exception before `get` raises it.
     """
 
     def __init__(
@@ -37,7 +38,7 @@ class AsyncResult:
         self._joined = joined
         self._callbacks = callback, error_callback
         self._futures = futures
-        self._left = len(futures)
+        self._unfinished = len(futures)
         self._lock = threading.Lock()
         self._done = threading.Event()
         self._value: Any = None
@@ -45,12 +46,12 @@ class AsyncResult:
         if not futures:
             self._finish()
         for future in futures:
-            future.add_done_callback(self._part_ended)
+            future.add_done_callback(self._on_part_done)
 
-    def _part_ended(self, _: "Future[Any]") -> None:
+    def _on_part_done(self, _: "Future[Any]") -> None:
         with self._lock:
-            self._left -= 1
-            if self._left:
+            self._unfinished -= 1
+            if self._unfinished:
                 return
         self._finish()
 
@@ -70,10 +71,10 @@ class AsyncResult:
             self._done.set()
 
     def get(self, timeout: float | None = None) -> Any:
-        """Wait for the result and return it, or raise the error of the call.
+        """Wait for the result and return it, or raise the call's exception.
 
         Raises:
-            multiprocessing.TimeoutError: there was none within `timeout` seconds.
+            multiprocessing.TimeoutError: The result was not ready within `timeout` seconds.
         """
         if not self._done.wait(timeout):
             raise PoolTimeoutError
@@ -82,18 +83,18 @@ class AsyncResult:
         return self._value
 
     def wait(self, timeout: float | None = None) -> None:
-        """Wait for the result, for `timeout` seconds at most."""
+        """Wait for the result, for up to `timeout` seconds."""
         self._done.wait(timeout)
 
     def ready(self) -> bool:
-        """Return whether the call has ended."""
+        """Return whether the call has finished."""
         return self._done.is_set()
 
     def successful(self) -> bool:
-        """Return whether the call has ended without an error.
+        """Return whether the call finished without raising an exception.
 
         Raises:
-            ValueError: it has not ended.
+            ValueError: The call has not finished.
         """
         if not self._done.is_set():
             raise ValueError(f"{self!r} not ready")
@@ -101,7 +102,7 @@ class AsyncResult:
 
 
 class IMapIterator:
-    """The results of `imap` or `imap_unordered`."""
+    """An iterator over the results of `imap` or `imap_unordered`."""
 
     def __init__(self) -> None:
         # Futures in the order in which `next` returns their results, and None behind the last.
@@ -112,10 +113,10 @@ class IMapIterator:
         return self
 
     def next(self, timeout: float | None = None) -> Any:
-        """Return the next result, or raise the error of its call.
+        """Return the next result, or raise the exception of its call.
 
         Raises:
-            multiprocessing.TimeoutError: there was none within `timeout` seconds. The next call may return it.
+            multiprocessing.TimeoutError: No result was ready within `timeout` seconds. A later call may return it.
         """
         try:
             if self._head is None:
@@ -137,8 +138,8 @@ class IMapIterator:
         return self.next()
 
 
-class _Feed:
-    """Submits the calls of an `imap` in a thread of its own, as it reads the input."""
+class _Feeder:
+    """Reads the input of an `imap` and submits its calls, in a background thread."""
 
     def __init__(self, submit: Callable[[Any], "Future[Any]"], items: Iterable[Any], *, ordered: bool) -> None:
         self.results = IMapIterator()
@@ -146,8 +147,8 @@ class _Feed:
         self._submit = submit
         self._items = items
         self._ordered = ordered
-        self._room = threading.Semaphore(AHEAD_MAX)
-        self._left = 1  # calls that have not ended, and this thread
+        self._slots = threading.Semaphore(IN_FLIGHT_MAX)
+        self._unfinished = 1  # calls that have not ended, and this thread
         self._lock = threading.Lock()
         self.stopped = False
         self.thread = threading.Thread(target=self._run, name="zmesh-pool", daemon=True)
@@ -156,44 +157,44 @@ class _Feed:
     def _run(self) -> None:
         try:
             for item in self._items:
-                self._room.acquire()
+                self._slots.acquire()
                 if self.stopped or not threading.main_thread().is_alive():  # the program ends
                     break
                 future = self._submit(item)
-                self._left_changes(1)
+                self._add_unfinished(1)
                 if self._ordered:
                     self._put(future)
-                future.add_done_callback(self._ended)
+                future.add_done_callback(self._on_done)
         except Exception as error:  # of the input, or the pool was terminated
             failed: Future[Any] = Future()
             failed.set_exception(error)
             self._put(failed)
-        self._left_changes(-1)
+        self._add_unfinished(-1)
 
-    def _ended(self, future: "Future[Any]") -> None:
+    def _on_done(self, future: "Future[Any]") -> None:
         if not self._ordered:
             self._put(future)
-        self._room.release()
-        self._left_changes(-1)
+        self._slots.release()
+        self._add_unfinished(-1)
 
-    def _left_changes(self, by: int) -> None:
+    def _add_unfinished(self, by: int) -> None:
         with self._lock:
-            self._left += by
-            if not self._left:
+            self._unfinished += by
+            if not self._unfinished:
                 self._put(None)
 
 
 class Pool:
-    """A pool of worker processes, on all hosts of the mesh. Any thread.
+    """A replacement for `multiprocessing.Pool` whose worker processes run on all hosts of the mesh. Thread-safe.
 
-    It does what `multiprocessing.Pool` does. If a worker dies, its calls raise BrokenProcessPool instead of never
-    ending, and another worker takes its place.
+    If a worker dies, its calls raise BrokenProcessPool instead of hanging, and the worker is replaced.
 
     Args:
-        processes: the largest number of workers; None: the CPUs of the mesh.
-        initializer, initargs: called as `initializer(*initargs)` when a worker starts.
-        maxtasksperchild: number of calls after which a worker is replaced; None: without limit.
-        options: options of the workers, as for `zmesh.Executor`.
+        processes: Maximum number of workers. Default: the number of CPUs in the mesh.
+        initializer: Called as `initializer(*initargs)` when a worker starts.
+        initargs: The arguments for `initializer`.
+        maxtasksperchild: Number of calls after which a worker is replaced. Default: no limit.
+        options: Actor options for the workers, as for `zmesh.Executor`.
 
     Example:
         >>> from zmesh.util.multiprocessing import Pool
@@ -220,7 +221,7 @@ class Pool:
             max_tasks_per_child=maxtasksperchild,
             options=options,
         )
-        self._feeds: list[_Feed] = []
+        self._feeders: list[_Feeder] = []
         self._closed = False
 
     def __enter__(self) -> "Pool":
@@ -237,7 +238,7 @@ class Pool:
     # One call.
 
     def apply(self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None) -> Any:
-        """Return `func(*args, **kwds)`, called in a worker."""
+        """Call `func(*args, **kwds)` in a worker and return the result."""
         return self.apply_async(func, args, kwds).get()
 
     def apply_async(
@@ -248,7 +249,7 @@ class Pool:
         callback: Callable[[Any], object] | None = None,
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult:
-        """Do the same without waiting."""
+        """Like `apply`, but return an AsyncResult without blocking."""
         self._check_running()
         future = self._executor.submit(func, *args, **(kwds or {}))
         return AsyncResult([future], lambda values: values[0], callback, error_callback)
@@ -256,7 +257,7 @@ class Pool:
     # Many calls.
 
     def map(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
-        """Return `func(item)` for each item, in order. Each worker gets `chunksize` items at once."""
+        """Return `func(item)` for each item, in order. Items are sent to workers in chunks of `chunksize`."""
         return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
 
     def starmap(
@@ -273,8 +274,8 @@ class Pool:
         callback: Callable[[Any], object] | None = None,
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult:
-        """Do the same as `map` without waiting."""
-        return self._many(partial(_each, func), iterable, chunksize, callback, error_callback)
+        """Like `map`, but return an AsyncResult without blocking."""
+        return self._map_async(partial(_each, func), iterable, chunksize, callback, error_callback)
 
     def starmap_async(
         self,
@@ -284,10 +285,10 @@ class Pool:
         callback: Callable[[Any], object] | None = None,
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult:
-        """Do the same as `starmap` without waiting."""
-        return self._many(partial(call_each, func), iterable, chunksize, callback, error_callback)
+        """Like `starmap`, but return an AsyncResult without blocking."""
+        return self._map_async(partial(call_each, func), iterable, chunksize, callback, error_callback)
 
-    def _many(
+    def _map_async(
         self,
         each: Callable[[list[Any]], list[Any]],
         iterable: Iterable[Any],
@@ -303,43 +304,43 @@ class Pool:
         return AsyncResult(futures, _chained, callback, error_callback)
 
     def imap(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
-        """Return an iterator over `func(item)` for each item, in order. The input is read while calls end."""
-        return self._feed(func, iterable, chunksize, ordered=True)
+        """Return an iterator over `func(item)` for each item, in order. The input is read as calls finish."""
+        return self._imap(func, iterable, chunksize, ordered=True)
 
     def imap_unordered(self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
-        """Do the same, in the order in which the calls end."""
-        return self._feed(func, iterable, chunksize, ordered=False)
+        """Like `imap`, but yield results in the order in which the calls finish."""
+        return self._imap(func, iterable, chunksize, ordered=False)
 
-    def _feed(
+    def _imap(
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int, *, ordered: bool
     ) -> Iterator[Any]:
         self._check_running()
-        check_whole("chunksize", chunksize)
+        check_integer("chunksize", chunksize, 1, INT32_MAX)
         captured: Any = self._executor._capturer.capture(func if chunksize == 1 else partial(_each, func))
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
-        feed = _Feed(partial(self._executor.submit, captured), items, ordered=ordered)
-        self._feeds = [one for one in self._feeds if one.thread.is_alive()] + [feed]
-        return feed.results if chunksize == 1 else (one for chunk in feed.results for one in chunk)
+        feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)
+        self._feeders = [one for one in self._feeders if one.thread.is_alive()] + [feeder]
+        return feeder.results if chunksize == 1 else (one for chunk in feeder.results for one in chunk)
 
-    # The end.
+    # Shutdown.
 
     def close(self) -> None:
-        """Accept no more calls."""
+        """Stop accepting calls."""
         self._closed = True
 
     def terminate(self) -> None:
-        """Kill the workers at once, with the calls that run. All others are cancelled."""
+        """Kill the workers immediately, along with their running calls, and cancel all other calls."""
         self._closed = True
-        for feed in self._feeds:
-            feed.stopped = True
+        for feeder in self._feeders:
+            feeder.stopped = True
         self._executor.kill_workers()
 
     def join(self) -> None:
-        """Wait until all calls have ended, and the workers with them. First call `close` or `terminate`."""
+        """Wait until all calls have finished and the workers have exited. Call `close` or `terminate` first."""
         if not self._closed:
             raise ValueError("Pool is still running")
-        for feed in self._feeds:
-            feed.thread.join()
+        for feeder in self._feeders:
+            feeder.thread.join()
         self._executor.shutdown()
 
 

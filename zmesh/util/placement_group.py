@@ -1,16 +1,18 @@
-"""Placement groups: resources for several tasks, reserved together on one node or several."""
+"""Placement groups: resources for several tasks or actors, reserved atomically on one or more nodes."""
 
 from collections.abc import Sequence
 from typing import Any
 
-from zmesh import api, runtime_context
+from zmesh import runtime_context
+from zmesh._api import functions as api
+from zmesh._api.cluster import resolve_addresses
+from zmesh._options.limits import is_address_resource, is_amount, is_text
+from zmesh._wire.constraints import NODE, UNIT, is_constraint
 from zmesh.exceptions import (
     ConfigError,
     PlacementGroupUnschedulableError,
     TaskPlacementGroupRemovedError,
 )
-from zmesh.options.limits import is_amount, is_text
-from zmesh.wire.constraints import NODE, UNIT, is_constraint
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BUNDLES_MAX = 10_000
@@ -18,11 +20,13 @@ NODE_ID_BYTES = 8  # the ID of a group begins with the ID of the node that coord
 
 
 class PlacementGroup:
-    """A handle of a placement group; it may be passed to tasks. Any thread.
+    """A handle to a placement group. Thread-safe.
+
+    It can be pickled, compared, hashed and passed to tasks. Programs in the same mesh may use each other's groups.
 
     Attributes:
-        id: 16 bytes; `placement_group_table` has them as `id.hex()`.
-        bundle_specs: the resources of each bundle, {name: amount}.
+        id: The group's ID, 16 bytes. `placement_group_table` shows it as `id.hex()`.
+        bundle_specs: The resources of each bundle as `{name: amount}`, without zero amounts.
 
     Example:
         >>> group = zmesh.util.placement_group([{"CPU": 1}])
@@ -42,15 +46,15 @@ class PlacementGroup:
         return len(self.bundle_specs)
 
     def ready(self) -> Any:
-        """Return an ObjectRef that is ready when all bundles are reserved. Its value is this group.
+        """Return an ObjectRef that becomes ready when all bundles are reserved. Its value is this group.
 
-        `get` of it raises PlacementGroupUnschedulableError if the nodes of the mesh can never provide the bundles, and
-        TaskPlacementGroupRemovedError if the group was removed.
+        `get` raises PlacementGroupUnschedulableError for it after one second if the mesh's nodes can never provide the
+        bundles, and TaskPlacementGroupRemovedError if the group was removed.
         """
         return api.auto_init().groups.ready(self.id, self)
 
     def wait(self, timeout_seconds: float = 30) -> bool:
-        """Wait until all bundles are reserved, for `timeout_seconds` at most. Return whether they are."""
+        """Wait up to `timeout_seconds` for all bundles to be reserved, and return whether they are."""
         ref = self.ready()
         if not api.wait([ref], timeout=timeout_seconds)[0]:
             return False
@@ -59,6 +63,12 @@ class PlacementGroup:
         except (PlacementGroupUnschedulableError, TaskPlacementGroupRemovedError):
             return False
         return True
+
+    def _strategy(self, bundle_index: int, captures: bool | None) -> Any:
+        """Return the scheduling strategy that the option `placement_group=` stands for."""
+        from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+        return PlacementGroupSchedulingStrategy(self, bundle_index, captures)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, PlacementGroup) and self.id == other.id
@@ -76,20 +86,21 @@ class PlacementGroup:
 def placement_group(
     bundles: Sequence[dict[str, float]], strategy: str = "PACK", name: str = "", lifetime: str | None = None
 ) -> PlacementGroup:
-    """Reserve resources for several tasks together: all bundles or none. Does not wait until they are reserved.
+    """Reserve a set of resource bundles atomically: all of them or none. Does not wait for the reservation.
 
-    The group ends when `remove_placement_group` is called, when its node ends, or when the program ends, unless it is
-    detached.
+    The group is removed by `remove_placement_group`, when its node stops, or, unless it is detached, when the program
+    ends.
 
     Args:
-        bundles: the resources of each bundle, e.g. `[{"CPU": 1, "GPU": 1}] * 4`. Each bundle is reserved on one node.
-        strategy: "PACK": on as few nodes as possible; "SPREAD": on as many as possible; "STRICT_PACK": all on one
-            node, else not at all; "STRICT_SPREAD": each on a node of its own, else not at all.
-        name: for `get_placement_group`; no two groups of the mesh have the same.
-        lifetime: "detached": the group outlives the program.
+        bundles: A list of 1 to 10,000 dicts `{name: amount}`, such as `[{"CPU": 1, "GPU": 1}] * 4`. Each bundle needs
+            at least one positive amount, and is reserved on a single node.
+        strategy: "PACK" uses as few nodes as possible, and "SPREAD" as many as possible. "STRICT_PACK" requires all
+            bundles to be on one node, and "STRICT_SPREAD" requires a different node for each.
+        name: A name for `get_placement_group`. It must be unique in the mesh.
+        lifetime: "detached" makes the group outlive the program.
 
     Raises:
-        ConfigError: an argument is invalid, or the name is taken.
+        ConfigError: An argument is invalid, or the name is already in use.
 
     Example:
         >>> group = zmesh.util.placement_group([{"CPU": 1}])
@@ -97,67 +108,67 @@ def placement_group(
         True
         >>> zmesh.util.remove_placement_group(group)
     """
-    specs = checked_bundles(bundles, strategy)
+    specs = validate_bundles(bundles, strategy)
     if not is_text(name):
-        raise ConfigError(f"name must be a string that can be encoded as UTF-8, not {name!r}")
+        raise ConfigError(f"name must be a string that can be encoded as UTF-8; got {name!r}")
     if lifetime not in (None, "detached"):
-        raise ConfigError(f"lifetime must be None or 'detached', not {lifetime!r}")
-    made = api.auto_init().groups.create(name, strategy, _shapes(specs), detached=lifetime == "detached")
-    return PlacementGroup(made, specs)
+        raise ConfigError(f"lifetime must be None or 'detached'; got {lifetime!r}")
+    group_id = api.auto_init().groups.create(name, strategy, _shapes(specs), detached=lifetime == "detached")
+    return PlacementGroup(group_id, specs)
 
 
-def own_group(bundles: Sequence[dict[str, float]], strategy: str, *, is_here: bool = False) -> PlacementGroup:
-    """Make a group that ends with this process at the latest. It is for libraries; see `placement_group`.
+def create_owned_group(bundles: Sequence[dict[str, float]], strategy: str, *, is_here: bool = False) -> PlacementGroup:
+    """Create a group that is removed when this process exits, if not before. For libraries; see `placement_group`.
 
     Args:
-        is_here: whether bundle 0 must be on the node of this process.
+        is_here: Whether bundle 0 must be on this process's node.
     """
-    specs = checked_bundles(bundles, strategy)
+    specs = validate_bundles(bundles, strategy)
     shapes = _shapes(specs)
     if is_here:
         shapes[0][f"{NODE}{runtime_context.get_runtime_context().get_node_id()}"] = 1
     return PlacementGroup(api.auto_init().groups.create("", strategy, shapes, own=True), specs)
 
 
-def checked_bundles(bundles: Any, strategy: Any) -> list[dict[str, float]]:
-    """Return the bundles without amounts of 0.
+def validate_bundles(bundles: Any, strategy: Any) -> list[dict[str, float]]:
+    """Validate bundles and a strategy, and return the bundles without zero amounts.
 
     Raises:
-        ConfigError: they or the strategy are invalid.
+        ConfigError: The bundles or the strategy are invalid.
     """
     if strategy not in STRATEGIES:
-        raise ConfigError(f"strategy must be one of {', '.join(STRATEGIES)}, not {strategy!r}")
+        raise ConfigError(f"strategy must be one of {', '.join(STRATEGIES)}; got {strategy!r}")
     if not isinstance(bundles, list | tuple) or not 0 < len(bundles) <= BUNDLES_MAX:
-        raise ConfigError(f"bundles must be a list of 1 to {BUNDLES_MAX:,} dicts of resources, not {bundles!r:.200}")
+        raise ConfigError(f"bundles must be a list of 1 to {BUNDLES_MAX:,} dicts of resources; got {bundles!r:.200}")
     return [_bundle(index, bundle) for index, bundle in enumerate(bundles)]
 
 
 def _shapes(specs: list[dict[str, float]]) -> list[dict[str, int]]:
-    return [{one: max(1, round(amount * UNIT)) for one, amount in spec.items()} for spec in specs]
+    return resolve_addresses([{one: max(1, round(amount * UNIT)) for one, amount in spec.items()} for spec in specs])
 
 
 def _bundle(index: int, bundle: Any) -> dict[str, float]:
-    """Check a bundle and return it without amounts of 0."""
+    """Validate a bundle and return it without zero amounts."""
     if not isinstance(bundle, dict) or not bundle:
-        raise ConfigError(f'bundle {index} must be a dict such as {{"CPU": 1}}, not {bundle!r}')
+        raise ConfigError(f'bundle {index} must be a dict such as {{"CPU": 1}}; got {bundle!r}')
     for name, amount in bundle.items():
         if not is_text(name) or not is_amount(amount):
-            raise ConfigError(f"bundle {index} must map names to numbers from 0, not {name!r} to {amount!r}")
-        if "@" in name or name == "bundle" or is_constraint(name):
-            raise ConfigError(f"{name!r} in bundle {index} cannot be the name of a resource: zmesh uses such names")
+            raise ConfigError(f"bundle {index} must map names to non-negative numbers; got {name!r}: {amount!r}")
+        if "@" in name or name == "bundle" or (is_constraint(name) and not is_address_resource(name)):
+            raise ConfigError(f"{name!r} in bundle {index} is a reserved resource name; choose another")
         if name == "GPU" and amount > 1 and amount != int(amount):
-            raise ConfigError(f"GPU above 1 must be a whole number, not {amount!r} as in bundle {index}")
+            raise ConfigError(f"GPU must be an integer if it is greater than 1; got {amount!r} in bundle {index}")
     spec = {name: amount for name, amount in bundle.items() if amount}
     if not spec:
-        raise ConfigError(f"bundle {index} holds nothing: at least one amount must be above 0")
+        raise ConfigError(f"bundle {index} is empty: at least one amount must be positive")
     return spec
 
 
 def remove_placement_group(placement_group: PlacementGroup) -> None:
-    """Give back the resources of a group. Its tasks and actors are killed; their refs raise an error.
+    """Release a group's resources and kill its tasks and actors. A second call does nothing.
 
-    The error is TaskPlacementGroupRemovedError for tasks and ActorPlacementGroupRemovedError for calls of actors. A
-    second call does nothing.
+    The refs of those tasks raise TaskPlacementGroupRemovedError, and those of actor calls raise
+    ActorPlacementGroupRemovedError.
 
     Example:
         >>> group = zmesh.util.placement_group([{"CPU": 1}])
@@ -169,14 +180,14 @@ def remove_placement_group(placement_group: PlacementGroup) -> None:
 
 def _check(group: Any) -> None:
     if not isinstance(group, PlacementGroup):
-        raise ConfigError(f"a PlacementGroup is needed, as placement_group() returns it, not {group!r}")
+        raise ConfigError(f"expected a PlacementGroup, as returned by placement_group(); got {group!r}")
 
 
 def get_placement_group(placement_group_name: str) -> PlacementGroup:
-    """Return the group with this name, whichever program of the mesh made it.
+    """Return the group with this name, whichever program in the mesh created it.
 
     Raises:
-        ConfigError: there is no group with this name.
+        ConfigError: No group has this name.
 
     Example:
         >>> group = zmesh.util.placement_group([{"CPU": 1}], name="training")
@@ -184,21 +195,22 @@ def get_placement_group(placement_group_name: str) -> PlacementGroup:
         True
     """
     if not is_text(placement_group_name) or not placement_group_name:
-        raise ConfigError(f"the name of a placement group must be a string, not {placement_group_name!r}")
+        raise ConfigError(f"a placement group name must be a non-empty string; got {placement_group_name!r}")
     found = api.auto_init().groups.find(placement_group_name)
     if found is None:
         raise ConfigError(
-            f"there is no placement group named {placement_group_name!r}: it was not made yet, was removed, or ended "
-            "with its program. zmesh.util.placement_group_table() lists all groups"
+            f"there is no placement group named {placement_group_name!r}: it has not been created yet, has been "
+            "removed, or ended with its program. zmesh.util.placement_group_table() lists all groups"
         )
     return PlacementGroup(*found)
 
 
 def placement_group_table(placement_group: PlacementGroup | None = None) -> dict[str, Any]:
-    """Return a dict that describes one group, or {ID: dict} of all groups, including the last ones that were removed.
+    """Return a dict that describes one group or, without an argument, `{ID: dict}` for all groups.
 
-    The keys are placement_group_id, name, strategy, state ("PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE",
-    "REMOVED"), why, bundles ({index: {name: amount}}) and bundles_to_node_id ({index: ID, or "" if it has no node}).
+    The full table includes the last 100 removed groups of each node. Each dict has the keys `placement_group_id`,
+    `name`, `strategy`, `state` ("PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE" or "REMOVED"), `why`, `bundles`
+    (`{index: {name: amount}}`) and `bundles_to_node_id` (`{index: node ID}`, with "" for a bundle that has no node).
 
     Example:
         >>> group = zmesh.util.placement_group([{"CPU": 1}], name="training")
@@ -209,13 +221,13 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
         _check(placement_group)
     session = api.auto_init()
     here = session.status()
-    living = [one["node"] for one in here.get("members", ()) if one["state"] in ("alive", "suspect")] or [here["node"]]
+    alive = [one["node"] for one in here.get("members", ()) if one["state"] in ("alive", "suspect")] or [here["node"]]
     if placement_group is not None:
-        living = [node for node in living if node == placement_group.id[:NODE_ID_BYTES].hex()]
+        alive = [node for node in alive if node == placement_group.id[:NODE_ID_BYTES].hex()]
     tables: dict[str, Any] = {}
-    for node in living:
-        told = here if node == here["node"] else session.status(node=node)
-        tables |= told.get("placement_groups", {})
+    for node in alive:
+        status = here if node == here["node"] else session.status(node=node)
+        tables |= status.get("placement_groups", {})
     if placement_group is None:
         return tables
     specs = dict(enumerate(placement_group.bundle_specs))
@@ -233,7 +245,7 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
 
 
 def get_current_placement_group() -> PlacementGroup | None:
-    """Return the placement group of the running task; None in a driver, and for a task without one.
+    """Return the current task's placement group, or None in a driver or in a task without one.
 
     Example:
         >>> zmesh.util.get_current_placement_group() is None

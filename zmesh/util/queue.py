@@ -1,10 +1,11 @@
-"""A queue that programs, tasks and actors of the mesh share. An actor holds its items. Names are Ray's."""
+"""A queue shared by programs, tasks and actors across the mesh. An actor holds its items. It follows Ray's API."""
 
 import asyncio
 import queue
 from typing import Any, Generic, TypeVar
 
-from zmesh import api
+from zmesh._api import functions as api
+from zmesh._base.validation import check_integer
 from zmesh.actor import ActorHandle, kill
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import remote
@@ -15,22 +16,22 @@ T = TypeVar("T")
 
 
 class Empty(queue.Empty):
-    """The queue has no item, or fewer than asked for, and none arrived in time."""
+    """The queue had no item, or fewer than requested, within the timeout. A subclass of `queue.Empty`."""
 
 
 class Full(queue.Full):
-    """The queue has no room, and none became free in time."""
+    """The queue had no free slot within the timeout. A subclass of `queue.Full`."""
 
 
-class _Items:
-    """The actor."""
+class _QueueActor:
+    """Holds the items of a Queue."""
 
     def __init__(self, maxsize: int) -> None:
         self._queue: asyncio.Queue[Any] = asyncio.Queue(maxsize)
         self._maxsize = maxsize
 
     async def put(self, item: Any, timeout: float | None) -> bool:
-        """Add an item and return True, or False if there was no room in time. A timeout of 0 does not wait."""
+        """Add an item and return True, or return False if the queue stayed full. A timeout of 0 does not wait."""
         try:
             if timeout == 0:
                 self._queue.put_nowait(item)
@@ -50,7 +51,7 @@ class _Items:
             return False, None
 
     async def put_batch(self, items: list[Any]) -> bool:
-        """Add all items, or none if there is not room for all."""
+        """Add all items, or none if they do not all fit."""
         if self._maxsize and self._queue.qsize() + len(items) > self._maxsize:
             return False
         for item in items:
@@ -69,25 +70,27 @@ class _Items:
 
 
 def _seconds(block: bool, timeout: float | None) -> float | None:
-    """Return how long to wait in seconds; None: without limit.
+    """Return the number of seconds to wait, or None for no limit.
 
     Raises:
-        ConfigError: the timeout is negative.
+        ConfigError: The timeout is negative.
     """
     if timeout is not None and timeout < 0:
-        raise ConfigError(f"timeout must not be negative, but is {timeout}")
+        raise ConfigError(f"timeout must be non-negative; got {timeout}")
     return timeout if block else 0
 
 
 class Queue(Generic[T]):
-    """A first-in-first-out queue for the whole mesh. It may be passed to tasks and actors. Any thread.
+    """A mesh-wide first-in, first-out queue that can be passed to tasks and actors. Thread-safe.
+
+    Its methods raise `zmesh.util.queue.Empty` and `Full`, which are subclasses of the standard library's exceptions.
 
     Args:
-        maxsize: largest number of items; 0: without limit.
-        actor_options: options of the actor that holds the items, as for `.options()`.
+        maxsize: Maximum number of items, or 0 for no limit.
+        actor_options: Options for the actor that holds the items, as for `.options()`.
 
     Attributes:
-        actor: handle of that actor.
+        actor: The handle to that actor.
 
     Example:
         >>> jobs = zmesh.util.queue.Queue(maxsize=100)
@@ -97,11 +100,10 @@ class Queue(Generic[T]):
     """
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None) -> None:
-        if type(maxsize) is not int:
-            raise ConfigError(f"maxsize must be a whole number, 0 for no limit, not {maxsize!r}")
+        check_integer("maxsize", maxsize, None)
         self.maxsize = maxsize
-        make: Any = remote(_Items)
-        self.actor: ActorHandle = make.options(**({"num_cpus": 0} | (actor_options or {}))).remote(maxsize)
+        factory: Any = remote(_QueueActor)
+        self.actor: ActorHandle = factory.options(**({"num_cpus": 0} | (actor_options or {}))).remote(maxsize)
 
     def __len__(self) -> int:
         return self.size()
@@ -116,76 +118,76 @@ class Queue(Generic[T]):
         return self.size()
 
     def empty(self) -> bool:
-        """Return whether the queue has no items."""
+        """Return whether the queue is empty."""
         return not self.size()
 
     def full(self) -> bool:
-        """Return whether the queue has no room."""
+        """Return whether the queue is full."""
         return 0 < self.maxsize <= self.size()
 
     def put(self, item: T, block: bool = True, timeout: float | None = None) -> None:
-        """Add an item. Waits for room, unless `block` is False.
+        """Add an item to the queue.
 
         Args:
-            item: anything that can be pickled.
-            block: whether to wait.
-            timeout: seconds to wait; None: without limit.
+            item: Any picklable value.
+            block: Whether to wait for a free slot.
+            timeout: Maximum number of seconds to wait. Default: no limit.
 
         Raises:
-            Full: there was no room in time.
+            Full: No slot became free in time.
         """
         if not api.get(self.actor.put.remote(item, _seconds(block, timeout))):
-            raise Full(f"{self.maxsize} items are in the queue, as many as it may hold")
+            raise Full(f"the queue is full (maxsize={self.maxsize})")
 
     async def put_async(self, item: T, block: bool = True, timeout: float | None = None) -> None:
-        """Do the same in a coroutine."""
+        """The coroutine version of `put`."""
         if not await self.actor.put.remote(item, _seconds(block, timeout)):
-            raise Full(f"{self.maxsize} items are in the queue, as many as it may hold")
+            raise Full(f"the queue is full (maxsize={self.maxsize})")
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
-        """Remove the oldest item and return it. Waits for one, unless `block` is False.
+        """Remove the oldest item and return it.
 
         Args:
-            block: whether to wait.
-            timeout: seconds to wait; None: without limit.
+            block: Whether to wait for an item.
+            timeout: Maximum number of seconds to wait. Default: no limit.
 
         Raises:
-            Empty: there was no item in time.
+            Empty: No item arrived in time.
         """
-        answer: tuple[bool, T] = api.get(self.actor.get.remote(_seconds(block, timeout)))
-        if not answer[0]:
+        reply: tuple[bool, T] = api.get(self.actor.get.remote(_seconds(block, timeout)))
+        if not reply[0]:
             raise Empty("the queue is empty")
-        return answer[1]
+        return reply[1]
 
     async def get_async(self, block: bool = True, timeout: float | None = None) -> T:
-        """Do the same in a coroutine."""
-        answer: tuple[bool, T] = await self.actor.get.remote(_seconds(block, timeout))
-        if not answer[0]:
+        """The coroutine version of `get`."""
+        reply: tuple[bool, T] = await self.actor.get.remote(_seconds(block, timeout))
+        if not reply[0]:
             raise Empty("the queue is empty")
-        return answer[1]
+        return reply[1]
 
     def put_nowait(self, item: T) -> None:
-        """Add an item without waiting; raises Full if there is no room."""
+        """Add an item without blocking. Raises Full if the queue is full."""
         self.put(item, block=False)
 
     def get_nowait(self) -> T:
-        """Remove the oldest item without waiting; raises Empty if there is none."""
+        """Remove and return the oldest item without blocking. Raises Empty if the queue is empty."""
         return self.get(block=False)
 
     def put_nowait_batch(self, items: list[T]) -> None:
-        """Add all items without waiting.
+        """Add all items without blocking.
 
         Raises:
-            Full: there is not room for all; none was added.
+            Full: The items do not all fit. None were added.
         """
         if not api.get(self.actor.put_batch.remote(list(items))):
-            raise Full(f"there is no room for {len(items)} items")
+            raise Full(f"the queue does not have space for {len(items)} items")
 
     def get_nowait_batch(self, num_items: int) -> list[T]:
-        """Remove `num_items` items without waiting, and return them.
+        """Remove and return `num_items` items without blocking.
 
         Raises:
-            Empty: there are fewer; none was removed.
+            Empty: The queue has fewer items. None were removed.
         """
         items: list[T] | None = api.get(self.actor.get_batch.remote(num_items))
         if items is None:
@@ -193,11 +195,11 @@ class Queue(Generic[T]):
         return items
 
     def shutdown(self, force: bool = False, grace_period_s: float = 5) -> None:
-        """End the queue; its items are lost.
+        """Stop the queue's actor. Any remaining items are lost.
 
         Args:
-            force: end it at once.
-            grace_period_s: otherwise earlier calls have this time to finish, in seconds.
+            force: Stop it immediately.
+            grace_period_s: Number of seconds that pending calls get to finish, unless `force` is set.
         """
         if not force:
             api.wait([self.actor.__zmesh_terminate__.remote()], timeout=grace_period_s)

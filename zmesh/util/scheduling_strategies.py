@@ -1,26 +1,27 @@
-"""Values for `scheduling_strategy=`: a task runs on one node, on nodes with labels, or in a placement group."""
+"""Values for `scheduling_strategy=`, which place a task on a node, on nodes with labels, or in a placement group."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from zmesh._base.validation import is_integer
+from zmesh._options import labels as label_selectors
+from zmesh._options import tasks as options
+from zmesh._wire.constraints import LABEL, NODE
 from zmesh.exceptions import ConfigError
-from zmesh.options import labels as label_selectors
-from zmesh.options import tasks as options
 from zmesh.util.placement_group import PlacementGroup
-from zmesh.wire.constraints import LABEL, NODE
 
 
 @dataclass(frozen=True)
 class NodeAffinitySchedulingStrategy:
-    """Run on one node.
+    """Run on a specific node.
 
     Args:
-        node_id: the ID of the node, hexadecimal, as in `zmesh.nodes()[0]["NodeID"]`.
-        soft: run on another node if this one is not in the mesh.
+        node_id: The node's ID in hexadecimal, as in `zmesh.nodes()[0]["NodeID"]` or `zmesh.status()["node"]`.
+        soft: Run on another node if this one is not in the mesh.
 
     Raises:
-        ConfigError: `node_id` is not a string, or is empty.
+        ConfigError: `node_id` is not a non-empty string.
     """
 
     node_id: str
@@ -28,7 +29,7 @@ class NodeAffinitySchedulingStrategy:
 
     def __post_init__(self) -> None:
         if not isinstance(self.node_id, str) or not self.node_id:
-            raise ConfigError(f"node_id must be the hexadecimal ID of a node, not {self.node_id!r}")
+            raise ConfigError(f"node_id must be the hexadecimal ID of a node; got {self.node_id!r}")
 
     def hard_constraints(self) -> tuple[str, ...]:
         """Return the constraints a node must have."""
@@ -40,7 +41,7 @@ class NodeAffinitySchedulingStrategy:
 
 
 class In:
-    """Condition for a label: it has one of these values."""
+    """A label condition: the label has one of these values."""
 
     def __init__(self, *values: str) -> None:
         self.values = values
@@ -51,7 +52,7 @@ class In:
 
 
 class NotIn:
-    """Condition for a label: it has none of these values, or the node does not have the label."""
+    """A label condition: the label is missing or has none of these values."""
 
     def __init__(self, *values: str) -> None:
         self.values = values
@@ -62,7 +63,7 @@ class NotIn:
 
 
 class Exists:
-    """Condition for a label: the node has it, with any value."""
+    """A label condition: the node has the label, with any value."""
 
     def constraint(self, key: str) -> str:
         """Return the constraint of nodes that meet this condition for the label `key`."""
@@ -70,7 +71,7 @@ class Exists:
 
 
 class DoesNotExist:
-    """Condition for a label: the node does not have it."""
+    """A label condition: the node does not have the label."""
 
     def constraint(self, key: str) -> str:
         """Return the constraint of nodes that meet this condition for the label `key`."""
@@ -82,15 +83,17 @@ _Condition = In | NotIn | Exists | DoesNotExist | str
 
 @dataclass(frozen=True)
 class NodeLabelSchedulingStrategy:
-    """Run on a node with certain labels, which `zmesh up --label KEY=VALUE` sets.
+    """Run on a node with certain labels, which are set with `zmesh up --label KEY=VALUE`.
+
+    A condition is `In(*values)`, `NotIn(*values)`, `Exists()`, `DoesNotExist()` or a plain value. Values must not
+    contain commas, and keys must not contain "=", "!" or ",".
 
     Args:
-        hard: {key: condition}; the node must meet all of them. A condition is In(*values), NotIn(*values), Exists(),
-            DoesNotExist() or a plain value.
-        soft: conditions that the node should meet too, if there is such a node.
+        hard: Conditions that the node must satisfy, as `{key: condition}`.
+        soft: Further conditions that the node should satisfy, if such a node exists.
 
     Raises:
-        ConfigError: a key or condition is invalid.
+        ConfigError: A key or condition is invalid.
     """
 
     hard: Mapping[str, _Condition] = field(default_factory=dict)
@@ -99,7 +102,7 @@ class NodeLabelSchedulingStrategy:
     def __post_init__(self) -> None:
         for wanted in (self.hard, self.soft):
             if not isinstance(wanted, Mapping) or not all(isinstance(one, _Condition) for one in wanted.values()):
-                raise ConfigError(f'hard= and soft= must be dicts such as {{"zone": In("a", "b")}}, not {wanted!r}')
+                raise ConfigError(f'hard= and soft= must be dicts such as {{"zone": In("a", "b")}}; got {wanted!r}')
             _constraints(wanted)
 
     def __hash__(self) -> int:
@@ -116,16 +119,16 @@ class NodeLabelSchedulingStrategy:
 
 @dataclass(frozen=True)
 class PlacementGroupSchedulingStrategy:
-    """Run in a bundle of a placement group.
+    """Run in a bundle of a placement group. `.options()` raises ConfigError if the task does not fit in the bundle.
 
     Args:
-        placement_group: the group. None: run outside of any group, even if the task that submits is in one.
-        placement_group_bundle_index: index of the bundle; -1: any bundle with room.
-        placement_group_capture_child_tasks: what this task submits runs in the group too, unless it has a
-            `scheduling_strategy` or `label_selector` of its own.
+        placement_group: The group. None runs the task outside any group, even if the submitting task is in one.
+        placement_group_bundle_index: The index of the bundle, or -1 for any bundle with free capacity.
+        placement_group_capture_child_tasks: Also run the tasks and actors that this task submits in the group, unless
+            they have their own `scheduling_strategy` or `label_selector`.
 
     Raises:
-        ConfigError: `placement_group` is not a PlacementGroup, or has no such bundle.
+        ConfigError: `placement_group` is not a PlacementGroup, or has no bundle with this index.
     """
 
     placement_group: PlacementGroup | None
@@ -135,16 +138,16 @@ class PlacementGroupSchedulingStrategy:
     def __post_init__(self) -> None:
         group, index = self.placement_group, self.placement_group_bundle_index
         if group is not None and not isinstance(group, PlacementGroup):
-            raise ConfigError(f"placement_group must be what placement_group() returned, or None, not {group!r}")
+            raise ConfigError(f"placement_group must be a PlacementGroup or None; got {group!r}")
         count = group.bundle_count if group is not None else 0
-        if type(index) is not int or not -1 <= index < max(1, count):
+        if not is_integer(index, -1, max(0, count - 1)):
             raise ConfigError(
-                f"placement_group_bundle_index must be from 0 to {count - 1}, or -1 for any bundle, not {index!r}"
+                f"placement_group_bundle_index must be between 0 and {count - 1}, or -1 for any bundle; got {index!r}"
             )
 
     @property
     def group(self) -> dict[str, Any] | None:
-        """The group as {"id", "bundles", "capture"}, which travels with the task; None if there is none."""
+        """The group as {"id", "bundles", "capture"}, which is sent with the task, or None."""
         group = self.placement_group
         if group is None:
             return None
@@ -152,10 +155,10 @@ class PlacementGroupSchedulingStrategy:
         return {"id": group.id.hex(), "bundles": group.bundle_specs, "capture": capture}
 
     def within(self, plain: dict[str, int]) -> dict[str, int]:
-        """Return the resources of a task under the names that they have in the bundle.
+        """Return a task's resources under their names in the bundle.
 
         Raises:
-            ConfigError: the task needs more than the bundle has.
+            ConfigError: The task needs more than the bundle has.
         """
         group = self.placement_group
         if group is None:

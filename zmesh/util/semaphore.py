@@ -1,63 +1,62 @@
-"""A semaphore that programs, tasks and actors of the mesh share. An actor keeps its count.
+"""A semaphore shared by programs, tasks and actors across the mesh. An actor keeps its count.
 
-When a process dies, its permits become free.
+When a process dies, its permits are released.
 """
 
 import asyncio
 from typing import Any
 
 from zmesh.exceptions import LocalProtocolError
-from zmesh.util.liveness import CallerTracker, TrackedCaller, start
+from zmesh.util._liveness import CallerTracker, TrackedCaller, start_actor
 
 __all__ = ["Semaphore"]
 
 
-class _Permits(CallerTracker):
-    """The actor."""
+class _SemaphoreActor(CallerTracker):
+    """Grants permits to callers in the order in which they asked."""
 
     def __init__(self, permits: int) -> None:
         super().__init__()
         self._free = permits
-        self._waiting: dict[
-            int, asyncio.Event
-        ] = {}  # {number of a waiting caller: set when it gets a permit}, in order
+        self._waiting: dict[int, asyncio.Event] = {}  # {caller's number: set when it gets a permit}, in order
         self._holders: dict[int, bool] = {}  # {number of a caller that has a permit: True}
 
     async def acquire(self, held: list[Any], number: int, timeout: float | None) -> bool:
-        """Wait for a permit, and return whether there was one in time."""
+        """Wait for a permit, and return whether one was granted in time."""
         turn = self._waiting[number] = asyncio.Event()
-        self.watch(held[0], number)
-        self._serve()
+        self.monitor(held[0], number)
+        self._grant()
         try:
             await asyncio.wait_for(turn.wait(), None if turn.is_set() else timeout)
         except TimeoutError:
-            self.left(number)
+            self.on_disconnect(number)
         return number in self._holders
 
-    def _serve(self) -> None:
+    def _grant(self) -> None:
         while self._free and self._waiting:
             number = next(iter(self._waiting))
             self._waiting.pop(number).set()
             self._holders[number] = True
             self._free -= 1
 
-    def left(self, number: int) -> None:
-        """Free the permit of a caller that released it, died or gave up waiting."""
+    def on_disconnect(self, number: int) -> None:
+        """Free the permit of a caller that released it, died or stopped waiting."""
         self._waiting.pop(number, asyncio.Event()).set()
         if self._holders.pop(number, False):
             self._free += 1
-            self._serve()
+            self._grant()
 
 
 class Semaphore:
-    """A semaphore for the whole mesh: at most `value` callers hold it at once. It may be passed to tasks. Any thread.
+    """A mesh-wide semaphore that at most `value` callers can hold at once. Thread-safe.
 
-    A permit belongs to the process that acquired it, and becomes free when that process dies. A worker lives longer
-    than its task, so use `with`.
+    It can be passed to tasks and actors, and supports `with` and `async with`. A permit belongs to the process that
+    acquired it, and is released when that process dies. A worker outlives its task, so use `with` to release permits
+    reliably.
 
     Args:
-        value: number of permits, from 1 on.
-        actor_options: options of the actor that keeps the count, as for `.options()`.
+        value: Number of permits, at least 1.
+        actor_options: Options for the actor that keeps the count, as for `.options()`.
 
     Example:
         >>> downloads = zmesh.util.semaphore.Semaphore(4)
@@ -67,35 +66,35 @@ class Semaphore:
     """
 
     def __init__(self, value: int = 1, actor_options: dict[str, Any] | None = None) -> None:
-        self.actor = start(_Permits, "value", value, actor_options)
+        self.actor = start_actor(_SemaphoreActor, "value", value, actor_options)
         self._held: list[TrackedCaller] = []
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for a permit, for `timeout` seconds at most (None: without limit). Return whether there was one."""
+        """Wait up to `timeout` seconds for a permit, or indefinitely if None. Return whether one was acquired."""
         caller = TrackedCaller(self.actor)
-        return self._note(caller, caller.ask("acquire", timeout))
+        return self._record(caller, caller.call("acquire", timeout))
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
-        """Do the same in a coroutine."""
+        """The coroutine version of `acquire`."""
         caller = TrackedCaller(self.actor)
-        return self._note(caller, await caller.ask_async("acquire", timeout))
+        return self._record(caller, await caller.call_async("acquire", timeout))
 
-    def _note(self, caller: TrackedCaller, acquired: bool) -> bool:
+    def _record(self, caller: TrackedCaller, acquired: bool) -> bool:
         if acquired:
             self._held.append(caller)
         else:
-            caller.leave()
+            caller.disconnect()
         return acquired
 
     def release(self) -> None:
-        """Free a permit that this process acquired with this object.
+        """Release a permit that this process acquired through this object.
 
         Raises:
-            LocalProtocolError: this process has no permit of this object.
+            LocalProtocolError: This process holds no such permit.
         """
         if not self._held:
             raise LocalProtocolError("release() without acquire(): this process holds no permit of this semaphore")
-        self._held.pop().leave()
+        self._held.pop().disconnect()
 
     def __enter__(self) -> None:
         self.acquire()

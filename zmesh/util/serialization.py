@@ -1,12 +1,12 @@
-"""Custom serializers for a class, and a check of what cannot be pickled. Names and semantics are Ray's."""
+"""Custom serializers, and a tool that finds what cannot be pickled. It follows Ray's API."""
 
 import copyreg
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, TextIO
 
+from zmesh._runtime.values import serialization
 from zmesh.exceptions import SerializationError
-from zmesh.runtime.values import serialization
 
 __all__ = ["Failure", "deregister_serializer", "inspect_serializability", "register_serializer"]
 
@@ -15,8 +15,8 @@ class Failure(NamedTuple):
     """A part of a value that cannot be pickled.
 
     Attributes:
-        name: the part, e.g. `model.lock`.
-        reason: why it cannot be pickled.
+        name: The path to the part, such as `model.lock`.
+        reason: Why it cannot be pickled.
     """
 
     name: str
@@ -28,13 +28,13 @@ def register_serializer(
 ) -> None:
     """Pickle instances of `cls` with `serializer`, and unpickle them with `deserializer`.
 
-    This holds for everything that this process pickles, and for no other process: a task that returns instances must
-    call it too.
+    This applies to everything that this process pickles, but not to other processes: a task that returns such instances
+    must register the serializer too.
 
     Args:
-        cls: the class. Subclasses are pickled as before.
-        serializer: takes an instance and returns a value that can be pickled.
-        deserializer: takes that value and returns an instance. It travels with each pickle.
+        cls: The class. Its subclasses are not affected.
+        serializer: Converts an instance to a picklable value.
+        deserializer: Converts that value back to an instance. It is included in each pickle.
 
     Example:
         >>> import threading
@@ -49,7 +49,7 @@ def register_serializer(
 
 
 def deregister_serializer(cls: type[Any]) -> None:
-    """Undo `register_serializer` for `cls`, if it was called.
+    """Remove the serializer registered for `cls`, if there is one.
 
     Example:
         >>> zmesh.util.deregister_serializer(complex)
@@ -60,16 +60,17 @@ def deregister_serializer(cls: type[Any]) -> None:
 def inspect_serializability(
     base_obj: Any, name: str | None = None, depth: int = 3, print_file: TextIO | None = None
 ) -> tuple[bool, set[Failure]]:
-    """Check whether an object can be passed to tasks, and print the part of it that cannot.
+    """Check whether an object can be passed to tasks, and print the part of it that cannot be pickled.
 
     Args:
-        base_obj: a value, function or class.
-        name: what to call it in the output.
-        depth: ignored; the whole object is searched.
-        print_file: where to print; by default stdout.
+        base_obj: A value, function or class.
+        name: The name to use for it in the output.
+        depth: Ignored; the whole object is searched.
+        print_file: The file to print to. Default: stdout.
 
     Returns:
-        (whether it can be pickled, the parts that cannot be).
+        A tuple of whether the object can be pickled, and the set of parts that cannot. Each part is a named tuple of
+        `name`, such as "model.lock", and `reason`.
 
     Example:
         >>> import threading

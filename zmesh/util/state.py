@@ -1,33 +1,34 @@
-"""Lists what is in the mesh, with the names of Ray's state API: `from zmesh.util.state import list_tasks`.
+"""Lists the tasks, actors and other contents of the mesh, like Ray's state API.
 
-All functions ask the nodes, which know what their workers have run, and the programs, which know what waits. They wait
-1.5 s at most for processes that are busy. `filters` is a list of (key, "=" or "!=", value). docs/watching.md lists the
-keys.
+The functions query the nodes, which know what their workers have run, and the programs, which know what is pending.
+They wait up to 1.5 s for busy processes. `filters` is a list of `(key, "=" or "!=", value)`. docs/monitoring.md lists
+the keys.
 """
 
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zmesh import cluster
-from zmesh.options.limits import check_whole
-from zmesh.watch.answers import ActorRow, FailureRow, JobRow, TaskRow, WorkerRow
-from zmesh.watch.filters import check_filters, passes
+from zmesh._api import cluster
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh.watch._filters import check_filters, passes
+from zmesh.watch.schema import ActorRow, FailureRow, JobRow, TaskRow, WorkerRow
 from zmesh.watch.watch import ROWS_MAX, Watch, check_state
 
 Filters = Iterable[Sequence[Any]] | None
 
 
 def list_tasks(filters: Filters = None, limit: int = 100) -> list[TaskRow]:
-    """Return a dict for each attempt of a task: failures first, then what runs or waits, then the newest.
+    """Return a dict for each task attempt: failures first, then running and pending tasks, then the most recent.
 
-    Very short runs of one function that follow each other are one row, with their `count`.
+    Consecutive, very short runs of one function are combined into one row with a `count`.
 
     Args:
-        filters: e.g. `[("state", "=", "FAILED"), ("function", "=", "load")]`. Ray's names of states count, too.
-        limit: largest number of rows.
+        filters: Conditions such as `[("state", "=", "FAILED"), ("function", "=", "load")]`. Ray's state names are also
+            accepted.
+        limit: Maximum number of rows.
 
     Raises:
-        ConfigError: a filter makes no sense.
+        ConfigError: A filter is invalid.
 
     Example:
         >>> from zmesh.util.state import list_tasks
@@ -43,20 +44,23 @@ def list_tasks(filters: Filters = None, limit: int = 100) -> list[TaskRow]:
 
 
 def get_task(id: str) -> dict[str, Any] | None:  # noqa: A002  # Ray's name
-    """Return the dict of one task, with all its "attempts", "why" it waits and what is "next"; None if it is unknown.
+    """Return the dict of one task, or None if it is unknown.
+
+    The dict also has the keys "attempts" (all of them), "why" (what the task is waiting for) and "next".
 
     Args:
-        id: as `ref.task_id()`.
+        id: The task's ID, as returned by `ref.task_id()`.
     """
     return Watch().task(id) or None
 
 
 def summarize_tasks() -> dict[str, Any]:
-    """Return how many calls of each function are in which state, since the nodes were started.
+    """Return the number of tasks of each function in each state, counted since the nodes started.
 
-    Returns:
-        As in Ray `{"cluster": {"summary": {function: {"func_or_class_name": ..., "state_counts": {state: count}}},
-        "total_tasks": count}}`.
+    The result has Ray's format::
+
+        {"cluster": {"summary": {function: {"func_or_class_name": ..., "state_counts": {state: count}}},
+                     "total_tasks": count}}
 
     Example:
         >>> from zmesh.util.state import summarize_tasks
@@ -65,8 +69,14 @@ def summarize_tasks() -> dict[str, Any]:
     """
     summary = {}
     total = 0
-    states = {"FINISHED": "done", "FAILED": "failed", "CANCELLED": "cancelled", "RUNNING": "running",
-              "QUEUED": "queued", "WAITING": "waiting"}  # fmt: skip
+    states = {
+        "FINISHED": "done",
+        "FAILED": "failed",
+        "CANCELLED": "cancelled",
+        "RUNNING": "running",
+        "QUEUED": "queued",
+        "WAITING": "waiting",
+    }
     for row in Watch().now()["functions"]:
         counts: dict[str, int] = {state: row[key] for state, key in states.items()}  # type: ignore[literal-required]
         counts["FAILED"] += row["died"]
@@ -77,7 +87,7 @@ def summarize_tasks() -> dict[str, Any]:
 
 
 def list_failures(limit: int = 100) -> list[FailureRow]:
-    """Return a dict for each kind of failure, the newest first: the same function, class of the exception and line.
+    """Return a dict for each kind of failure, most recent first. Failures are grouped by function, class and line.
 
     Example:
         >>> from zmesh.util.state import list_failures
@@ -89,22 +99,22 @@ def list_failures(limit: int = 100) -> list[FailureRow]:
 
 
 def list_actors(filters: Filters = None, limit: int = 100) -> list[ActorRow]:
-    """Return a dict for each actor of the programs that run, those that do not live first."""
-    check_whole("limit", limit)
+    """Return a dict for each actor of the running programs, starting with those that are not alive."""
+    check_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, ActorRow.__annotations__)
     return [row for row in Watch().actors(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
 
 
 def list_workers(filters: Filters = None, limit: int = 100) -> list[WorkerRow]:
-    """Return a dict for each worker process, those that run something first."""
-    check_whole("limit", limit)
+    """Return a dict for each worker process, starting with the busy ones."""
+    check_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, WorkerRow.__annotations__)
     return [row for row in Watch().workers(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
 
 
 def list_nodes(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each member of the mesh, as `zmesh.status()["members"]`."""
-    check_whole("limit", limit)
+    check_integer("limit", limit, 1, INT32_MAX)
     rows = Watch().members()
     wanted = check_filters(filters, rows[0])
     return [row for row in rows if passes(row, wanted)][:limit]
@@ -112,30 +122,38 @@ def list_nodes(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]
 
 def list_jobs(filters: Filters = None, limit: int = 100) -> list[JobRow]:
     """Return a dict for each program that is connected to the mesh."""
-    check_whole("limit", limit)
+    check_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, JobRow.__annotations__)
     return [row for row in Watch().jobs()["rows"] if passes(row, wanted)][:limit]
 
 
 def list_placement_groups(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each placement group, as `zmesh.util.placement_group_table()`."""
-    check_whole("limit", limit)
+    check_integer("limit", limit, 1, INT32_MAX)
     keys = ("placement_group_id", "name", "strategy", "state", "why", "bundles", "bundles_to_node_id")
     wanted = check_filters(filters, keys)
     return [row for row in Watch().groups() if passes(row, wanted)][:limit]
 
 
 def list_objects(*, limit: int = 100) -> list[dict[str, Any]]:
-    """Return a dict for each object in shared memory or shared between processes, the largest first.
+    """Return a dict for each object that is in shared memory or shared between processes, largest first.
 
-    Small values that only one process refers to are not listed. Waits 1 s at most for processes that are busy.
+    Small values that only one process refers to are not listed. Waits up to 1 s for busy processes. Each dict has these
+    keys:
+
+    - `object_id`, `owner`, `node`: The IDs of the object, its owner and the owner's node, in hexadecimal.
+    - `owner_pid`: The owner's process ID, or None if it has exited.
+    - `size`: The size in bytes.
+    - `state`: "memory", "disk", "elsewhere" (created on a host other than the owner's), "inline", "pending", "failed"
+      or "lost".
+    - `copies`: The number of hosts that have the data.
+    - `refs`: The number of refs in the owner, including its tasks that need the object and its values that contain it.
+    - `readers`: The number of processes that use the object's arrays, as far as the owner knows.
+    - `holders`: The number of other processes and objects that hold a ref. 0 means that only the owner does.
+    - `function`, `made_at`: "put" or the task's name, and the file:line of the call. They are "" if unknown.
 
     Args:
-        limit: largest number of objects.
-
-    Returns:
-        Dicts with the keys object_id, owner, owner_pid, node, size (bytes), state, copies, refs, readers, holders,
-        function and made_at; docs/api.md says what they mean.
+        limit: Maximum number of objects.
 
     Example:
         >>> from zmesh.util.state import list_objects

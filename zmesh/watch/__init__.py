@@ -1,19 +1,19 @@
-"""Watching a mesh: what ran, what runs, what waits and why, what failed. `answers.py` says how each answer looks."""
+"""Monitoring: queries about running, waiting and failed work. `zmesh.watch.schema` defines the result types."""
 
 import json
 from typing import Any
 
-from zmesh._tracebacks import shortened
+from zmesh._base.tracebacks import shortened
 
 
 @shortened
 def timeline(filename: str | None = None) -> list[dict[str, Any]] | None:
-    """Return what ran when in the last hour, as events of a Chrome trace, or write them to a file.
+    """Return the task runs of the last hour as Chrome trace events, or write them to a file.
 
-    https://ui.perfetto.dev shows the file, with a row for each worker. Each worker keeps its last 4,096 runs.
+    Open the file at https://ui.perfetto.dev, which shows one row per worker. Each worker keeps its last 4,096 runs.
 
     Args:
-        filename: where to write it; then nothing is returned.
+        filename: The file to write. If it is given, the function returns None.
 
     Example:
         >>> zmesh.timeline("trace.json")

@@ -1,28 +1,28 @@
-"""All metrics of a mesh, in the names and the text that Prometheus reads. Each has the name of its node."""
+"""Builds the Prometheus metrics of a mesh, and formats them as text. Per-node series have a `node` label."""
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from zmesh.observer import BOUNDS_TAG
-from zmesh.watch.answers import Family
-from zmesh.watch.counters import Counters
-from zmesh.watch.first_screen import function_rows
+from zmesh._api.observer import BOUNDS_TAG
+from zmesh.watch._counters import Counters
+from zmesh.watch._overview import function_rows
+from zmesh.watch.schema import Family
 
 DURATIONS_S = ("0.001", "0.01", "0.1", "0.5", "1", "5", "15", "60", "300", "900", "1800", "3600", "+Inf")
-DEATHS = ("exit", "signal", "oom", "timeout")  # why workers end in the midst of a task
+DEATHS = ("exit", "signal", "oom", "timeout")  # reasons for a worker's death during a task
 OUTCOMES = {"succeeded": "done", "failed": "failed", "cancelled": "cancelled", "died": "died"}
 
 
 class _Families:
-    """Families in the order in which they were first named."""
+    """Collects metric families in the order of their first use."""
 
     def __init__(self) -> None:
         self.all: dict[str, Family] = {}
 
     def add(self, name: str, kind: str, text: str, value: float, part: str = "", /, **labels: str) -> None:
-        """Add one number."""
+        """Add one sample."""
         family = self.all.setdefault(name, {"name": name, "kind": kind, "help": text, "samples": []})  # type: ignore[typeddict-item]
         family["samples"].append((part, labels, value))
 
@@ -34,25 +34,34 @@ def families(
     python: str,
     counters: Counters | None = None,
     incomplete: Collection[str] = (),
+    truncated: Collection[str] = (),
 ) -> list[Family]:
-    """Return the metrics.
+    """Return the metric families of a mesh.
 
     Args:
         seen: {NodeID: its rows of the kinds function, duration, open, host, worker, actor, job and metric}.
-        members: as `zmesh.status()` lists them.
-        counters: those of the previous calls, which the new values do not fall below.
-        incomplete: the nodes on which a process did not answer.
+        members: The members, as listed by `zmesh.status()`.
+        version: The zmesh version, for `zmesh_build_info`.
+        python: The Python version, for `zmesh_build_info`.
+        counters: The state from previous calls, which keeps counters from decreasing.
+        incomplete: The nodes on which a process did not respond.
+        truncated: The nodes that have more series than they can report.
     """
     found = _Families()
     names = {one["node"]: one["name"] or one["node"] for one in members}
+    for node in truncated:
+        _warn_once(f"node {names[node]} has too many metric series and leaves some out; use fewer tag values")
     counters = counters or Counters()
     counters.label(_by_seconds(seen))
-    own: list[_Series] = []
+    user_series: list[_Series] = []
     for node, rows in seen.items():
-        _task_counters(found, names[node], rows, partial(counters.of_functions, node))
+        counters.identify(names[node], node)
+        _task_counters(found, names[node], rows, partial(counters.of_functions, names[node]))
         _tasks(found, names[node], rows)
         _processes(found, names[node], rows)
-        own += _own(names[node], rows, partial(counters.of_series, node, is_complete=node not in incomplete))
+        user_series += _user_series(
+            names[node], rows, partial(counters.of_series, names[node], is_complete=node not in incomplete)
+        )
     for member in members:
         found.add(
             "zmesh_nodes",
@@ -63,13 +72,15 @@ def families(
             node=names[member["node"]],
         )
         _resources(found, names[member["node"]], member)
-    found.add("zmesh_build_info", "gauge", "The version that answers.", 1, version=version, python=python)
-    _add_own(found, own)
+    found.add(
+        "zmesh_build_info", "gauge", "The zmesh and Python versions of the exporter.", 1, version=version, python=python
+    )
+    _add_user_metrics(found, user_series)
     return list(found.all.values())
 
 
 def _by_seconds(seen: Mapping[str, Sequence[Any]]) -> list[str]:
-    """Return the functions of all nodes, those that have run longest first."""
+    """Return the functions of all nodes, sorted by total run time, longest first."""
     seconds: dict[str, float] = {}
     for rows in seen.values():
         for row in rows:
@@ -82,11 +93,11 @@ def _task_counters(found: _Families, node: str, rows: Sequence[Any], labelled: C
     functions: list[Any] = function_rows([row for row in rows if row[0] == "function"], 1.0)
     for outcome, key in OUTCOMES.items():
         for name, value in labelled(key, {one["function"]: one[key] for one in functions}).items():
-            if value or outcome in ("succeeded", "failed"):  # from 0 on, so that an alert sees the first
-                text = "Runs of tasks that ended."
+            if value or outcome in ("succeeded", "failed"):  # export zeros, so that an alert sees the first increase
+                text = "Finished task runs by outcome."
                 found.add("zmesh_tasks_total", "counter", text, value, function=name, outcome=outcome, node=node)
     for name, value in labelled("seconds", {one["function"]: one["total_s"] for one in functions}).items():
-        text = "Time that functions have run."
+        text = "Total run time of each function."
         found.add("zmesh_task_run_seconds_total", "counter", text, value, function=name, node=node)
 
 
@@ -94,9 +105,11 @@ def _tasks(found: _Families, node: str, rows: Sequence[Any]) -> None:
     functions = function_rows(rows, 1.0)
     for state in ("waiting", "queued", "running"):
         value = sum(one[state] for one in functions)
-        found.add("zmesh_tasks", "gauge", "Tasks without a result.", value, state=state, node=node)
+        found.add("zmesh_tasks", "gauge", "Unfinished tasks by state.", value, state=state, node=node)
     work = sum(one["mean_s"] * (one["queued"] + one["waiting"]) for one in functions)
-    found.add("zmesh_queued_work_seconds", "gauge", "How long what is queued will run on one CPU.", work, node=node)
+    found.add(
+        "zmesh_queued_work_seconds", "gauge", "Estimated run time of the queued tasks on one CPU.", work, node=node
+    )
     for row in rows:
         if row[0] == "duration":
             total = 0
@@ -105,7 +118,7 @@ def _tasks(found: _Families, node: str, rows: Sequence[Any]) -> None:
                 found.add(
                     "zmesh_task_duration_seconds",
                     "histogram",
-                    "How long tasks run.",
+                    "Run time of tasks.",
                     total,
                     "_bucket",
                     le=bound,
@@ -120,7 +133,7 @@ def _processes(found: _Families, node: str, rows: Sequence[Any]) -> None:
     for kind, name, at, text in (
         ("worker", "zmesh_workers", 2, "Worker processes by state."),
         ("actor", "zmesh_actors", 4, "Actors by state."),
-        ("job", "zmesh_jobs", None, "Programs that are connected."),
+        ("job", "zmesh_jobs", None, "Connected programs."),
     ):
         states: dict[str, int] = {}
         for row in rows:
@@ -133,15 +146,15 @@ def _processes(found: _Families, node: str, rows: Sequence[Any]) -> None:
         if row[0] == "host":
             host = row[2]
             found.add(
-                "zmesh_memory_used_ratio", "gauge", "Share of the memory in use.", host["now"]["memory"], node=node
+                "zmesh_memory_used_ratio", "gauge", "Fraction of the memory in use.", host["now"]["memory"], node=node
             )
             spilled = host.get("spilled", 0)
-            found.add("zmesh_store_spilled_bytes", "gauge", "Bytes of objects on disk.", spilled, node=node)
+            found.add("zmesh_store_spilled_bytes", "gauge", "Size of the objects spilled to disk.", spilled, node=node)
             for reason in DEATHS:
-                text, count = "Workers that ended in the midst of a task.", host["deaths"].get(reason, 0)
+                text, count = "Workers that died while running a task.", host["deaths"].get(reason, 0)
                 found.add("zmesh_worker_deaths_total", "counter", text, count, reason=reason, node=node)
             for direction in ("sent", "received"):
-                text = "Bytes of objects that went between hosts."
+                text = "Bytes of objects transferred between hosts."
                 found.add(
                     "zmesh_transfer_bytes_total",
                     "counter",
@@ -150,23 +163,27 @@ def _processes(found: _Families, node: str, rows: Sequence[Any]) -> None:
                     direction=direction,
                     node=node,
                 )
-            text = "How often a message to another host was sent again."
+            text = "Messages retransmitted to other hosts."
             found.add("zmesh_link_resends_total", "counter", text, host.get("resends", 0), direction="sent", node=node)
 
 
 def _resources(found: _Families, node: str, member: dict[str, Any]) -> None:
     for resource, amount in member["total"].items():
         booked = amount - member["available"].get(resource, amount)
-        found.add("zmesh_resource_capacity", "gauge", "What there is to book.", amount, resource=resource, node=node)
-        found.add("zmesh_resource_booked", "gauge", "What is booked.", booked, resource=resource, node=node)
+        found.add(
+            "zmesh_resource_capacity", "gauge", "Total amount of each resource.", amount, resource=resource, node=node
+        )
+        found.add(
+            "zmesh_resource_booked", "gauge", "Reserved amount of each resource.", booked, resource=resource, node=node
+        )
     if member["store"]:
         used, capacity = member["store"][:2]
-        found.add("zmesh_store_capacity_bytes", "gauge", "Shared memory for objects.", capacity, node=node)
-        found.add("zmesh_store_used_bytes", "gauge", "Shared memory that is used.", used, node=node)
+        found.add("zmesh_store_capacity_bytes", "gauge", "Capacity of the object store.", capacity, node=node)
+        found.add("zmesh_store_used_bytes", "gauge", "Used capacity of the object store.", used, node=node)
 
 
 class _Series(NamedTuple):
-    """One series of a user on one node. A histogram has a number for each part."""
+    """One user-defined series on one node. A histogram has one value per bucket, plus its sum."""
 
     kind: str
     name: str
@@ -176,8 +193,8 @@ class _Series(NamedTuple):
     parts: dict[str, float]
 
 
-def _own(node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> list[_Series]:
-    """Return what users count on a node."""
+def _user_series(node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[str, float]]]) -> list[_Series]:
+    """Return the user-defined series of a node."""
     series: dict[Any, dict[str, float]] = {}
     texts: dict[str, str] = {}
     for row in rows:
@@ -194,10 +211,10 @@ def _own(node: str, rows: Sequence[Any], steady: Callable[..., dict[Any, dict[st
     ]
 
 
-def _add_own(found: _Families, own: Sequence[_Series]) -> None:
-    """Add what users count. If names collide, histograms keep theirs before counters, and counters before gauges."""
+def _add_user_metrics(found: _Families, user_series: Sequence[_Series]) -> None:
+    """Add the user-defined metrics. If names collide, histograms take precedence, then counters, then gauges."""
     grouped: dict[tuple[str, str], list[_Series]] = {}
-    for one in sorted(own, key=lambda one: (one.kind != "histogram", one.kind, one.name)):
+    for one in sorted(user_series, key=lambda one: (one.kind != "histogram", one.kind, one.name)):
         grouped.setdefault((one.kind, one.name), []).append(one)
     taken = {used for name, family in found.all.items() for used in _names_used(family["kind"], name)}
     for (kind, given), series in grouped.items():
@@ -220,7 +237,7 @@ def _names_used(kind: str, name: str) -> set[str]:
 
 
 def _add_histogram(found: _Families, name: str, series: Sequence[_Series]) -> None:
-    """Add the series of a histogram. If their boundaries differ, a label names them: such buckets cannot be added."""
+    """Add the series of a histogram. Series with different boundaries cannot be summed, so a label separates them."""
     bounds: dict[str | None, set[str]] = {}
     for one in series:
         bounds.setdefault(one.tags.get(BOUNDS_TAG), set()).update(one.parts.keys() - {"sum", "+Inf"})
@@ -263,15 +280,15 @@ def _labels(kind: str, name: str, tags: dict[str, str], node: str) -> dict[str, 
 
 
 def exposition(some: Iterable[Family]) -> str:
-    """Return metrics as text. Source: Prometheus, "Text-based format", version 0.0.4."""
+    """Format metrics as text. Source: Prometheus, "Text-based format", version 0.0.4."""
     lines = []
     for family in some:
         text = family["help"].replace("\\", "\\\\").replace("\n", "\\n")
         lines += [f"# HELP {family['name']} {text}", f"# TYPE {family['name']} {family['kind']}"]
         for part, labels, value in family["samples"]:
-            told = ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
+            label_text = ",".join(f'{key}="{_escaped(label)}"' for key, label in labels.items())
             number = f"{value:.17g}" if isinstance(value, float) else str(value)
-            lines.append(f"{family['name']}{part}{{{told}}} {number}")
+            lines.append(f"{family['name']}{part}{{{label_text}}} {number}")
     return "\n".join(lines) + "\n"
 
 

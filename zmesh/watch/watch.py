@@ -1,4 +1,7 @@
-"""Answers what a mesh does: for the commands, the page, and `zmesh.util.state`. It asks all members side by side."""
+"""`Watch`, the monitoring client behind the command line, the dashboard and `zmesh.util.state`.
+
+Each query is sent to all members concurrently, and their replies are merged into the types of `zmesh.watch.schema`.
+"""
 
 import contextlib
 import platform
@@ -8,54 +11,47 @@ from math import inf
 from time import monotonic, time
 from typing import Any, Self
 
-from zmesh import cluster
+from zmesh._api import cluster
+from zmesh._api.observer import Observer
+from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._version import __version__
+from zmesh._wire.runs import RUN, is_of
 from zmesh.exceptions import ConfigError, GetTimeoutError
-from zmesh.observer import Observer
-from zmesh.options.limits import check_whole
 from zmesh.pools import shown
-from zmesh.watch import first_screen as screen
-from zmesh.watch.answers import Family, LogLine, NextRow, Now, TaskRow
-from zmesh.watch.counters import Counters
-from zmesh.watch.ids import told_apart, whole
+from zmesh.watch import _overview
+from zmesh.watch._counters import Counters
+from zmesh.watch._ids import expand_id, unique_names
+from zmesh.watch._libraries import operator_rows, search_rows, served_rows
+from zmesh.watch._logs import read_lines
+from zmesh.watch._processes import actor_rows, debug_row, host_rows, job_rows, pool_row, worker_rows
+from zmesh.watch._profiles import speedscope
+from zmesh.watch._recent import RecentRuns
+from zmesh.watch._tasks import STATES, task_id, task_rows
+from zmesh.watch._trace import chrome_trace
 from zmesh.watch.metrics import families
-from zmesh.watch.processes import (
-    actor_rows,
-    debug_row,
-    host_rows,
-    job_rows,
-    log_lines,
-    operator_rows,
-    pool_row,
-    search_rows,
-    served_rows,
-    worker_rows,
-)
-from zmesh.watch.profiles import speedscope
-from zmesh.watch.recent import RecentRuns
-from zmesh.watch.tasks import STATES, task_id, task_rows
-from zmesh.watch.trace import chrome_trace
-from zmesh.wire.runs import RUN, is_of
+from zmesh.watch.schema import Family, NextRow, Now, TaskRow
 
-MEMBERS_S = 1.0  # so long a list of members counts
-ASKED_MAX = 1000  # tasks for which their owners are asked when they were submitted
-OVERLAP_S = 0.5  # a run may be written down while a look is under way
-LATE_S = 0.2  # a line is read so long after it was printed, on a busy host; lines of the next task are better than none
-LINES_MAX, PIECES_MAX = 5000, 64  # of what was printed, in one answer, and how many of these are asked for
-ROWS_MAX = 100_000  # looked through for a filter that nodes do not know
+MEMBERS_S = 1.0  # how long the member list is cached
+ASKED_MAX = 1000  # tasks whose submission time is requested from their owners
+OVERLAP_S = 0.5  # a run may be recorded while a query is in progress
+LATE_S = 0.2  # on a busy host, output is read this late; including the next task's lines is better than losing some
+ROWS_MAX = 100_000  # rows searched for a filter that nodes cannot apply themselves
 TRACE_MAX = 200_000  # runs in a trace
-ACTOR_END = bytes((0, 0, 0, 1))  # the ID of an actor is that of the task which makes it, and this
-SHORT_MAX = 10_000  # runs in which the program of a short ID is looked for
+ACTOR_END = bytes((0, 0, 0, 1))  # an actor's ID is its creation task's ID followed by this
+SHORT_MAX = 10_000  # runs searched to expand a short ID
 
 
 class Watch:
-    """Looks at one mesh. Any thread; a call waits 1.5 s for a process that is busy, and names it then.
+    """A client that queries the state of one mesh.
+
+    Methods can be called from any thread. A query waits up to 1.5 s for a busy process, and then reports it in the
+    result's "silent" list. Where a method takes `limit`, "more" is the number of rows that were omitted.
 
     Args:
-        node: the name of a node of this host, or HOST:PORT of a member elsewhere; None: the mesh of this program.
+        node: The name of a node on this host, or the HOST:PORT of a remote member. None selects this program's mesh.
 
     Raises:
-        NotRunningError: there is no such node.
+        NotRunningError: The node is not running.
 
     Example:
         >>> from zmesh.watch.watch import Watch
@@ -65,7 +61,7 @@ class Watch:
 
     def __init__(self, node: str | None = None) -> None:
         self._observer = Observer(node)
-        self._lock, self._looking = threading.Lock(), threading.Lock()
+        self._lock, self._overview_lock = threading.Lock(), threading.Lock()
         self._recent = RecentRuns()
         self._counters = Counters()
         self._scraping: dict[str, threading.Lock] = {}  # {node: held while its metrics are read}
@@ -73,7 +69,7 @@ class Watch:
         self._members_s = -MEMBERS_S
 
     def close(self) -> None:
-        """Disconnect."""
+        """Disconnect from the mesh."""
         self._observer.close()
 
     def __enter__(self) -> Self:
@@ -85,20 +81,26 @@ class Watch:
     # Members.
 
     def members(self) -> list[dict[str, Any]]:
-        """Return a dict for each member, as in `zmesh.status()`; one for a private node.
+        """Return one dict per member, as in `zmesh.status()`. A private node is its own only member.
 
-        Members that share a name have their address as name.
+        Members that share a name are named by their address instead.
         """
         with self._lock:
             if monotonic() - self._members_s >= MEMBERS_S:
-                told = self._observer.status()
-                store = told.get("store")
+                reply = self._observer.status()
+                store = reply.get("store")
                 alone = {
-                    "node": told["node"], "name": "", "state": "alive", "address": "", "link": "", "labels": {},
-                    "store": [store["used"], store["capacity"]] if store else [], "version": __version__,
-                    "workers": len(told.get("workers", ())),
-                }  # fmt: skip
-                self._members = _told_apart(told.get("members") or [alone | told["resources"]])
+                    "node": reply["node"],
+                    "name": "",
+                    "state": "alive",
+                    "address": "",
+                    "link": "",
+                    "labels": {},
+                    "store": [store["used"], store["capacity"]] if store else [],
+                    "version": __version__,
+                    "workers": len(reply.get("workers", ())),
+                }
+                self._members = _with_unique_names(reply.get("members") or [alone | reply["resources"]])
                 self._members_s = monotonic()
             return self._members
 
@@ -106,73 +108,84 @@ class Watch:
         """Return {NodeID: name} of the members."""
         return {one["node"]: one["name"] for one in self.members()}
 
-    def _living(self) -> list[str]:
+    def _live_nodes(self) -> list[str]:
         return [one["node"] for one in self.members() if one["state"] in ("alive", "suspect", "leaving")]
 
-    def _at(self, node: str) -> list[str]:
-        """Return the members to ask: all, or the one with this name or ID."""
+    def _select_nodes(self, node: str) -> list[str]:
+        """Return the IDs of the members to query: the one with this name or ID, or all live ones."""
         if not node:
-            return self._living()
+            return self._live_nodes()
         found = [one["node"] for one in self.members() if node in (one["node"], one["name"])]
         if not found:
             known = ", ".join(one["name"] or one["node"] for one in self.members())
-            raise ConfigError(f"no node {node!r} is in this mesh: it has {known}")
+            raise ConfigError(f"no node {node!r} is in this mesh; its nodes are: {known}")
         return found
 
-    def _whole(self, text: str) -> str:
-        """Return a whole ID in place of a short one."""
+    def _expand_id(self, text: str) -> str:
+        """Expand a short ID to a full one."""
 
         def programs() -> list[str]:
-            seen = self._observer.look(self._living(), ["job", "runs", "worker"], limit=SHORT_MAX)
+            seen = self._observer.look(self._live_nodes(), ["job", "runs", "worker"], limit=SHORT_MAX)
             runs = [run[0].hex() for row in seen.rows if row[0] == "runs" for run in RUN.iter_unpack(row[5])]
             return [*runs, *(peer.hex() for row in seen.rows for peer in row[1][2:])]  # workers submit tasks, too
 
-        return whole(text, programs)
+        return expand_id(text, programs)
 
-    def _sentences(self, silent: list[str]) -> list[str]:
-        """Return what did not answer, with names in place of IDs."""
+    def _with_names(self, silent: list[str]) -> list[str]:
+        """Replace node IDs with node names in messages about unresponsive processes."""
         names = self.names()
         for node, name in names.items():
             silent = [text.replace(node, name or node) for text in silent]
         return silent
 
-    # Answers; zmesh/watch/answers.py says how they look.
+    # Queries. zmesh/watch/schema.py defines their results.
 
     def now(self, cursor: str = "") -> Now:
-        """Return the first screen. With the cursor of the last answer, lanes hold only what is new since."""
-        asked = _time_of(cursor)
+        """Return the overview. Given the previous result's cursor, the lanes contain only newer runs."""
+        asked = _parse_cursor(cursor)
         what = ["function", "failure", "runs", "open", "host", "debug"]
-        with self._looking:  # one after the other, as each run is asked for once
+        with self._overview_lock:  # serialized, because each run is fetched only once
             now = time()
-            oldest = now - screen.SPENT_S
+            oldest = now - _overview.SPENT_S
             since = max(oldest, self._recent.since - OVERLAP_S)
-            seen = self._observer.look(self._living(), what, since=since, limit=screen.RUNS_MAX)
+            seen = self._observer.look(self._live_nodes(), what, since=since, limit=_overview.RUNS_MAX)
             runs = self._recent.add([row for row in seen.rows if row[0] == "runs"], oldest, now)
         rows = [*(row for row in seen.rows if row[0] != "runs"), *runs]
-        return screen.first_screen(
-            rows, self._sentences(seen.silent), self.members(), version=__version__, now=now,
-            since=max(asked, now - screen.LANES_S),
-        )  # fmt: skip
+        return _overview.overview(
+            rows,
+            self._with_names(seen.silent),
+            self.members(),
+            version=__version__,
+            now=now,
+            since=max(asked, now - _overview.LANES_S),
+        )
 
     def tasks(
         self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
     ) -> dict[str, Any]:
-        """Return {"rows": [TaskRow], "more", "cursor", "silent"}: failures, then what runs or waits, then the newest.
+        """List tasks: failed ones first, then running and waiting ones, then the most recent.
 
         Args:
-            state: one of STATES, in any case; "": all.
-            cursor: of an earlier answer: only what has ended since, and what is not over.
+            state: Only tasks in this state, which is case-insensitive. "" selects all.
+            function: Only tasks of this function, method or class.
+            job: Only tasks of the program with this ID.
+            node: Query only the member with this name or ID.
+            limit: The maximum number of rows.
+            cursor: The cursor of an earlier result. Omits tasks that had finished by then.
+
+        Returns:
+            {"rows": [TaskRow], "more", "cursor", "silent"}.
         """
-        check_whole("limit", limit, 1)
+        check_integer("limit", limit, maximum=INT32_MAX)
         state = check_state(state)
         filters: dict[str, Any] = {"state": state} if state else {}
         if function:
             filters["function"] = function
         if job:
-            job = self._whole(job)
-            filters["job"] = _id_of(job, "a job", 16)
+            job = self._expand_id(job)
+            filters["job"] = _parse_id(job, "a job", 16)
         now = time()
-        rows, more, silent = self._rows(self._at(node), filters, _time_of(cursor), limit)
+        rows, more, silent = self._rows(self._select_nodes(node), filters, _parse_cursor(cursor), limit)
         rows = [
             one
             for one in rows
@@ -190,21 +203,24 @@ class Watch:
         unknown = [one["task_id"] for one in rows[:ASKED_MAX] if one["submitted_s"] is None or not one["made_at"]]
         if unknown:
             asked = {"tasks": b"".join(map(bytes.fromhex, dict.fromkeys(unknown)))}
-            origins = self._observer.look(self._living(), ["origin", "call"], filters=asked, limit=ASKED_MAX * 2)
+            origins = self._observer.look(self._live_nodes(), ["origin", "call"], filters=asked, limit=ASKED_MAX * 2)
             rows = task_rows([*seen.rows, *origins.rows], self.names())
-        return rows, seen.more, self._sentences(seen.silent)
+        return rows, seen.more, self._with_names(seen.silent)
 
     def task(self, task_id: str) -> dict[str, Any]:
-        """Return a TaskRow, "attempts" ([TaskRow]), "why" ([sentence]) and "next" ([NextRow]); {} if it is unknown.
+        """Return the details of one task.
 
         Args:
-            task_id: 48 digits, as `ref.task_id()`; also a short ID, and the ID of one of its results.
+            task_id: The 48-digit ID from `ref.task_id()`, a short ID, or the ID of one of the task's results.
+
+        Returns:
+            A TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "next" ([NextRow]), or {} if the task is unknown.
 
         Raises:
-            GetTimeoutError: it is not found, and some process that may know it did not answer.
+            GetTimeoutError: The task was not found, and a process that may know it did not respond.
         """
-        wanted = _id_of(self._whole(task_id)[:48], "a task", 24)
-        rows, _, silent = self._rows(self._living(), {"task": wanted}, 0.0, 100)
+        wanted = _parse_id(self._expand_id(task_id)[:48], "a task", 24)
+        rows, _, silent = self._rows(self._live_nodes(), {"task": wanted}, 0.0, 100)
         if not rows:
             if silent:
                 raise GetTimeoutError(f"task {task_id} was not found, but {silent[0]}")
@@ -212,33 +228,34 @@ class Watch:
         rows.sort(key=lambda one: (one["attempt"], one["ended_s"] is None))
         over = rows[-1]["state"] in ("FINISHED", "FAILED", "CANCELLED")
         why, then = ([], []) if over else self._reasons(wanted + bytes(4))
-        for text in [text for text in why if screen.BEHIND in text]:
+        for text in [text for text in why if _overview.BEHIND in text]:
             why += self._holders(text.partition(" is queued behind ")[0])
         return {**rows[-1], "attempts": rows, "why": why, "next": then, "silent": silent}
 
     def why(self, what: str) -> dict[str, Any]:
-        """Return {"id", "kind", "state", "why": [a sentence a link]} of a task, an actor, a group or a reference.
+        """Explain what a task, actor, placement group or object reference is waiting for.
 
         Args:
-            what: its ID, or the short one of a task or an actor.
+            what: Its ID, or the short ID of a task or an actor.
 
         Returns:
-            {} if nothing has that ID.
+            {"id", "kind", "state", "why"}, where "why" has one sentence per step in the chain of causes, or {} if
+                nothing has that ID.
         """
-        what = self._whole(what).lower()
+        what = self._expand_id(what).lower()
         if len(what) not in (32, 48, 56) or what.strip("0123456789abcdef"):
-            raise ConfigError(f"{what!r} is no ID: `zmesh tasks` and `zmesh actors` list IDs")
-        for told in self.groups():
-            if told["placement_group_id"] == what:
-                why = told["why"] or f"it is {told['state']}"
+            raise ConfigError(f"{what!r} is not a valid ID: `zmesh tasks` and `zmesh actors` list IDs")
+        for reply in self.groups():
+            if reply["placement_group_id"] == what:
+                why = reply["why"] or f"it is {reply['state']}"
                 return {
-                    "id": told["placement_group_id"],
+                    "id": reply["placement_group_id"],
                     "kind": "placement group",
-                    "state": told["state"],
+                    "state": reply["state"],
                     "why": [why],
                 }
         for actor in self.actors(limit=10_000)["rows"]:
-            if actor["actor_id"][:48] == what[:48]:  # of the task that makes it, too
+            if actor["actor_id"][:48] == what[:48]:  # also matches its creation task
                 return {
                     "id": actor["actor_id"],
                     "kind": "actor",
@@ -259,32 +276,34 @@ class Watch:
             return self._reasons(bytes.fromhex(actor["actor_id"]))[0]
         if actor["state"] == "DEAD":
             return [actor["why"] or f"{actor['class_name']} is dead"]
-        runs = f"it runs {actor['runs']}" if actor["runs"] else "it waits for calls"
-        return [f"actor {actor['class_name']} lives", runs, f"{actor['calls']} calls have no result yet"]
+        runs = f"it is running {actor['runs']}" if actor["runs"] else "it is waiting for calls"
+        return [f"actor {actor['class_name']} is alive", runs, f"{actor['calls']} calls have no result yet"]
 
     def _reasons(self, oid: bytes) -> tuple[list[str], list[NextRow]]:
-        """Return what an object waits for, a sentence a link, and what waits for it."""
-        home = [node for node in self._living() if node == oid[:8].hex()] or self._living()
+        """Return the chain of reasons why an object is pending, and the tasks that are waiting for it."""
+        home = [node for node in self._live_nodes() if node == oid[:8].hex()] or self._live_nodes()
         seen = self._observer.look(home, ["why"], filters={"object": oid})
-        told = next((row[1] for row in seen.rows if row[0] == "why"), "")
-        silent = "its owner did not answer, as it has ended, is stopped or very busy"
+        reply = next((row[1] for row in seen.rows if row[0] == "why"), "")
+        silent = "its owner did not respond: it has exited, is suspended or is very busy"
         then = [
             NextRow(function=row[1], count=row[2], task_id=task_id(*row[3])) for row in seen.rows if row[0] == "next"
         ]
-        return [*self._sentences(seen.silent), *self._with_pids(told).split(": ")] if told else [silent], then
+        return [*self._with_names(seen.silent), *self._with_pids(reply).split(": ")] if reply else [silent], then
 
     def _with_pids(self, text: str) -> str:
-        """Name workers as `zmesh workers` lists them: a process knows others by their IDs only."""
+        """Replace worker IDs with PIDs and node names, as `zmesh workers` shows them."""
         if " worker " in text:
             names = self.names()
-            for _, (node, pid, worker, _), *_ in self._observer.look(self._living(), ["worker"], limit=TRACE_MAX).rows:
+            for _, (node, pid, worker, _), *_ in self._observer.look(
+                self._live_nodes(), ["worker"], limit=TRACE_MAX
+            ).rows:
                 place = f"pid {pid} of {names.get(node.hex()) or node.hex()}"
                 text = text.replace(f"worker {worker.hex()[-8:]}", place)
         return text
 
     def _holders(self, function: str) -> list[str]:
-        """Return a sentence about the call of a function that runs longest."""
-        rows = self._rows(self._living(), {"function": function, "state": "RUNNING"}, 0.0, 100)[0]
+        """Describe the longest-running call of a function, if there is one."""
+        rows = self._rows(self._live_nodes(), {"function": function, "state": "RUNNING"}, 0.0, 100)[0]
         runs = [(one["started_s"], one) for one in rows if one["started_s"] and one["state"] == "RUNNING"]
         if not runs:
             return []
@@ -293,22 +312,28 @@ class Watch:
         return [f"{function} {one['task_id']} has run for {max(0.0, time() - since):.0f} s, {at}"]
 
     def groups(self) -> list[dict[str, Any]]:
-        """Return a dict for each placement group, as `placement_group_table`."""
+        """Return one dict per placement group, in the format of `placement_group_table`."""
         found: dict[str, dict[str, Any]] = {}
-        for node in self._living():
+        for node in self._live_nodes():
             with contextlib.suppress(GetTimeoutError):
                 found |= self._observer.status(node, 2.0)["placement_groups"]
         return list(found.values())
 
     def actors(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [ActorRow], "more", "silent"}: those that are not alive first.
+        """List actors, those that are not alive first.
 
         Args:
-            function: name of the class.
+            state: Only actors whose state starts with this case-insensitive string.
+            function: Only actors of the class with this name.
+            job: Only actors of the program with this ID.
+            limit: The maximum number of rows.
+
+        Returns:
+            {"rows": [ActorRow], "more", "silent"}.
         """
-        check_whole("limit", limit, 1)
-        job = self._whole(job)
-        seen = self._observer.look(self._living(), ["actor", "worker", "task"], limit=TRACE_MAX)
+        check_integer("limit", limit, maximum=INT32_MAX)
+        job = self._expand_id(job)
+        seen = self._observer.look(self._live_nodes(), ["actor", "worker", "task"], limit=TRACE_MAX)
         rows = [
             one
             for one in actor_rows(seen.rows, self.names())
@@ -316,50 +341,66 @@ class Watch:
             and function in ("", one["class_name"])
             and job in ("", one["job"])
         ]
-        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._sentences(seen.silent)}
+        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(seen.silent)}
 
     def workers(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [WorkerRow], "more", "silent"}: those that run something first."""
-        check_whole("limit", limit, 1)
-        job = self._whole(job)
-        seen = self._observer.look(self._living(), ["worker"], limit=TRACE_MAX)
+        """Return {"rows": [WorkerRow], "more", "silent"}, busy workers first."""
+        check_integer("limit", limit, maximum=INT32_MAX)
+        job = self._expand_id(job)
+        seen = self._observer.look(self._live_nodes(), ["worker"], limit=TRACE_MAX)
         rows = [
             one
             for one in worker_rows(seen.rows, self.names())
             if state.lower() in ("", one["state"]) and function in ("", one["function"]) and job in ("", one["job"])
         ]
-        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._sentences(seen.silent)}
+        return {"rows": rows[:limit], "more": max(0, len(rows) - limit), "silent": self._with_names(seen.silent)}
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
-        """Return {"rows": [FailureRow], "more", "silent"}, the newest first."""
-        check_whole("limit", limit, 1)
-        seen = self._observer.look(self._living(), ["failure"], limit=limit)
-        rows = screen.failure_rows(seen.rows, self.names())
-        return {"rows": rows, "more": seen.more, "silent": self._sentences(seen.silent)}
+        """Return {"rows": [FailureRow], "more", "silent"}, newest first."""
+        check_integer("limit", limit, maximum=INT32_MAX)
+        seen = self._observer.look(self._live_nodes(), ["failure"], limit=limit)
+        rows = _overview.failure_rows(seen.rows, self.names())
+        return {"rows": rows, "more": seen.more, "silent": self._with_names(seen.silent)}
 
     def logs(
-        self, *, job: str = "", task: str = "", actor: str = "", function: str = "", node: str = "", grep: str = "",
-        since_s: float | None = None, tail: int = 200, cursor: str = "",
-    ) -> dict[str, Any]:  # fmt: skip
-        """Return {"rows": [LogLine], "cursor", "silent"}: the last lines that tasks have printed, the newest last.
+        self,
+        *,
+        job: str = "",
+        task: str = "",
+        actor: str = "",
+        function: str = "",
+        node: str = "",
+        grep: str = "",
+        since_s: float | None = None,
+        tail: int = 200,
+        cursor: str = "",
+    ) -> dict[str, Any]:
+        """Return the most recent output of tasks, oldest line first.
 
         Args:
-            task: its ID: what its worker printed while it ran.
-            grep: a regular expression that a line must match somewhere.
-            since_s: seconds since 1970.
-            tail: how many lines.
-            cursor: of an earlier answer: only what was printed since.
+            job: Only output of the program with this ID.
+            task: Only what the worker printed while it ran the task with this ID.
+            actor: Only output of the actor with this ID.
+            function: Only output of this function.
+            node: Only output from the member with this name or ID.
+            grep: Only lines that contain a match of this regular expression.
+            since_s: Only output after this Unix timestamp.
+            tail: The maximum number of lines.
+            cursor: The cursor of an earlier result. Only newer output is returned.
+
+        Returns:
+            {"rows": [LogLine], "cursor", "silent"}.
         """
-        check_whole("tail", tail, 1)
+        check_integer("tail", tail, maximum=INT32_MAX)
         try:
             pattern = re.compile(grep)
         except re.error as error:
-            raise ConfigError(f"{grep!r} is no regular expression: {error}") from None
+            raise ConfigError(f"{grep!r} is not a valid regular expression: {error}") from None
         filters: dict[str, Any] = {"function": function} if function else {}
         if job:
-            filters["job"] = _id_of(self._whole(job), "a job", 16)
-        since, until = max(_time_of(cursor), since_s or 0.0), inf
-        nodes = self._at(node)
+            filters["job"] = _parse_id(self._expand_id(job), "a job", 16)
+        since, until = max(_parse_cursor(cursor), since_s or 0.0), inf
+        nodes = self._select_nodes(node)
         if task or actor:
             row = self._runner(task, actor)
             if not row["pid"]:
@@ -368,9 +409,9 @@ class Watch:
             since, until = max(since, row["started_s"] or 0.0), (row["ended_s"] or inf) + LATE_S
             if row["function"]:
                 filters["function"] = row["function"]
-        rows, silent = self._lines(nodes, filters, since, until, pattern, tail)
-        last = rows[-1]["time_s"] if rows else _time_of(cursor)
-        return {"rows": rows, "cursor": repr(last), "silent": silent}
+        rows, silent = read_lines(self._observer, self.names(), nodes, filters, since, until, pattern, tail)
+        last = rows[-1]["time_s"] if rows else _parse_cursor(cursor)
+        return {"rows": rows, "cursor": repr(last), "silent": self._with_names(silent)}
 
     def _runner(self, task: str, actor: str) -> dict[str, Any]:
         """Return where and when a task or an actor runs; "pid" is 0 if it has not run."""
@@ -378,135 +419,125 @@ class Watch:
             found = self.task(task)
             if found:
                 return found
-            raise ConfigError(f"no task {task!r} is known, or it was too long ago: `zmesh tasks` lists them")
-        asked = {"actor": _id_of(self._whole(actor)[:48], "an actor", 24) + ACTOR_END}
-        seen = self._observer.look(self._living(), ["runs"], filters=asked, limit=1)
+            raise ConfigError(
+                f"task {task!r} is unknown, or its record has expired: `zmesh tasks` lists the known tasks"
+            )
+        asked = {"actor": _parse_id(self._expand_id(actor)[:48], "an actor", 24) + ACTOR_END}
+        seen = self._observer.look(self._live_nodes(), ["runs"], filters=asked, limit=1)
         for row in seen.rows:
             node, pid, *_ = row[1]
-            name = next(iter(row[4].values())).rpartition(".")[0]  # what it prints has the name of its class
+            name = next(iter(row[4].values())).rpartition(".")[0]  # its output is tagged with its class name
             return {"node": node.hex(), "pid": pid, "function": name, "started_s": None, "ended_s": None}
-        raise ConfigError(f"no actor {actor!r} has run here: `zmesh actors` lists them")
-
-    def _lines(
-        self, nodes: list[str], filters: dict[str, Any], since: float, until: float, pattern: re.Pattern[str], tail: int
-    ) -> tuple[list[LogLine], list[str]]:
-        """Read backwards, a piece of each node at a time, until there are enough lines."""
-        names, found, silent = self.names(), [], []
-        for node in nodes:
-            lines: list[LogLine] = []
-            before = 0.0 if until == inf else until
-            for _ in range(PIECES_MAX):
-                asked = filters | ({"before": before} if before else {})
-                seen = self._observer.look([node], ["line"], filters=asked, since=since, limit=LINES_MAX)
-                silent += seen.silent
-                told = [row for row in seen.rows if row[0] == "line"]
-                for row in told:
-                    lines += [line for line in log_lines(row, names) if pattern.search(line["text"])]
-                if not seen.more or not told or len(lines) >= tail:
-                    break
-                before = told[-1][2]
-            found += lines[:tail]
-        found.reverse()  # as lines of the same time are in their order then
-        found.sort(key=lambda line: line["time_s"])
-        return found[-tail:], self._sentences(silent)
+        raise ConfigError(f"no actor {actor!r} has run in this mesh: `zmesh actors` lists the actors")
 
     def objects(self, *, limit: int = 100) -> dict[str, Any]:
         """Return {"rows": as `zmesh.util.state.list_objects`, "more"}."""
-        check_whole("limit", limit, 1)
+        check_integer("limit", limit, maximum=INT32_MAX)
         rows = self._observer.objects()
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit)}
 
     def hosts(self) -> dict[str, Any]:
         """Return {"rows": [HostRow], "more", "silent"}."""
-        seen = self._observer.look(self._living(), ["host", "worker"], limit=TRACE_MAX)
+        seen = self._observer.look(self._live_nodes(), ["host", "worker"], limit=TRACE_MAX)
         rows = host_rows(seen.rows, self.members(), time())
-        return {"rows": rows, "more": 0, "silent": self._sentences(seen.silent)}
+        return {"rows": rows, "more": 0, "silent": self._with_names(seen.silent)}
 
     def jobs(self) -> dict[str, Any]:
         """Return {"rows", "pools", "searches", "served", "operators", "silent"}.
 
-        They are lists of JobRow, PoolRow, SearchRow, ServedRow and OperatorRow.
+        The first five are lists of JobRow, PoolRow, SearchRow, ServedRow and OperatorRow.
         """
-        seen = self._observer.look(self._living(), ["job", "told", "metric"], limit=TRACE_MAX)
+        seen = self._observer.look(self._live_nodes(), ["job", "told", "metric"], limit=TRACE_MAX)
         return {
             "rows": job_rows(seen.rows, self.names()),
             "pools": [pool_row(shown(pool)) for pool in self._observer.pools()],
             "searches": search_rows(seen.rows),
             "served": served_rows(seen.rows),
             "operators": operator_rows(seen.rows),
-            "silent": self._sentences(seen.silent),
+            "silent": self._with_names(seen.silent),
         }
 
     def metrics(self, *, node: str = "") -> list[Family]:
-        """Return all metrics of the mesh, or of one node; `zmesh.watch.metrics.exposition` makes text of them.
+        """Return all metrics of the mesh, or of one node. `zmesh.watch.metrics.exposition` formats them as text.
 
-        Counters never fall from one call to the next on the same Watch.
+        Counters never decrease between calls on the same Watch, except that some built-in ones start from zero when
+        their node is restarted.
         """
         what = ["function", "duration", "open", "host", "worker", "actor", "job", "metric"]
-        asked = self._at(node)
+        asked = self._select_nodes(node)
         with contextlib.ExitStack() as locks:
-            for one in sorted(asked):  # an older answer must not be counted after a newer one
+            for one in sorted(asked):  # an older reply must not be counted after a newer one
                 locks.enter_context(self._scraping.setdefault(one, threading.Lock()))
             seen = self._observer.look_at_each(asked, what, limit=TRACE_MAX)
-            rows = {one: told.rows for one, told in seen.items()}
-            incomplete = [one for one, told in seen.items() if told.silent]
+            rows = {one: reply.rows for one, reply in seen.items()}
+            incomplete = [one for one, reply in seen.items() if reply.silent]
             everyone = self.members()
             members = [one for one in everyone if not node or one["node"] in asked]
             with self._lock:
                 known = {one["node"] for one in everyone}
                 self._scraping = {one: lock for one, lock in self._scraping.copy().items() if one in known}
-                self._counters.keep_only(known)
-                return families(rows, members, __version__, platform.python_version(), self._counters, incomplete)
+                self._counters.keep_only({one["name"] or one["node"] for one in everyone})
+                truncated = [one for one, reply in seen.items() if reply.more]
+                python = platform.python_version()
+                return families(rows, members, __version__, python, self._counters, incomplete, truncated)
 
     def stacks(self, *, task: str = "", node: str = "", pid: int = 0) -> dict[str, Any]:
-        """Return {"rows": [{"node", "node_name", "pid", "what", "stacks"}], "silent"}: Python stacks of processes.
+        """Return the Python stacks of processes.
 
         Args:
-            task: only of the process that runs it.
-            node: only of this member, by name or ID.
-            pid: only of this process.
+            task: Only the process that runs the task with this ID.
+            node: Only processes of the member with this name or ID.
+            pid: Only the process with this PID.
+
+        Returns:
+            {"rows": [{"node", "node_name", "pid", "what", "stacks"}], "silent"}.
         """
         if task:
             row = self._runner(task, "")
             if not row["pid"]:
-                raise ConfigError(f"task {task!r} has not run yet: `zmesh why {task}` says what it waits for")
+                raise ConfigError(f"task {task!r} has not run yet: `zmesh why {task}` shows what it is waiting for")
             node, pid = row["node"], row["pid"]
         names = self.names()
-        seen = self._observer.look(self._at(node), ["text"], filters={"pid": pid}, limit=TRACE_MAX)
+        seen = self._observer.look(self._select_nodes(node), ["text"], filters={"pid": pid}, limit=TRACE_MAX)
         rows = [
             {"node": host.hex(), "node_name": names.get(host.hex(), ""), "pid": of, "what": what, "stacks": text}
             for _, host, of, what, text in seen.rows
         ]
-        return {"rows": rows, "silent": self._sentences(seen.silent)}
+        return {"rows": rows, "silent": self._with_names(seen.silent)}
 
     def stack(self, *, node: str, pid: int) -> dict[str, Any]:
         """Return {"text": the Python stacks of that process}."""
         return {"text": "\n".join(one["stacks"] for one in self.stacks(node=node, pid=pid)["rows"])}
 
     def profile(self, *, function: str = "", seconds: float = 5.0) -> dict[str, Any]:
-        """Look at the stacks of busy workers for so long, 60 s at most; return them as a file of speedscope.
+        """Sample the stacks of busy workers, and return a speedscope profile.
 
         Args:
-            function: only while it runs.
+            function: Sample workers only while they run this function.
+            seconds: How long to sample, limited to between 0.1 and 60.
         """
         filters: dict[str, Any] = {"seconds": min(60.0, max(0.1, float(seconds)))}
         if function:
             filters["function"] = function
-        seen = self._observer.look(self._living(), ["profile"], filters=filters, limit=TRACE_MAX)
+        seen = self._observer.look(self._live_nodes(), ["profile"], filters=filters, limit=TRACE_MAX)
         return speedscope((row[2] for row in seen.rows), function or "all functions")
 
-    # Debuggers. Not for the page, which changes nothing.
+    # Debuggers. The dashboard is read-only and does not expose these.
 
     def debuggers(self) -> list[dict[str, Any]]:
-        """Return a dict for each task that waits in `breakpoint()`, the first to wait first."""
-        seen = self._observer.look(self._living(), ["debug"], limit=TRACE_MAX)
+        """Return one dict per task that is paused in `breakpoint()`, longest-paused first."""
+        seen = self._observer.look(self._live_nodes(), ["debug"], limit=TRACE_MAX)
         return sorted((debug_row(row, self.names()) | {"seen": 0} for row in seen.rows), key=lambda one: one["since_s"])
 
     def debug(self, one: dict[str, Any], line: str | None = None) -> dict[str, Any]:
-        """Type a line into a debugger, and return its dict with "output", "seen" and "state"; {} if its task has ended.
+        """Send a line to a debugger, and read its output.
 
         Args:
-            one: as `debuggers` or the last call returned it.
+            one: The debugger's dict, as returned by `debuggers` or by the previous call.
+            line: The input, or None to only read.
+
+        Returns:
+            The debugger's dict with the current "output", "seen" and "state", or {} if its task has finished.
         """
         filters = {"worker": bytes.fromhex(one["worker"]), "number": one["number"], "seen": one["seen"]}
         if line is not None:
@@ -516,54 +547,61 @@ class Watch:
         return next((row for row in rows if (row["worker"], row["number"]) == (one["worker"], one["number"])), {})
 
     def timeline(self, *, last_s: float = 60.0) -> dict[str, Any]:
-        """Return a Chrome trace of the last seconds."""
+        """Return a Chrome trace of the last `last_s` seconds."""
         now = time()
-        seen = self._observer.look(self._living(), ["runs"], since=max(0.0, now - last_s), limit=TRACE_MAX)
+        seen = self._observer.look(self._live_nodes(), ["runs"], since=max(0.0, now - last_s), limit=TRACE_MAX)
         return chrome_trace(task_rows(seen.rows, self.names()), self.names(), now=now)
 
 
 def check_state(state: str) -> str:
-    """Return a state as it is written here. Takes any case, and Ray's names.
+    """Normalize a task state. Accepts any letter case, and Ray's state names.
 
     Raises:
-        ConfigError: there is no such state.
+        ConfigError: The state is unknown.
     """
-    found = _RAYS.get(state.upper(), state.upper())
+    found = _RAY_STATES.get(state.upper(), state.upper())
     if found and found not in STATES:
-        raise ConfigError(f"{state!r} is no state of a task: use one of {', '.join(STATES)}")
+        raise ConfigError(f"{state!r} is not a valid task state: use one of {', '.join(STATES)}")
     return found
 
 
-_RAYS = {
-    "PENDING_ARGS_AVAIL": "WAITING", "PENDING_NODE_ASSIGNMENT": "QUEUED", "PENDING_OBJ_STORE_MEM_AVAIL": "QUEUED",
-    "PENDING_ARGS_FETCH": "QUEUED", "SUBMITTED_TO_WORKER": "QUEUED", "PENDING_ACTOR_TASK_ARGS_FETCH": "QUEUED",
-    "PENDING_ACTOR_TASK_ORDERING_OR_CONCURRENCY": "QUEUED", "RUNNING_IN_RAY_GET": "RUNNING",
-    "RUNNING_IN_RAY_WAIT": "RUNNING", "GETTING_AND_PINNING_ARGS": "RUNNING",
-}  # fmt: skip
+_RAY_STATES = {
+    "PENDING_ARGS_AVAIL": "WAITING",
+    "PENDING_NODE_ASSIGNMENT": "QUEUED",
+    "PENDING_OBJ_STORE_MEM_AVAIL": "QUEUED",
+    "PENDING_ARGS_FETCH": "QUEUED",
+    "SUBMITTED_TO_WORKER": "QUEUED",
+    "PENDING_ACTOR_TASK_ARGS_FETCH": "QUEUED",
+    "PENDING_ACTOR_TASK_ORDERING_OR_CONCURRENCY": "QUEUED",
+    "RUNNING_IN_RAY_GET": "RUNNING",
+    "RUNNING_IN_RAY_WAIT": "RUNNING",
+    "GETTING_AND_PINNING_ARGS": "RUNNING",
+}
 
 
-def _time_of(cursor: str) -> float:
+def _parse_cursor(cursor: str) -> float:
     try:
         return max(0.0, float(cursor or 0.0))
     except ValueError:
-        raise ConfigError(f"{cursor!r} is no cursor: take it from an earlier answer") from None
+        raise ConfigError(f"{cursor!r} is not a valid cursor: use the cursor of an earlier result") from None
 
 
-def _id_of(text: str, what: str, nbytes: int) -> bytes:
+def _parse_id(text: str, what: str, nbytes: int) -> bytes:
     try:
         found = bytes.fromhex(text)
     except ValueError:
         found = b""
     if len(found) != nbytes:
         raise ConfigError(
-            f"{text!r} is no ID of {what}: that has {2 * nbytes} digits, or is as short as in `zmesh tasks`"
+            f"{text!r} is not a valid ID of {what}: use all {2 * nbytes} digits, or the short form shown by `zmesh "
+            "tasks`"
         )
     return found
 
 
-def _told_apart(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return members with other names where several have the same; those that have left do not count."""
+def _with_unique_names(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the members, renaming those that share a name. Members that have left are not considered."""
     there = [one for one in members if one["state"] != "left"]
-    names = told_apart([(one["name"], cluster.host_of(one["address"]), one["address"]) for one in there])
+    names = unique_names([(one["name"], cluster.host_of(one["address"]), one["address"]) for one in there])
     called = dict(zip([one["node"] for one in there], names, strict=True))
     return [one | {"name": called.get(one["node"], one["name"])} for one in members]

@@ -1,1 +1,1 @@
-"""From what the user gives to commands: arguments are read, grouped and put into their places; text is cut up."""
+"""Turns input into commands: reads and groups arguments, fills in templates, and splits streams into blocks."""

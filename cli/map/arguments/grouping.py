@@ -1,19 +1,19 @@
-"""From arguments to commands: how many go into one."""
+"""Groups input records into the argument lists of jobs."""
 
 import itertools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from zmesh._dataclass import dataclass
+from zmesh._base.dataclass import dataclass
 
 from .inputs import Record
 from .template import Template
 
-LINE_MAX = 131_071  # of Linux: one word of a command, here the whole text given to the shell
+LINE_MAX = 131_071  # Linux's limit for one argument, which here is the whole command passed to the shell
 
 
 class Command(NamedTuple):
-    """One job to be."""
+    """The sequence number and arguments of one job."""
 
     number: int  # from 1, in the order of the input
     arguments: list[str]
@@ -21,16 +21,16 @@ class Command(NamedTuple):
 
 @dataclass(slots=True, frozen=True)
 class Grouping:
-    """How many lines of input make one job."""
+    """Settings that determine how many input records form one job."""
 
-    most: int | None = None  # -n, -N, -L; 0: none stands in the command
+    most: int | None = None  # -n, -N, -L; with 0, no argument is inserted into the command
     fill: bool = False  # -X, -m, --xargs: as many as a command line holds
-    spread: int = 1  # what is left at the end is shared out among so many jobs
+    spread: int = 1  # the remainder of the input is distributed over this many jobs
     length_max: int = LINE_MAX
 
 
 def group(records: Iterator[Record], how: Grouping, template: Callable[[], Template]) -> Iterator[Command]:
-    """Yield the arguments of each job. The template is asked for once the names of the arguments are read."""
+    """Yield the arguments of each job. `template` is called only after the argument names have been read."""
     if how.fill:
         groups = _filled(records, how, template())
     elif how.most:
@@ -43,7 +43,7 @@ def group(records: Iterator[Record], how: Grouping, template: Callable[[], Templ
 
 
 def _filled(records: Iterator[Record], how: Grouping, template: Template) -> Iterator[list[Record]]:
-    """Yield as many as a command line holds. What is left when the input ends is shared out among the jobs."""
+    """Yield groups that fill a command line. The remainder of the input is distributed over the job slots."""
     most = how.most or LINE_MAX
     found: list[Record] = []
     length = fixed = template.length_without

@@ -1,4 +1,4 @@
-"""Where arguments come from: standard input, files, the command line; joined as GNU parallel joins them."""
+"""Reads arguments from standard input, files and the command line, and combines sources as GNU parallel does."""
 
 import contextlib
 import itertools
@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import field
 from typing import Any
 
-from zmesh._dataclass import dataclass
-from zmesh._text import Decoder, detect_encoding, iter_lines
+from zmesh._base.dataclass import dataclass
+from zmesh._base.text import Decoder, detect_encoding, iter_lines
 from zmesh.exceptions import ConfigError
 
 SEPARATORS = (":::", "::::", ":::+", "::::+")
@@ -34,26 +34,26 @@ class Source:
 
     words: Sequence[str] = ()
     file: str | None = None
-    linked: bool = False  # runs beside the source before it, instead of being combined with it
+    linked: bool = False  # paired with the previous source, instead of forming all combinations
 
 
 @dataclass(slots=True, frozen=True)
-class Reading:
-    """How text becomes arguments."""
+class ReadOptions:
+    """Settings that determine how input is split into arguments."""
 
     delimiter: bytes = b"\n"
     columns: str | None = None  # a regular expression between the arguments of a line
     trim: str = "n"  # a key of TRIMMED, or n: leave the blanks around an argument
-    header: bool = False  # the first of each source is its name
-    linked: bool = False  # all sources run side by side, shorter ones anew
+    header: bool = False  # the first record of each source holds its names
+    linked: bool = False  # pair up all sources, recycling the shorter ones
     skip_empty: bool = False
     decoded: bool = False  # files are text, as for Python; commands get their bytes
-    meanwhile: Callable[[], bool] = lambda: False  # called, as long as it returns True, while there is nothing to read
+    on_idle: Callable[[], bool] = lambda: False  # called repeatedly while no input is ready, until it returns False
 
 
 @dataclass(slots=True)
 class Inputs:
-    """All arguments of a run, read as they are asked for; `names` is there before the first."""
+    """The arguments of a run, read lazily. `names` is available before the first record."""
 
     records: Iterator[Record]
     names: list[str] = field(default_factory=list)
@@ -75,7 +75,7 @@ def split_command_line(words: Sequence[str]) -> tuple[list[str], list[Source]]:
     return list(words[: starts[0]]), sources
 
 
-def read(sources: Sequence[Source], how: Reading) -> Inputs:
+def read(sources: Sequence[Source], how: ReadOptions) -> Inputs:
     """Return the arguments of all sources; without any, those of standard input."""
     each = [_records(source, how) for source in sources or [Source(file="-")]]
     names: list[str] = []
@@ -86,7 +86,7 @@ def read(sources: Sequence[Source], how: Reading) -> Inputs:
     if len(each) == 1:
         return Inputs(each[0], names)
     if how.linked:
-        return Inputs(_side_by_side(each), names)
+        return Inputs(_zip_cycling(each), names)
     groups: list[list[Iterator[Record]]] = []
     for source, one in zip(sources, each, strict=True):
         if source.linked and groups:
@@ -102,9 +102,9 @@ def _join(parts: Iterable[Record]) -> Record:
 
 
 def _combined(each: list[Iterator[Record]]) -> Iterator[Record]:
-    """Yield all combinations. Only the first source may be endless: the others are kept.
+    """Yield the Cartesian product. Only the first source may be infinite, because the others are held in memory.
 
-    An empty source counts as one empty argument, unless all are empty.
+    An empty source counts as one empty argument, unless all sources are empty.
     """
     nothing: list[Record] = [[""]]
     first, *others = each
@@ -120,8 +120,8 @@ def _combined(each: list[Iterator[Record]]) -> Iterator[Record]:
             yield _join((record, *rest))
 
 
-def _side_by_side(each: list[Iterator[Record]]) -> Iterator[Record]:
-    """Yield the first of all, the second of all; a source that ends begins anew until the longest has ended."""
+def _zip_cycling(each: list[Iterator[Record]]) -> Iterator[Record]:
+    """Zip the sources, recycling shorter ones until the longest is exhausted."""
     seen: list[list[Record]] = [[] for _ in each]
     ended = [False] * len(each)
     for turn in itertools.count():
@@ -138,7 +138,7 @@ def _side_by_side(each: list[Iterator[Record]]) -> Iterator[Record]:
         yield _join(row)
 
 
-def _records(source: Source, how: Reading) -> Iterator[Record]:
+def _records(source: Source, how: ReadOptions) -> Iterator[Record]:
     texts: Iterable[str] = source.words if source.file is None else _arguments(source.file, how)
     if how.skip_empty:
         texts = (text for text in texts if text.strip(BLANKS))
@@ -146,23 +146,25 @@ def _records(source: Source, how: Reading) -> Iterator[Record]:
         return ([text] for text in texts)
     if re.search(r"\[:[a-z]+:\]", how.columns):  # `re` would take it for a set of letters
         raise ConfigError(
-            f"--colsep {how.columns}: Python's regular expressions have no [:classes:]; use \\s, \\d, \\w"
+            f"--colsep {how.columns}: Python's regular expressions do not support [:classes:]; use \\s, \\d or \\w"
         )
     try:
         between = re.compile(how.columns)
     except re.error as error:
-        raise ConfigError(f"--colsep {how.columns} is no regular expression: {error}; write \\( for a (") from None
+        raise ConfigError(
+            f"--colsep {how.columns} is not a valid regular expression: {error}; write \\( for a literal ("
+        ) from None
     if between.fullmatch(""):  # Perl cuts off nothing empty at the beginning
         between = re.compile(rf"(?:{how.columns})(?<!\A)")
     return (between.split(text) for text in texts)
 
 
-def _arguments(name: str, how: Reading) -> Iterator[str]:
+def _arguments(name: str, how: ReadOptions) -> Iterator[str]:
     if name == "-":
         if sys.stdin is None:
             return
         if sys.stdin.isatty():
-            print("zmesh: reading arguments from the terminal, one a line; Ctrl-D ends them", file=sys.stderr)
+            print("zmesh: reading arguments from the terminal, one per line; press Ctrl-D to finish", file=sys.stderr)
         yield from _texts(sys.stdin.buffer, "standard input", how)
         return
     try:
@@ -172,8 +174,8 @@ def _arguments(name: str, how: Reading) -> Iterator[str]:
         raise ConfigError(f"cannot read arguments from {name}: {error.strerror}") from None
 
 
-def _texts(file: Any, name: str, how: Reading) -> Iterator[str]:
-    """Yield what lies between delimiters."""
+def _texts(file: Any, name: str, how: ReadOptions) -> Iterator[str]:
+    """Yield the delimited items of a file."""
     chunks = _chunks(file, how)
     if not how.decoded or b"\0" in how.delimiter:
         yield from _split(chunks, how.delimiter)
@@ -213,9 +215,9 @@ def _as_utf8(chunks: Iterator[bytes], name: str) -> Iterator[bytes]:
         yield from chunks
 
 
-def _chunks(file: Any, how: Reading) -> Iterator[bytes]:
+def _chunks(file: Any, how: ReadOptions) -> Iterator[bytes]:
     while True:
-        while _would_wait(file) and how.meanwhile():
+        while _would_wait(file) and how.on_idle():
             pass
         if not (part := file.read1(READ_BYTES)):
             return
@@ -223,7 +225,7 @@ def _chunks(file: Any, how: Reading) -> Iterator[bytes]:
 
 
 def _split(chunks: Iterable[bytes], delimiter: bytes) -> Iterator[str]:
-    """Yield what lies between delimiters. File names may be any bytes: what is no UTF-8 becomes surrogates."""
+    """Yield delimited items. File names may be arbitrary bytes, so invalid UTF-8 is decoded to surrogates."""
     begun: list[bytes] = []  # parts of a text whose end was not read yet
     for part in chunks:
         if len(delimiter) > 1:  # half of one may have been read
@@ -242,5 +244,5 @@ def _split(chunks: Iterable[bytes], delimiter: bytes) -> Iterator[str]:
 def _would_wait(file: Any) -> bool:
     try:
         return not select.select([file], [], [], 0)[0]
-    except (OSError, ValueError):  # it is no file of the system
+    except (OSError, ValueError):  # it has no file descriptor
         return False

@@ -1,4 +1,4 @@
-"""What a command looks like for given arguments: `{}`, `{.}`, `{2/}` and their like, quoted as GNU parallel does."""
+"""Command templates: expands `{}`, `{.}`, `{2/}` and the other placeholders, quoting as GNU parallel does."""
 
 import functools
 import os.path
@@ -7,15 +7,15 @@ from collections.abc import Callable, Sequence
 
 from zmesh.exceptions import ConfigError
 
-SLOT = "\udc00"  # no text that was read holds it
-_BREAK = "\udc01"  # nor this: with -q, a space before it parts two words, and any other belongs to its word
-_BLANK = "\udc02"  # nor this: a space within the name of an argument
+SLOT = "\udc00"  # stands for the slot number; cannot occur in decoded input
+_BREAK = "\udc01"  # likewise; with -q, only a space before it separates words
+_BLANK = "\udc02"  # likewise; a space within the name of an argument
 _SAFE = re.compile(r"[A-Za-z0-9_.+/-]+")
 _ENDING = re.compile(r"\.[^/.]*\Z")
 
 
 def quote(text: str) -> str:
-    """Return one word for the shell."""
+    """Quote a string as one shell word."""
     if _SAFE.fullmatch(text):
         return text
     quoted = "'" + text.replace("'", "'\"'\"'") + "'"
@@ -23,7 +23,7 @@ def quote(text: str) -> str:
 
 
 def _length(text: str) -> int:
-    """Return its bytes in a command."""
+    """Return the length of a string in bytes."""
     return len(text) if text.isascii() else len(text.encode(errors="replace"))
 
 
@@ -45,21 +45,23 @@ _OPERATIONS: dict[str, Callable[[str], str]] = {
 }
 
 
-Place = tuple[str, Callable[[str], str]]  # which argument: a position, "" for all, # or %; and what is done with it
+Placeholder = tuple[
+    str, Callable[[str], str]
+]  # which argument: a position, "" for all, # (a position, "" for all arguments, "#" or "%"; the transformation)
 
 
 class Template:
-    """One command with places for arguments.
+    """A command with placeholders for arguments.
 
     Args:
-        words: as the user typed them; none: each argument is a command.
-        marker: what stands for all arguments, `{}` unless -I says otherwise.
-        names: of the arguments, for `{name}`.
-        quoting: what the shell shall leave as it is: "arguments", whole "words" (-q), or "nothing". If the program is
-            an argument, as in `{} --all`, all arguments are text for the shell.
-        repeat: with several arguments, repeat the word around `{}` for each of them, as -X and -N do.
-        append: without any place for arguments, they stand at the end.
-        escape: changes each value, after `{/}` and its like, if `quoting` does not.
+        words: The command as typed. If empty, each argument is itself a command.
+        marker: The placeholder for all arguments: `{}`, unless changed by -I.
+        names: The names of the arguments, for `{name}`.
+        quoting: What to protect from the shell: "arguments", whole "words" (-q), or "nothing". If the program is itself
+            an argument, as in `{} --all`, arguments are not quoted.
+        repeat: With several arguments, repeat the word around `{}` for each of them, as -X and -N do.
+        append: Append the arguments if the command has no placeholder.
+        escape: Applied to each value after transformations such as `{/}`, unless `quoting` quotes it.
     """
 
     def __init__(
@@ -74,7 +76,9 @@ class Template:
         escape: Callable[[str], str] = str,
     ) -> None:
         if any(re.search(r"\{=.*=\}", word) for word in words):
-            raise ConfigError("{= ... =} is Perl, which zmesh does not run: let the command change its argument")
+            raise ConfigError(
+                "{= ... =} is a Perl expression, which zmesh does not support: transform the argument in the command"
+            )
         self._positions = {name: at for at, name in enumerate(names, 1)}
         one = "|".join([r"-?\d+", *map(re.escape, names)])
         whole_one = one if marker == "{}" else "|".join(["#", *map(re.escape, names)])  # -I turns {1} off
@@ -92,11 +96,11 @@ class Template:
         self._pieces = [self._cut(places.split(piece.replace(_BLANK, " "))) for piece in text.split(" ")]
         self._repeated = [repeat and any(which == "" for which, _ in places) for _, places in self._pieces]
 
-    def _cut(self, parts: list[str]) -> tuple[list[str], list[Place]]:
-        """Return the texts, and the places between them."""
-        return parts[::2], [self._place(place) for place in parts[1::2]]
+    def _cut(self, parts: list[str]) -> tuple[list[str], list[Placeholder]]:
+        """Separate the literal strings from the placeholders between them."""
+        return parts[::2], [self._parse_placeholder(place) for place in parts[1::2]]
 
-    def _place(self, place: str) -> Place:
+    def _parse_placeholder(self, place: str) -> Placeholder:
         if place == self._marker:
             return "", str
         which, operation = re.fullmatch(r"\{(.*?)(/\.|//|/|\.|)\}", place).groups()  # type: ignore[union-attr]
@@ -104,16 +108,16 @@ class Template:
 
     @property
     def needs_slot(self) -> bool:
-        """Whether a command says in which place it runs."""
+        """Whether the command contains the slot number."""
         return any(which == "%" for _, places in self._pieces for which, _ in places)
 
     @property
     def has_positions(self) -> bool:
-        """Whether it names an argument by its position."""
+        """Whether the command refers to an argument by position."""
         return any(which not in ("", "#", "%") for _, places in self._pieces for which, _ in places)
 
     def fill(self, arguments: Sequence[str], number: int = 1) -> str:
-        """Return the command; SLOT stands in it for the place where it will run."""
+        """Return the command for the given arguments. SLOT stands in for the slot number, which is not known yet."""
         filled = []
         for (texts, places), repeated in zip(self._pieces, self._repeated, strict=True):
             rounds = [[one] for one in arguments] if repeated and arguments else [arguments]
@@ -126,7 +130,7 @@ class Template:
         return " ".join(map(quote, re.split(f" {_BREAK}+", text))) if self._break else text
 
     def length_of(self, argument: str) -> int:
-        """Return how much longer a command becomes by one more argument."""
+        """Return the number of bytes that one more argument adds to the command."""
         if self._growth is not None:
             times, fixed = self._growth
             return times * _length(self._quote(argument)) + fixed
@@ -134,7 +138,7 @@ class Template:
 
     @functools.cached_property
     def _growth(self) -> tuple[int, int] | None:
-        """How often one more argument stands in the command as it is, and with how many characters around it."""
+        """How often an added argument is inserted unchanged, and how many characters are added around it."""
         if self._break or any(change is not str for _, places in self._pieces for _, change in places):
             return None
         times = self._grown("xx") - self._grown("x")
@@ -145,10 +149,10 @@ class Template:
 
     @property
     def length_without(self) -> int:
-        """Return the length that a command has beside its arguments."""
+        """The length of the command without its arguments."""
         return _length(self.fill(["x"])) - self.length_of("x")
 
-    def _value(self, place: Place, arguments: Sequence[str], ours: Sequence[str], number: int) -> str:
+    def _value(self, place: Placeholder, arguments: Sequence[str], ours: Sequence[str], number: int) -> str:
         which, change = place
         if which == "":
             return f" {self._break}".join([self._quote(change(one)) for one in ours])

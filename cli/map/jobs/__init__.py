@@ -1,1 +1,1 @@
-"""What workers do for `zmesh map`: they run commands. Little is imported here, as the first output waits for it."""
+"""The worker side of `zmesh map`. Keep imports light here, because they delay the first output."""

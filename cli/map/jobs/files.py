@@ -1,4 +1,14 @@
-"""Files that travel with a job: to another host before it starts, and back when it has ended."""
+"""Transfers a job's files: inputs to a remote host before it starts, and outputs back after it finishes.
+
+Files travel through the object stores, and are not copied on the local host or within a shared directory. An input that
+many jobs need is copied once, is not sent again while its size and modification time are unchanged, and is deleted by
+--cleanup when no running job needs it. With --wd, names are relative to the current directory locally and to that
+directory remotely.
+
+--return fetches whatever matches, even from an earlier run or another job, except unchanged inputs. Glob characters in
+an argument become part of the pattern. --cleanup leaves the files that patterns and directories match, and those of
+jobs stopped by `--halt now`.
+"""
 
 import contextlib
 import errno
@@ -8,26 +18,26 @@ import os
 from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
-from .task import Copy, Surroundings, Task, content_of, parts
+from .task import FileCopy, JobEnvironment, Task, content_of, parts
 
 
-def copy_of(name: str) -> Copy:
-    """Return a file, for another host. One that many jobs need is read once."""
+def copy_of(name: str) -> FileCopy:
+    """Read a file for transfer to another host. A file that many jobs need is read only once."""
     return _copy_of(name, _stamp(name))
 
 
 @functools.lru_cache(maxsize=8)
-def _copy_of(name: str, stamp: tuple[int, int, int]) -> Copy:
+def _copy_of(name: str, stamp: tuple[int, int, int]) -> FileCopy:
     return _read(name)
 
 
-def _read(name: str) -> Copy:
+def _read(name: str) -> FileCopy:
     with open(name, "rb", 0) as file:
-        return Copy(content_of(file.fileno()), os.fstat(file.fileno()).st_mode & 0o777, _stamp(name))
+        return FileCopy(content_of(file.fileno()), os.fstat(file.fileno()).st_mode & 0o777, _stamp(name))
 
 
-def write(name: str, copy: Copy) -> None:
-    """Write a file, and make the directory that it is in. Those that read one of that name go on undisturbed."""
+def write(name: str, copy: FileCopy) -> None:
+    """Write a file atomically, creating its directory. Readers of the previous file are not disturbed."""
     if _stamp(name) == copy.stamp:  # both hosts share it
         return
     if os.path.isdir(name):
@@ -48,13 +58,13 @@ def write(name: str, copy: Copy) -> None:
 
 
 @contextlib.contextmanager
-def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str, Copy | None]]]:
-    """Have the files of a job here. At home all are where they belong.
+def staged_files(task: Task, job_env: JobEnvironment) -> Iterator[Callable[[], dict[str, FileCopy | None]]]:
+    """Provide a job's input files on this host for the duration of the block. Does nothing on the origin host.
 
     Yields:
-        What returns those that the job has made, and None for a name that none has.
+        A function that returns the job's output files, with None for each file that it did not create.
     """
-    if around.at_home:
+    if job_env.on_origin:
         yield dict
         return
 
@@ -76,7 +86,7 @@ def brought(task: Task, around: Surroundings) -> Iterator[Callable[[], dict[str,
 
 
 def _made(task: Task) -> Iterator[str]:
-    """Yield the files that are to come back, also of patterns and directories; a name without a file as it is."""
+    """Yield the files to return, expanding patterns and directories. A name that matches nothing is kept as is."""
     import glob
 
     for wanted in task.made:
@@ -88,8 +98,8 @@ def _made(task: Task) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def _held(name: str, copy: Copy, *, cleanup: bool) -> Iterator[None]:
-    """Have a copy here. Several jobs may need it: each holds a shared lock on it, and the last one cleans up."""
+def _held(name: str, copy: FileCopy, *, cleanup: bool) -> Iterator[None]:
+    """Provide a copy of a file. Each job that uses it holds a shared lock, and the last one cleans up."""
     with _directory_locked(name):
         if _differs(name, copy):
             write(name, copy)
@@ -105,7 +115,7 @@ def _held(name: str, copy: Copy, *, cleanup: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _directory_locked(name: str) -> Iterator[None]:
-    """Keep other jobs from bringing or deleting files beside one."""
+    """Lock a file's directory, so that other jobs cannot add or delete files in it."""
     folder = os.path.dirname(name) or "."
     os.makedirs(folder, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
@@ -117,7 +127,7 @@ def _directory_locked(name: str) -> Iterator[None]:
 
 
 def _lock(file: BinaryIO | int, how: int) -> bool:
-    """Lock a file, and return False if another process has it. A file system without locks has no others."""
+    """Lock a file, and return False if another process holds the lock. Succeeds if locks are not supported."""
     try:
         fcntl.flock(file, how)
     except OSError as error:
@@ -125,8 +135,8 @@ def _lock(file: BinaryIO | int, how: int) -> bool:
     return True
 
 
-def _differs(name: str, copy: Copy) -> bool:
-    """Return whether a file has another size or time than a copy."""
+def _differs(name: str, copy: FileCopy) -> bool:
+    """Return whether a file differs from a copy in size or modification time."""
     return _stamp(name)[1:] != copy.stamp[1:]
 
 

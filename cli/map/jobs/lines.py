@@ -1,4 +1,9 @@
-"""What a worker does with the lines of --py and --call."""
+"""The worker side of --py and --call: evaluates Python for each input line.
+
+Text printed for a line precedes its result. Output from imports and subprocesses goes to standard error. Bytes are
+written unchanged, coroutines are awaited, and `sys.exit(0)` is not a failure. A line that crashes its worker stops the
+run and is named in the error; to find it, nearby lines may run up to three times.
+"""
 
 import functools
 import importlib
@@ -12,14 +17,15 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-NAMES = ("x", "line", "_")  # of the argument, in an expression
+NAMES = ("x", "line", "_")  # the names of the argument in an expression
 
 
 class Expression:
-    """The function of --py.
+    """The callable for a --py expression.
 
     Args:
-        modules: those that it names, such as `urllib` and `urllib.parse`. Each process imports them at its first line.
+        text: The source of the expression.
+        modules: The modules that it uses, such as `urllib` and `urllib.parse`. Each process imports them on first use.
     """
 
     def __init__(self, text: str, modules: list[str]) -> None:
@@ -31,19 +37,21 @@ class Expression:
         return compile(self._text, "--py", "eval"), {name: one for name, one in imported.items() if "." not in name}
 
     def __call__(self, value: Any) -> Any:
-        """Return its value for a line."""
+        """Evaluate the expression for one input."""
         code, names = self._ready
         return eval(code, names | dict.fromkeys(NAMES, value))
 
 
-def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callable[[Any], tuple[str, str]]:
-    """Return what a worker does with an input: (the lines to write, what went wrong). None writes no line.
+def wrap_function(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callable[[Any], tuple[str, str]]:
+    """Wrap a function so that it returns (output text, error message) for one input.
 
-    What the function prints stands before its result. Bytes are written as they are.
+    Anything that the function prints precedes its result. A result of None produces no line, and bytes are written
+    unchanged.
 
     Args:
-        as_json: input and results are JSON.
-        many: the input is a list, and so may be the result.
+        function: The user's function.
+        as_json: Parse inputs and format results as JSON.
+        many: The input is a list, and the result may be one too.
     """
 
     printed = io.StringIO()
@@ -59,7 +67,7 @@ def each(function: Callable[[Any], Any], *, as_json: bool, many: bool) -> Callab
                 import asyncio
 
                 result = asyncio.run(result)
-            plain = getattr(result, "tolist", None)  # of numpy, and its like
+            plain = getattr(result, "tolist", None)  # NumPy arrays and similar types
             result = result if plain is None else plain()
             several = isinstance(result, kinds)
             texts = [f"{show(text)}\n" for text in (result if several else [result]) if text is not None]
@@ -90,7 +98,7 @@ def _text(value: Any) -> str:
 
 
 def _taken(printed: io.StringIO) -> str:
-    """Return what was printed, and forget it."""
+    """Return the captured output and clear the buffer."""
     text = printed.getvalue()
     if text:
         printed.seek(0)
@@ -99,7 +107,7 @@ def _taken(printed: io.StringIO) -> str:
 
 
 def _plain(value: Any) -> Any:
-    """Return what JSON has for a value that it does not know."""
-    if hasattr(value, "tolist"):  # of numpy, and its like
+    """Convert a value that the JSON encoder does not support."""
+    if hasattr(value, "tolist"):  # NumPy arrays and similar types
         return value.tolist()
     return list(value) if isinstance(value, set | frozenset) else str(value)

@@ -1,7 +1,6 @@
-"""The process of a job: its start, its standard input, its time, its end."""
+"""Manages the process of one job: start, standard input, timeout and termination."""
 
 import contextlib
-import fcntl
 import os
 import select
 import signal
@@ -9,33 +8,36 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from zmesh import _linux
+from zmesh import _system
 
-from .task import INSIDE, PART_BYTES, TIMED_OUT, Copy, Data, Outcome, Part, Surroundings, Task, parts
+from .task import INSIDE, PART_BYTES, TIMED_OUT, Data, FileCopy, FileRange, JobEnvironment, Outcome, Task, parts
 
 POLL_MS_MAX = 2**31 - 1
 TERM_S = 0.2  # from SIGTERM to SIGKILL
 HELD_FD = 199  # see Process; shells take lower ones, and 255
-CALM_S = 1.0  # between two looks at the load
+LOAD_POLL_S = 1.0  # between checks of the load and free memory
 
 
 class FileMissingError(Exception):
-    """This host does not have the file that a part is of."""
+    """This host does not have the file that a --pipepart block refers to."""
 
 
 class Process:
-    """A command under way, in a process group of its own; it ends with its `with` block.
+    """A running command in its own process group. Leaving the `with` block terminates it.
 
-    The shell does not wait for what `>(...)` starts. So such a command is given one more pipe, which all its processes
-    inherit, and it has ended when none of them holds that any longer.
+    The shell does not wait for processes started by `>(...)`. Such a command therefore gets an extra pipe that all of
+    its processes inherit, and counts as finished once all of them have closed it.
 
     Args:
-        out, err: descriptors of what it writes to.
+        task: The job to run.
+        job_env: The environment to run it in.
+        out: The descriptor for its standard output.
+        err: The descriptor for its standard error.
     """
 
-    def __init__(self, task: Task, around: Surroundings, out: int, err: int) -> None:
-        _wait_until_calm(around)
-        self._at_home, self._piece_bytes = around.at_home, around.piece_bytes
+    def __init__(self, task: Task, job_env: JobEnvironment, out: int, err: int) -> None:
+        _wait_for_capacity(job_env)
+        self._on_origin, self._piece_bytes = job_env.on_origin, job_env.piece_bytes
         self.began = time.time()
         self._deadline = None if task.timeout is None else time.monotonic() + task.timeout
         self._code = self._signal = 0
@@ -47,19 +49,19 @@ class Process:
         variables = {
             b"PARALLEL_SEQ": b"%d" % task.number,
             b"PARALLEL_JOBSLOT": b"%d" % task.slot,
-            b"PARALLEL_TMP": os.fsencode(f"{around.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # a name, no file
+            b"PARALLEL_TMP": os.fsencode(f"{job_env.scratch}/zmesh-job-{os.urandom(8).hex()}"),  # a name, no file
         }
-        opened = around.inherited.openings(task.command) if around.at_home else []
+        opened = job_env.inherited.openings(task.command) if job_env.on_origin else []
         pipe = os.pipe() if ">(" in task.command else ()
         held = [(os.POSIX_SPAWN_DUP2, writer, HELD_FD) for writer in pipe[1:]]
-        self._pid = around.shell_here.start(
+        self._pid = job_env.shell_here.start(
             task.command,
-            variables | ({INSIDE: b"1"} if around.holds_cpu else {}),
+            variables | ({INSIDE: b"1"} if job_env.holds_cpu else {}),
             file_actions=[read, (os.POSIX_SPAWN_DUP2, out, 1), (os.POSIX_SPAWN_DUP2, err, 2), *held, *opened],
             setpgroup=0,
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGXFSZ],
         )
-        self._ends = [_linux.pidfd_open(self._pid), *pipe[:1]]  # all are readable when it has ended
+        self._ends = [_system.watch_process(self._pid), *pipe[:1]]  # all are readable when it has ended
         self._has_ended = False
         if pipe:
             os.close(pipe[1])
@@ -78,14 +80,14 @@ class Process:
             os.close(fd)
 
     def wait(self, seconds: float) -> bool:
-        """Return whether it ends within some seconds."""
+        """Wait up to `seconds`, and return whether the command has finished."""
         self._has_ended = len(select.select(self._ends, [], [], seconds)[0]) == len(self._ends)
         return self._has_ended
 
     def follow(self, readers: Mapping[int, int] = {}) -> Iterator[tuple[int, bytes]]:  # never changed
-        """Wait for its end, and yield what comes meanwhile from pipes: (what `readers` says of it, bytes).
+        """Wait for the command to finish, yielding (`readers[fd]`, data) for the data that arrives on each pipe.
 
-        After the time that it has, the job and all it started are ended.
+        If the timeout expires, the command and all of its descendants are terminated.
         """
         if not self._has_ended:
             yield from self._watch(readers)
@@ -101,7 +103,7 @@ class Process:
         self._code, self._signal = (os.WEXITSTATUS(status), 0) if os.WIFEXITED(status) else (0, os.WTERMSIG(status))
 
     def _watch(self, readers: Mapping[int, int]) -> Iterator[tuple[int, bytes]]:
-        """Feed it, and yield what it writes, until it has ended or its time is over."""
+        """Feed the command's input and yield its output until it finishes or times out."""
         poll, awaited = select.poll(), set(self._ends)
         for fd in (*awaited, *readers):
             poll.register(fd, select.POLLIN)
@@ -130,36 +132,35 @@ class Process:
                 return
 
     def outcome(
-        self, written: int, out: Data = b"", err: Data = b"", files: Mapping[str, Copy | None] | None = None
+        self, written: int, out: Data = b"", err: Data = b"", files: Mapping[str, FileCopy | None] | None = None
     ) -> Outcome:
-        """Say how it ended."""
+        """Return the outcome of the finished command."""
         seconds = time.time() - self.began
-        host = ":" if self._at_home else os.uname().nodename
+        host = ":" if self._on_origin else os.uname().nodename
         return Outcome(self._code, self._signal, host, self.began, seconds, written, out, err, files or {})
 
     def _end(self) -> None:
-        """End the job with all it started: ask first."""
+        """Terminate the process group: first with SIGTERM, then with SIGKILL."""
         pid, self._pid = self._pid, 0
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGTERM)
+            _system.signal_group(pid, signal.SIGTERM)
             select.select(self._ends[:1], [], [], TERM_S)
-            os.killpg(pid, signal.SIGKILL)  # also what it started, and what heeds no SIGTERM
+            _system.signal_group(pid, signal.SIGKILL)  # also its descendants, and anything that ignores SIGTERM
         os.waitpid(pid, 0)
 
 
 class _Input:
     """The standard input of a job: a pipe that is filled as the job reads."""
 
-    def __init__(self, given: Data | Part) -> None:
-        self._left = _read_part(given) if isinstance(given, Part) else parts(given)
+    def __init__(self, given: Data | FileRange) -> None:
+        self._left = _read_part(given) if isinstance(given, FileRange) else parts(given)
         self._chunk = memoryview(b"")
-        self.reader, self.writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self.reader, self.writer = _system.nonblocking_pipe()
         os.set_blocking(self.reader, True)
-        with contextlib.suppress(OSError):  # a user may not have many large pipes
-            fcntl.fcntl(self.writer, fcntl.F_SETPIPE_SZ, PART_BYTES)
+        _system.enlarge_pipe(self.writer, PART_BYTES)
 
     def fill(self) -> bool:
-        """Write as much as there is room for; returns whether there is more to come."""
+        """Write as much as the pipe accepts, and return whether data remains."""
         while True:
             self._chunk = self._chunk or memoryview(next(self._left, b""))
             if not self._chunk:
@@ -172,15 +173,15 @@ class _Input:
                 return False
 
     def close(self) -> None:
-        """End the input."""
+        """Close the pipe, so that the job reads end-of-file."""
         os.close(self.writer)
 
 
-def _read_part(part: Part) -> Iterator[bytes]:
-    """Yield some bytes of a file.
+def _read_part(part: FileRange) -> Iterator[bytes]:
+    """Return an iterator over a byte range of a file.
 
     Raises:
-        FileMissingError: at once, if this host has no such file.
+        FileMissingError: This host does not have the same file. Raised before iteration starts.
     """
     try:
         found = os.stat(part.path)
@@ -189,8 +190,8 @@ def _read_part(part: Part) -> Iterator[bytes]:
         file = open(part.path, "rb", 0)  # noqa: SIM115  # closed when all is read
     except OSError:
         raise FileMissingError(
-            f"the host {os.uname().nodename} has no {part.path} as it was at the start: --pipepart needs a file system "
-            "that the hosts share, --pipe does not"
+            f"{part.path} is missing on host {os.uname().nodename}, or has changed since the run started: --pipepart "
+            "requires a shared file system; use --pipe otherwise"
         ) from None
 
     def read() -> Iterator[bytes]:
@@ -206,21 +207,16 @@ def _read_part(part: Part) -> Iterator[bytes]:
     return read()
 
 
-def _wait_until_calm(around: Surroundings) -> None:
-    """Wait until this host has the load and the memory that a job may begin with."""
-    while unrest(around):
-        time.sleep(CALM_S)
+def _wait_for_capacity(job_env: JobEnvironment) -> None:
+    """Wait until this host satisfies --load and --memfree."""
+    while overload_reason(job_env):
+        time.sleep(LOAD_POLL_S)
 
 
-def unrest(around: Surroundings) -> str:
-    """Return why no job may begin on this host now; "" if one may."""
-    if around.load is not None and (load := os.getloadavg()[0]) > around.load:
-        return f"until the load of this host is {around.load:g}; it is {load:g}"
-    if around.memory_free and (free := _memory_free()) < around.memory_free:
-        return f"until this host has {around.memory_free >> 20:,} MiB of free memory; it has {free >> 20:,}"
+def overload_reason(job_env: JobEnvironment) -> str:
+    """Return the condition that jobs must wait for on this host, or "" if they may start."""
+    if job_env.load is not None and (load := os.getloadavg()[0]) > job_env.load:
+        return f"until the load of this host drops to {job_env.load:g}; it is {load:g}"
+    if job_env.memory_free and (free := _system.host_memory()[0]) < job_env.memory_free:
+        return f"until this host has {job_env.memory_free >> 20:,} MiB of free memory; it has {free >> 20:,}"
     return ""
-
-
-def _memory_free() -> int:
-    with open("/proc/meminfo") as file:
-        return next(int(line.split()[1]) << 10 for line in file if line.startswith("MemAvailable:"))

@@ -1,4 +1,4 @@
-"""What a job is and how it ended: what the program that asks for jobs and the workers that run them tell each other."""
+"""The data that the `zmesh map` process and the workers exchange: jobs, their environment and their outcomes."""
 
 import contextlib
 import functools
@@ -12,121 +12,121 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 import zmesh
-from zmesh import _linux
+from zmesh import _system
 
-from .inherited import Inherited
+from .inherited import InheritedState
 
 if TYPE_CHECKING:
     from .shell import Shell
 
-INLINE_BYTES = 1 << 16  # more output than that is not sent with the outcome
+INLINE_BYTES = 1 << 16  # larger output goes to the object store instead of being sent with the outcome
 PART_BYTES = 1 << 20
-INSIDE = b"ZMESH_MAP"  # a variable of jobs that hold a CPU
-TIMED_OUT = -1  # the exit code GNU parallel notes then
-BATCH_BYTES = 1 << 18  # for the outcomes of one batch, should its worker die
+INSIDE = b"ZMESH_MAP"  # environment variable that is set in jobs that hold a CPU
+TIMED_OUT = -1  # the exit code that GNU parallel logs for a timeout
+BATCH_BYTES = 1 << 18  # journal space for the outcomes of one batch
 _LENGTH_BYTES = 4
-_FULL = struct.Struct("d")  # when output last found no room, in seconds since 1970
+_FULL = struct.Struct("d")  # when the scratch directory was last full, as a Unix timestamp
 
-Data = bytes | list[Any]  # whole, or references to its parts, in order
+Data = bytes | list[Any]  # the bytes themselves, or references to their parts in order
 
 
-class Part(NamedTuple):
-    """Bytes of a file, which the worker reads itself if its host has that file."""
+class FileRange(NamedTuple):
+    """A byte range of a file, which the worker reads itself if its host has the file."""
 
     path: str  # absolute
     begin: int
     length: int
     file_size: int
-    changed: int  # when that file was, in ns
-    header: bytes = b""  # what comes before them
+    changed: int  # modification time of the file, in ns
+    header: bytes = b""  # prepended to the range
 
 
-class Copy(NamedTuple):
-    """A file for a host that does not have it."""
+class FileCopy(NamedTuple):
+    """The content and metadata of a file that is transferred between hosts."""
 
     data: Data
     mode: int  # its permissions
-    stamp: tuple[int, int, int]  # (inode, bytes, ns of its last change); hosts that share its directory find the same
+    stamp: tuple[int, int, int]  # (inode, size, mtime in ns); equal on hosts that share the file
 
 
 class Task(NamedTuple):
-    """One job to do."""
+    """One job, as sent to a worker."""
 
     command: str
     number: int = 0
     slot: int = 0
     timeout: float | None = None  # seconds
-    given: Data | Part | None = None  # its standard input
-    files: Mapping[str, Copy] = {}  # to be there before it starts, if this is another host
-    made: tuple[str, ...] = ()  # files that are to come back from there
-    cleanup: bool = False  # and are deleted there afterwards, as are the first ones
-    folders: tuple[str, ...] = ()  # of those, which the host of the program has
+    given: Data | FileRange | None = None  # its standard input
+    files: Mapping[str, FileCopy] = {}  # input files, written first on a remote host
+    made: tuple[str, ...] = ()  # output files to return from a remote host
+    cleanup: bool = False  # delete the input and output files there afterwards
+    folders: tuple[str, ...] = ()  # directories of the output files that exist on the origin host
 
 
 class Outcome(NamedTuple):
-    """How a job ended."""
+    """The result of one job."""
 
-    code: int  # as the shell said; 0 if a signal ended it
+    code: int  # the exit code; 0 if the job was killed by a signal
     signal: int  # 0: none
-    host: str  # ":" for the node of the program that asked
-    began: float  # seconds since 1970
+    host: str  # ":" for the origin node
+    began: float  # Unix timestamp
     seconds: float
     written: int = 0  # bytes on standard output
     out: Data = b""
     err: Data = b""
-    files: Mapping[str, Copy | None] = {}  # that it should make; None: it has not
+    files: Mapping[str, FileCopy | None] = {}  # output files; None for one that was not created
 
 
-class Ended:
-    """How the jobs of each batch ended: kept in memory that outlives a worker, which tells of many at once."""
+class BatchJournal:
+    """Records the outcomes of batched jobs in shared memory, so that they survive the death of their worker."""
 
     def __init__(self) -> None:
-        self._file = _linux.memfd_create("ended")
-        self.path = f"/proc/{os.getpid()}/fd/{self._file}"  # by which workers of this host find it
+        self._file = _system.memory_file("ended")
+        self.path = _system.descriptor_path(os.getpid(), self._file)  # for workers on this host, if there is one
 
     def forget(self, slot: int) -> None:
-        """Note that a batch is about to be sent."""
+        """Clear a slot's journal before a new batch is sent."""
         os.pwrite(self._file, bytes(_LENGTH_BYTES), slot * BATCH_BYTES)
 
     def of(self, slot: int) -> list[Outcome]:
-        """Return what the batch in a slot has noted."""
+        """Return the outcomes that the batch in a slot has recorded."""
         data = os.pread(self._file, BATCH_BYTES, slot * BATCH_BYTES)
         found: list[Outcome] = []
         at = 0
-        with contextlib.suppress(Exception):  # the last one may be written in part
+        with contextlib.suppress(Exception):  # the last record may be incomplete
             while length := int.from_bytes(data[at : at + _LENGTH_BYTES], sys.byteorder):
                 at += _LENGTH_BYTES + length
                 found.append(Outcome(*msgpack.unpackb(data[at - length : at])))
         return found
 
 
-class Surroundings:
-    """What jobs find around them: what the program that asked for them had."""
+class JobEnvironment:
+    """The environment of a run's jobs, captured from the `zmesh map` process on the origin node."""
 
-    node: str  # of that program; its whole environment is set there only
+    node: str  # ID of the origin node; only there do jobs get all environment variables
     directory: str
     environment: Mapping[bytes, bytes]
-    inherited: Inherited
-    carried: frozenset[bytes] = frozenset()  # what of it is set on other nodes too
+    inherited: InheritedState
+    carried: frozenset[bytes] = frozenset()  # the variables that are also set on other nodes
     shell: str = "/bin/sh"
     nice: int | None = None
-    load: float | None = None  # no job starts while the host's is higher
-    memory_free: int = 0  # nor while it has fewer bytes
-    ended: str = ""  # where Ended is
-    piece_bytes: int = INLINE_BYTES  # of live output; smaller pieces travel in messages, these wait in the store
-    holds_cpu: bool = True  # each job does
+    load: float | None = None  # no job starts while the host's load is higher
+    memory_free: int = 0  # or while it has less free memory, in bytes
+    ended: str = ""  # path of the BatchJournal
+    piece_bytes: int = INLINE_BYTES  # chunk size of live output; smaller chunks are sent inline, these use the store
+    holds_cpu: bool = True  # whether each job reserves a CPU
 
     def __init__(self, **given: Any) -> None:
-        vars(self).update(given)  # a dataclass would take as long to make as the rest of this module
+        vars(self).update(given)  # creating a dataclass would double this module's import time
 
     @functools.cached_property
-    def at_home(self) -> bool:
-        """Whether this is the node of that program."""
+    def on_origin(self) -> bool:
+        """Whether this is the origin node."""
         return zmesh.get_runtime_context().get_node_id() == self.node
 
     @functools.cached_property
     def scratch(self) -> str:
-        """Where temporary files of this host go."""
+        """This host's directory for temporary files."""
         return os.environ.get("TMPDIR") or "/tmp"
 
     @functools.cached_property
@@ -135,37 +135,37 @@ class Surroundings:
         from .shell import Shell  # for workers only
 
         environment = self.environment
-        if not self.at_home:
+        if not self.on_origin:
             carried = {name: environment[name] for name in self.carried if name in environment}
             here = zmesh.get_runtime_context().get_node_id()
             name = next(node["NodeName"] for node in zmesh.nodes() if node["NodeID"] == here)
             environment = dict(os.environb) | carried | {b"ZMESH_NODE": os.fsencode(name)}
-        launcher = self.inherited.launcher(self.nice, at_home=self.at_home)
+        launcher = self.inherited.launcher(self.nice, on_origin=self.on_origin)
         return Shell(self.shell if os.path.exists(self.shell) else "/bin/sh", environment, launcher)
 
     @functools.cached_property
     def _ended(self) -> int:
         return os.open(self.ended, os.O_RDWR | os.O_CLOEXEC)
 
-    def note_full(self) -> None:
-        """Have other jobs on the host of the program know that there was no room for output just now."""
-        if self.ended and self.at_home:
+    def record_disk_full(self) -> None:
+        """Tell other jobs on the origin host that the scratch directory is full."""
+        if self.ended and self.on_origin:
             os.pwrite(self._ended, _FULL.pack(time.time()), 0)  # no batch has slot 0
 
     def was_full_since(self, began: float) -> bool:
-        """Return whether a job noted that after `began`, in seconds since 1970."""
-        if not (self.ended and self.at_home):
+        """Return whether a job found the scratch directory full after the Unix timestamp `began`."""
+        if not (self.ended and self.on_origin):
             return False
         noted = os.pread(self._ended, _FULL.size, 0)
         return len(noted) == _FULL.size and _FULL.unpack(noted)[0] > began
 
-    def note_ended(self, slot: int, outcome: Outcome, at: int) -> int:
-        """Note how a job of a batch ended. Only for a worker on the host of the program.
+    def record_outcome(self, slot: int, outcome: Outcome, at: int) -> int:
+        """Write a job's outcome to the batch journal at offset `at`. Works only on the origin host.
 
         Returns:
-            Where the next one begins, if this one is at byte `at`; 0 if there is no room for it.
+            The offset of the next record, or 0 if the outcome could not be recorded.
         """
-        if not (isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes)):
+        if not (self.ended and isinstance(outcome.out, bytes) and isinstance(outcome.err, bytes)):
             return 0
         data = msgpack.packb(outcome)
         after = at + _LENGTH_BYTES + len(data)
@@ -177,10 +177,11 @@ class Surroundings:
 
 
 def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
-    """Return what a file holds, or, if that is much, references to its parts.
+    """Return a file's content or, if it is large, references to its parts in the object store.
 
     Args:
-        after_part: called with the number of bytes that are not taken yet; the last part is taken first.
+        file: The file descriptor.
+        after_part: Called after each part with the number of bytes that remain. Parts are read from the end.
     """
     length = os.fstat(file).st_size
     if length <= INLINE_BYTES:
@@ -193,10 +194,10 @@ def content_of(file: int, after_part: Callable[[int], object] = int) -> Data:
 
 
 def parts(data: Data) -> Iterator[bytes]:
-    """Return the bytes, one part after the other."""
+    """Iterate over the parts of the data, fetching them as needed."""
     return iter([data]) if isinstance(data, bytes) else map(zmesh.get, data)
 
 
 def size(data: Data) -> int:
-    """Return about how many bytes it is: not less."""
+    """Return an upper bound for the size of the data in bytes."""
     return len(data) if isinstance(data, bytes) else len(data) * PART_BYTES

@@ -1,84 +1,90 @@
-"""Jobs in a worker, and what they wrote. Short jobs come many at once, and run one after the other.
+"""Runs jobs in a worker and collects their output. Short jobs arrive in batches and run sequentially.
 
-Output goes to files without names, so that no reader is needed while the job runs, and a process that it leaves behind
-delays nothing. Much of it stays in the store of the worker's node, in parts, until it is written.
+Output goes to anonymous temporary files, so that no reader is needed while a job runs and a leftover background process
+delays nothing. Large output stays in the object store of the worker's node, in parts, until it is printed.
+
+A job with `>(...)` in its command finishes only when all its processes have, so `tee >(gzip > x.gz)` is not cut off.
+
+With --line-buffer there are no files: jobs wait for a slow reader and release their CPUs meanwhile. With -k as well,
+output waits in the object store, and with --halt in addition it is printed when the job finishes.
 """
 
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
 
+from zmesh import _system
 from zmesh.exceptions import MeshError
 
-from .files import brought
+from .files import staged_files
 from .process import Process
-from .task import Data, Outcome, Surroundings, Task, content_of
+from .task import Data, JobEnvironment, Outcome, Task, content_of
 
-ROOM_BYTES = 8192  # less is as good as nothing
-STALL_S = 0.05  # a job that takes longer is not short: those behind it are given back, for other workers
-TELL_S = 0.05  # so long the program hears nothing of short jobs
+MIN_FREE_BYTES = 8192  # with less free space, the file system counts as full
+STALL_S = 0.05  # if a job takes longer, the rest of its batch is handed back for other workers
+REPORT_INTERVAL_S = 0.05  # interval at which the outcomes of short jobs are reported
 
 
-def run(around: Surroundings, tasks: Sequence[Task]) -> Iterator[list[Outcome] | int]:
-    """Run jobs one after the other, and yield how they ended. A number says how many of the last are given back."""
-    if not tasks:  # the worker has started: that was all
+def run(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[list[Outcome] | int]:
+    """Run jobs in order and yield lists of outcomes. An integer hands back that many jobs from the batch's end."""
+    if not tasks:  # an empty batch only starts the worker
         return
-    if len(tasks) > 1 and not around.at_home:  # if this host dies, nothing tells which of them have begun
+    if len(tasks) > 1 and not job_env.on_origin:  # if this host died, it would be unknown which jobs had started
         yield len(tasks) - 1
         tasks = tasks[:1]
-    untold: list[Outcome] = []
+    unreported: list[Outcome] = []
     noted = 0  # bytes
-    with _directory(around.directory):
+    with _directory(job_env.directory):
         try:
             for count, task in enumerate(tasks, 1):
-                with _scratch_files(around) as (out, err), brought(task, around) as made:
-                    with Process(task, around, out, err) as process:
+                with _scratch_files(job_env) as (out, err), staged_files(task, job_env) as made:
+                    with Process(task, job_env, out, err) as process:
                         stalls = count < len(tasks) and not process.wait(STALL_S)
                         if stalls:
-                            yield untold
-                            untold = []
+                            yield unreported
+                            unreported = []
                             yield len(tasks) - count
                         for _ in process.follow():
                             pass
-                    _check_room(out, around)
-                    cut = around.was_full_since(process.began)
+                    _check_free_space(out, job_env)
+                    cut = job_env.was_full_since(process.began)
                     if cut:
                         os.write(
                             err,
                             b"zmesh: %b was full while this job ran: some of its output may be missing\n"
-                            % os.fsencode(around.scratch),
+                            % os.fsencode(job_env.scratch),
                         )
                     written = os.fstat(out).st_size
-                    outcome = process.outcome(written, _output(out, around), _output(err, around), made())
-                    untold.append(outcome._replace(code=outcome.code or 1) if cut else outcome)
+                    outcome = process.outcome(written, _output(out, job_env), _output(err, job_env), made())
+                    unreported.append(outcome._replace(code=outcome.code or 1) if cut else outcome)
                 if stalls or len(tasks) == 1:
                     break
-                noted = around.note_ended(task.slot, untold[-1], noted)
+                noted = job_env.record_outcome(task.slot, unreported[-1], noted)
                 if not noted:
                     yield len(tasks) - count
                     break
-                if untold[-1].began - untold[0].began > TELL_S:
-                    yield untold
-                    untold = []
+                if unreported[-1].began - unreported[0].began > REPORT_INTERVAL_S:
+                    yield unreported
+                    unreported = []
         except Exception:  # the next one failed
-            yield untold
+            yield unreported
             raise
-        yield untold
+        yield unreported
 
 
-def stream(around: Surroundings, tasks: Sequence[Task]) -> Iterator[tuple[int, bytes] | list[Outcome]]:
-    """Run jobs, and yield what they write as it comes: (1 or 2, bytes). Behind that of each job is its outcome."""
+def stream(job_env: JobEnvironment, tasks: Sequence[Task]) -> Iterator[tuple[int, bytes] | list[Outcome]]:
+    """Run jobs and yield their output live as (1 or 2, data), followed by each job's outcome."""
     for task in tasks:
-        yield from _stream(task, around)
+        yield from _stream(task, job_env)
 
 
-def _stream(task: Task, around: Surroundings) -> Iterator[tuple[int, bytes] | list[Outcome]]:
+def _stream(task: Task, job_env: JobEnvironment) -> Iterator[tuple[int, bytes] | list[Outcome]]:
     with contextlib.ExitStack() as files:
         ends = [os.pipe() for _ in range(2)]
         pipes = [(files.enter_context(open(out, "rb", 0)), open(into, "wb", 0)) for out, into in ends]  # noqa: SIM115
-        files.enter_context(_directory(around.directory))
-        made = files.enter_context(brought(task, around))
-        process = files.enter_context(Process(task, around, *(writer.fileno() for _, writer in pipes)))
+        files.enter_context(_directory(job_env.directory))
+        made = files.enter_context(staged_files(task, job_env))
+        process = files.enter_context(Process(task, job_env, *(writer.fileno() for _, writer in pipes)))
         for _, writer in pipes:
             writer.close()
         written = 0
@@ -91,18 +97,20 @@ def _stream(task: Task, around: Surroundings) -> Iterator[tuple[int, bytes] | li
 
 @contextlib.contextmanager
 def _directory(path: str) -> Iterator[None]:
-    """Be in a directory.
+    """Change to a directory for the duration of the block.
 
-    Another host may have none of that name: one is made there, as GNU parallel does, so that a job neither does harm in
-    some other directory nor loses what it writes.
+    If a remote host lacks the directory, it is created, as GNU parallel does. That way a job neither damages some other
+    directory nor loses the files that it writes.
     """
-    here = os.open(".", os.O_PATH)
+    here = os.open(".", _system.DIRECTORY_HANDLE)
     try:
         try:
             os.makedirs(path, exist_ok=True)
             os.chdir(path)
         except OSError as error:
-            raise MeshError(f"the host {os.uname().nodename} has no directory {path}: {error.strerror}") from None
+            raise MeshError(
+                f"cannot use the working directory {path} on host {os.uname().nodename}: {error.strerror}"
+            ) from None
         yield
     finally:
         os.fchdir(here)
@@ -110,23 +118,23 @@ def _directory(path: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _scratch_files(around: Surroundings) -> Iterator[tuple[int, int]]:
-    """Have two files without names, for what a job writes."""
-    out = _scratch_file(around)
+def _scratch_files(job_env: JobEnvironment) -> Iterator[tuple[int, int]]:
+    """Provide two anonymous temporary files, for a job's standard output and standard error."""
+    out = _scratch_file(job_env)
     try:
-        err = _scratch_file(around)
+        err = _scratch_file(job_env)
         try:
             yield out, err
         finally:
             os.close(err)
     finally:
-        _note_if_full(out, around)
+        _detect_disk_full(out, job_env)
         os.close(out)
 
 
-def _scratch_file(around: Surroundings) -> int:
+def _scratch_file(job_env: JobEnvironment) -> int:
     try:
-        return os.open(around.scratch, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        return _system.unnamed_file(job_env.scratch)
     except OSError:
         import tempfile  # takes as long to import as a job to run
 
@@ -134,48 +142,52 @@ def _scratch_file(around: Surroundings) -> int:
             with tempfile.TemporaryFile(buffering=0) as file:
                 return os.dup(file.fileno())
         except OSError as error:
-            raise MeshError(f"the host {os.uname().nodename} has no place for its output: {error}") from None
+            raise MeshError(
+                f"cannot create a temporary file for the job's output on host {os.uname().nodename}: {error}"
+            ) from None
 
 
-def _check_room(file: int, around: Surroundings) -> None:
-    """See that a job could write all its output: many programs say nothing if it does not fit.
+def _check_free_space(file: int, job_env: JobEnvironment) -> None:
+    """Check that the job could write all of its output, because many programs ignore write errors.
 
     Raises:
-        MeshError: the file system is full.
+        MeshError: The file system is full.
     """
-    if _note_if_full(file, around):
+    if _detect_disk_full(file, job_env):
         raise MeshError(
-            f"its output is incomplete, as {around.scratch} of the host {os.uname().nodename} is full. Make room "
-            "there, set TMPDIR, or use --line-buffer, which keeps no output"
+            f"its output is incomplete because {job_env.scratch} on host {os.uname().nodename} is full. Free some "
+            "space there, set TMPDIR, or use --line-buffer, which does not store output"
         )
 
 
-def _note_if_full(file: int, around: Surroundings) -> bool:
-    """Return whether there is no room for output.
+def _detect_disk_full(file: int, job_env: JobEnvironment) -> bool:
+    """Return whether the scratch file system is full, and tell other jobs if it is.
 
-    To be called before a file makes room: other jobs may have lost output, and would find room as they end.
+    Call this before freeing space. Otherwise other jobs that have lost output would find free space when they finish.
     """
     found = os.fstatvfs(file)
-    if found.f_bavail * found.f_frsize >= ROOM_BYTES:
+    if found.f_bavail * found.f_frsize >= MIN_FREE_BYTES:
         return False
     length = os.fstat(file).st_size
     try:
-        os.posix_fallocate(file, length, ROOM_BYTES)
+        _system.allocate(file, length, MIN_FREE_BYTES)
     except OSError:
-        around.note_full()
+        job_env.record_disk_full()
         return True
     os.truncate(file, length)
     return False
 
 
-def _output(file: int, around: Surroundings) -> Data:
-    """Return what a job wrote. The file shrinks as its parts go to the store, so that no disk holds them twice."""
+def _output(file: int, job_env: JobEnvironment) -> Data:
+    """Return a job's output. The file is truncated as its parts move to the store, so that they are stored once."""
 
     def shrink(length: int) -> None:
-        _note_if_full(file, around)
+        _detect_disk_full(file, job_env)
         os.truncate(file, length)
 
     try:
         return content_of(file, shrink)
     except MeshError as error:
-        raise MeshError(f"there is no room for its output; --line-buffer keeps none: {error}") from None
+        raise MeshError(
+            f"there is not enough space to store its output; --line-buffer does not store output: {error}"
+        ) from None

@@ -4,25 +4,25 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.actors.caller import RETIRE_S
-from zmesh.core.actors.directory import ActorDirectory
-from zmesh.core.actors.outgoing import BURST_S, SENT_MAX, SENT_SINGLY_MAX
-from zmesh.core.actors.server import GONE_MAX, STALL_S, ActorServer
-from zmesh.core.effects import Connect, Disconnect, Effect, Interrupt, Send
-from zmesh.core.records import Entry, Handle, Inputs, Task
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.roles.task_leases import DRAIN_S
-from zmesh.core.store.pulls import Pulls
-from zmesh.core.tasks.execution import Arguments
-from zmesh.core.tasks.victim import DEMAND_WINDOW_S
-from zmesh.core.timers import Timers
-from zmesh.runtime.node.table_sizes import table_sizes
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import actor_id, node_peer, object_id
-from zmesh.wire.messages import actors as a
-from zmesh.wire.messages.nodes import Followed
-from zmesh.wire.messages.waiting import AskWhy, Because
+from zmesh._core.actors.caller import RETIRE_S
+from zmesh._core.actors.directory import ActorDirectory
+from zmesh._core.actors.outgoing import BURST_S, SENT_MAX, SENT_SINGLY_MAX
+from zmesh._core.actors.server import GONE_MAX, STALL_S, ActorServer
+from zmesh._core.effects import Connect, Disconnect, Effect, Interrupt, Send
+from zmesh._core.records import Entry, Handle, Inputs, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.roles.task_leases import DRAIN_S
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.tasks.execution import Arguments
+from zmesh._core.tasks.victim import DEMAND_WINDOW_S
+from zmesh._core.timers import Timers
+from zmesh._runtime.node.table_sizes import table_sizes
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import actor_id, node_peer, object_id
+from zmesh._wire.messages import actors as a
+from zmesh._wire.messages.nodes import Followed
+from zmesh._wire.messages.waiting import AskWhy, Because
 
 N, FAR = b"n" * 8, b"f" * 8
 NODE = node_peer(N)
@@ -124,7 +124,7 @@ def test_a_caller_that_asks_while_the_name_is_being_taken_hears_that_the_actor_w
     spec = driver.core.new_spec(D, "A", CPU, num_returns=-1, options={"max_calls": 1})
     handle = driver.core.submission.new_actor(spec, b"x", None, 0, name="A", ordered=True)
     driver.hear(W, AskWhy(5, driver.core.references.oid(handle), 0, [W]))
-    assert [answer.text for answer in driver.said(Because, W)] == ["A is about to be made"]
+    assert [answer.text for answer in driver.said(Because, W)] == ["A is about to be created"]
 
 
 def test_an_actor_without_a_handle_is_told_so(driver: Driver) -> None:
@@ -133,7 +133,7 @@ def test_an_actor_without_a_handle_is_told_so(driver: Driver) -> None:
     driver.core.references.drop(handle)
     for actor in (oid, actor_id(D, 99)):
         driver.hear(W, a.ShareActor(5, actor))
-        assert driver.said(a.ActorShared, W)[0].error == "no handle of it is left"
+        assert driver.said(a.ActorShared, W)[0].error == "no handle to it remains"
 
 
 def test_few_calls_go_singly_and_more_wait_for_company(driver: Driver) -> None:
@@ -182,7 +182,7 @@ def test_calls_of_one_round_of_an_event_loop_leave_in_one_message(driver: Driver
         assert [len(c.calls) for c in driver.said(a.Call, W)] == [SENT_SINGLY_MAX // 2]
     driver.pass_time(BURST_S)
     driver.call(handle)
-    assert len(driver.said(a.Call, W)) == 1 - ordered, "an ordered actor has as many as it may have"
+    assert len(driver.said(a.Call, W)) == 1 - ordered, "an ordered actor has which is its limit have"
 
 
 def test_what_gathers_for_an_actor_that_is_killed_fails_with_it_and_is_not_sent(driver: Driver) -> None:
@@ -207,13 +207,13 @@ def test_a_large_batch_travels_in_several_messages(driver: Driver) -> None:
 def test_explain_says_what_a_call_waits_for(driver: Driver) -> None:
     handle = driver.create(restarts=1)
     call = driver.call(handle)
-    assert driver.core.reasons.of(call).startswith("A.m waits for its actor to be made: A is queued behind 0 others")
+    assert driver.core.reasons.of(call).startswith("A.m waits for its actor to be created: A is queued behind 0 others")
     driver.made(handle)
     assert driver.core.reasons.of(call).startswith("A.m was sent to worker")
     behind = [driver.call(handle) for _ in range(SENT_SINGLY_MAX)][-1]
     assert driver.core.reasons.of(behind) == "A.m is queued behind 16 calls of the same actor"
     driver.died(W, handle.actor.creation)
-    assert driver.core.reasons.of(behind).startswith("A.m waits for its actor to be made again: A is queued")
+    assert driver.core.reasons.of(behind).startswith("A.m waits for its actor to be created again: A is queued")
 
 
 def test_a_call_whose_argument_failed_fails_and_lets_the_next_go(driver: Driver) -> None:
@@ -266,7 +266,7 @@ def test_a_late_success_of_a_call_that_waits_to_be_sent_again_counts(driver: Dri
     handle = driver.actor(restarts=1)
     call = driver.call(handle, retries=1)
     driver.died(W, handle.actor.creation)
-    assert driver.core.reasons.of(call).startswith("A.m waits for its actor to be made again: A is queued")
+    assert driver.core.reasons.of(call).startswith("A.m waits for its actor to be created again: A is queued")
     driver.answer(call, attempt=0)
     assert call.value == b"r"
     driver.core.effects.clear()
@@ -622,7 +622,7 @@ def test_everything_fails_when_the_node_is_lost(driver: Driver) -> None:
 def test_the_last_message_of_an_actor_that_ended_may_be_lost(driver: Driver) -> None:
     handle = driver.actor(restarts=5)
     driver.died(W, handle.actor.creation, over=True)
-    assert "good order" in driver.call(handle).value[1]
+    assert "exited normally" in driver.call(handle).value[1]
 
 
 def test_an_unschedulable_actor_says_so(driver: Driver) -> None:
@@ -663,7 +663,7 @@ def test_a_name_is_asked_of_the_node_and_the_actor_that_has_it_is_held(driver: D
 
 
 class Copies:
-    """Stands for core/store/pulls.py."""
+    """Stands for _core/store/pulls.py."""
 
     def __init__(self) -> None:
         self.dropped: list[Any] = []
@@ -673,7 +673,7 @@ class Copies:
         return bool(place[2][:8] == FAR)
 
     def want(self, oid: bytes, place: Any) -> Any:
-        from zmesh.core.records import Copy
+        from zmesh._core.records import Copy
 
         copy = Copy(oid, place)
         self.wanted.append((copy, place))
@@ -954,7 +954,7 @@ def test_an_actor_whose_owner_died_before_its_handle_was_counted_is_forgotten() 
     home.core.client_gone(OTHER)
     assert home.gone == [home.oid]
     home.core.ask(D, home.oid, -1)
-    assert "no handle of it is left" in home.told()[0][1].failure[1][1]
+    assert "no handle to it remains" in home.told()[0][1].failure[1][1]
 
 
 def test_a_kill_is_passed_on_to_the_owner() -> None:

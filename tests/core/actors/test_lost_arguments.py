@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from tests.core.actors.test_caller import FAR, FAR_WORKER, NODE, W2, D, Driver, Server, W, driver  # noqa: F401  # a fixture
-from zmesh.core.effects import Send
-from zmesh.core.records import Entry, Inputs, Task
-from zmesh.wire import messages as m
-from zmesh.wire.messages import actors as a
+from zmesh._core.effects import Send
+from zmesh._core.records import Entry, Inputs, Task
+from zmesh._wire import messages as m
+from zmesh._wire.messages import actors as a
 
 PLACE = (3, 1000, FAR_WORKER)
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.actors.names import SURE_S, Names
-from zmesh.core.effects import Effect, Send
-from zmesh.core.timers import Timers
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import NODE_ID_BYTES, NodeID, PeerID, actor_id, node_peer
-from zmesh.wire.messages import actors as m
+from zmesh._core.actors.names import SURE_S, Names
+from zmesh._core.effects import Effect, Send
+from zmesh._core.timers import Timers
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, actor_id, node_peer
+from zmesh._wire.messages import actors as m
 
 
 class Net:
@@ -336,7 +336,7 @@ def test_a_name_that_is_dropped_is_free_while_nodes_come_and_die(seed: int) -> N
 
 
 def stopped(net: Net) -> tuple[NodeID, bytes]:
-    """Stop a node with an actor called "a" for so long that the others take it for dead; returns both."""
+    """Stop a node with an actor called "a" for so long that the others consider it dead; returns both."""
     node = net.living[2]
     request = net.take(node, "a")
     net.settle()

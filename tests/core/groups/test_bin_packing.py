@@ -2,10 +2,10 @@
 
 import pytest
 
-from zmesh.core.groups import bin_packing as packing
-from zmesh.core.groups.bin_packing import plan, why_not
-from zmesh.core.scheduling.resources import Resources
-from zmesh.wire.messages import UNIT
+from zmesh._core.groups import bin_packing as packing
+from zmesh._core.groups.bin_packing import plan, why_not
+from zmesh._core.scheduling.resources import Resources
+from zmesh._wire.messages import UNIT
 
 A, B, C = b"a" * 8, b"b" * 8, b"c" * 8
 CPU = {"CPU": UNIT}

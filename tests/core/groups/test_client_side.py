@@ -4,15 +4,16 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Resolved, Send
-from zmesh.core.groups.client_side import GRACE_S
-from zmesh.core.records import Entry, Task, group_of
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages import groups as g
+from zmesh._core.effects import Resolved, Send
+from zmesh._core.groups.client_side import GRACE_S
+from zmesh._core.records import Entry, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.shapes import group_of
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages import groups as g
 
 N, FAR = b"n" * 8, b"f" * 8
 NODE, COORDINATOR = node_peer(N), node_peer(FAR)
@@ -92,7 +93,7 @@ def test_an_entry_that_waits_for_a_group_gets_its_value_when_that_is_there(clien
 
 
 def m_inputs(entry: Entry) -> Any:
-    from zmesh.core.records import Inputs
+    from zmesh._core.records import Inputs
 
     return Inputs([entry])
 

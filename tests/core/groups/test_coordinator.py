@@ -7,19 +7,19 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.actors.names import SURE_S
-from zmesh.core.effects import Effect, KillProcess, Send, Spawn
-from zmesh.core.groups.coordinator import ANSWER_S, ENDED_MAX
-from zmesh.core.groups.participant import GroupParticipant
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.records import Executing, Limits
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.scheduling.resources import Resources
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages import actors as a
-from zmesh.wire.messages import groups as g
+from zmesh._core.actors.names import SURE_S
+from zmesh._core.effects import Effect, KillProcess, Send, Spawn
+from zmesh._core.groups.coordinator import ANSWER_S, ENDED_MAX
+from zmesh._core.groups.participant import GroupParticipant
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Executing, Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages import actors as a
+from zmesh._wire.messages import groups as g
 
 NODES = [bytes([97 + index]) * 8 for index in range(4)]
 DRIVER, OTHER = NODES[0] + b"driver..", NODES[1] + b"other..."
@@ -239,9 +239,9 @@ def test_a_reservation_that_makes_no_sense_is_refused(bundles: list[Any]) -> Non
     ("fields", "text"),
     [
         ({"strategy": "NEAR"}, "PACK, SPREAD"),
-        ({"group": NODES[1] + b"group..."}, "not one of this node's"),
-        ({"group": b"short"}, "not one of this node's"),
-        ({"job": NODES[0] + b"nobody.."}, "has ended"),
+        ({"group": NODES[1] + b"group..."}, "belongs to another node"),
+        ({"group": b"short"}, "belongs to another node"),
+        ({"job": NODES[0] + b"nobody.."}, "has exited"),
     ],
 )
 def test_a_group_that_makes_no_sense_is_refused(fields: dict[str, Any], text: str) -> None:
@@ -255,7 +255,7 @@ def test_bundles_that_make_no_sense_are_refused() -> None:
     assert "amounts above 0" in net.create()
     assert "amounts above 0" in net.create({"CPU": 0})
     assert net.create(CPU) == ""
-    assert "not new" in net.create(CPU)
+    assert "already in use" in net.create(CPU)
 
 
 def test_what_another_group_holds_is_refused_at_once_and_had_when_it_goes() -> None:
@@ -407,7 +407,7 @@ def test_what_is_wanted_of_a_group_that_waits_for_its_name_is_done_afterwards() 
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
     assert answers(net) == []
     net.say(DRIVER, message)  # the ID is not new
-    assert "not new" in answers(net)[0].error
+    assert "already in use" in answers(net)[0].error
     net.say(node_peer(NODES[1]), held[0], to=NODES[0])
     assert [reply.error for reply in answers(net)[1:]] == ["", ""]
     assert net.states_told(DRIVER) == ["PENDING", "REMOVED"]
@@ -423,7 +423,7 @@ def test_a_program_that_ends_while_its_group_is_named_leaves_no_name() -> None:
     net.cores[NODES[0]].client_ended(DRIVER, net.now)
     net.drop = lambda message: False
     net.say(node_peer(NODES[1]), held[0], to=NODES[0])
-    assert "has ended" in answers(net)[0].error
+    assert "has exited" in answers(net)[0].error
     assert all(not core.actors.names._entries for core in net.cores.values())
 
 

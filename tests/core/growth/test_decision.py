@@ -4,10 +4,10 @@ import dataclasses
 
 import pytest
 
-from zmesh.core.growth.decision import Group, Host, Member, Work, review, slots
-from zmesh.wire.constraints import SPREAD
-from zmesh.wire.messages import UNIT
-from zmesh.wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, Pool
+from zmesh._core.autoscaling.policy import Group, Host, Member, Stall, Work, review, slots
+from zmesh._wire.constraints import SPREAD
+from zmesh._wire.messages import UNIT
+from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, Pool
 
 CPU = {"CPU": UNIT}
 POOL = Pool("p", "start", "stop", {"CPU": 4 * UNIT}, 50, number=1)
@@ -30,6 +30,31 @@ def states(pool: Pool) -> list[str]:
 def test_a_host_is_ordered_only_for_work_that_will_still_be_there(tasks: int, each_s: float, ordered: int) -> None:
     work = [Work(CPU, tasks, tasks * each_s)]
     assert states(review(POOL, [SEED], work, 100)) == [ORDERED] * ordered
+
+
+def test_slots_that_actors_hold_do_not_serve_the_queue() -> None:
+    large, work = SEED._replace(total={"CPU": 64 * UNIT}), [Work(CPU, 1000, 1000.0)]
+    assert not review(POOL, [large], work, 100).hosts
+    assert states(review(POOL, [large._replace(kept={"CPU": 63 * UNIT})], work, 100)) == [ORDERED]
+
+
+@pytest.mark.parametrize(
+    ("stalls", "ordered"),
+    [
+        ([Stall(CPU, 59, 9)], 0),  # what holds the resources may end soon
+        ([Stall(CPU, 61, 0)], 1),
+        ([Stall(CPU, 61, 9)], 3),
+        ([Stall(CPU, 61, 2), Stall({"CPU": 2 * UNIT}, 61, 1)], 1),
+        ([Stall({"CPU": 3 * UNIT}, 61, 1)] * 2, 2),
+        ([Stall({"GPU": UNIT}, 61, 1)], 0),
+    ],
+)
+def test_a_stalled_queue_gets_hosts_once(stalls: list[Stall], ordered: int) -> None:
+    pool = review(POOL, [SEED], [], 100, stalls=stalls)
+    assert states(pool) == [ORDERED] * ordered
+    assert review(pool, [SEED], [], 101, stalls=stalls) == pool, "they are on their way"
+    came = [Member(b"%08d" % row[0], f"p-{row[0]}", True, POOL.resources) for row in pool.hosts]
+    assert states(review(pool, [SEED, *came], [], 160, stalls=stalls)) == [UP] * ordered, "the report is out of date"
 
 
 def test_what_no_member_can_run_gets_a_host_though_its_time_is_unknown() -> None:

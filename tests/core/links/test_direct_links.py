@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from zmesh.core import effects as fx
-from zmesh.core.links import direct_links as direct_links
-from zmesh.core.links.direct_links import LINK_NAME, DirectLinks, OfferedLinks
-from zmesh.core.links.reliable_link import Links
-from zmesh.core.timers import Timers
-from zmesh.wire.codec import decode
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages.links import Carry, OfferDirectLink, Switch
+from zmesh._core import effects as fx
+from zmesh._core.links import direct_links
+from zmesh._core.links.direct_links import LINK_NAME, DirectLinks, OfferedLinks
+from zmesh._core.links.reliable_link import Links
+from zmesh._core.timers import Timers
+from zmesh._wire.codec import decode
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.links import Carry, OfferDirectLink, Switch
 
 HERE, THERE = b"driverAA", b"farnodeB"
 DRIVER = HERE + b"driver.."

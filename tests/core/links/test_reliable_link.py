@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.core import effects as fx
-from zmesh.core.links import reliable_link as links
-from zmesh.core.links.reliable_link import Links
-from zmesh.core.timers import Timers
+from zmesh._core import effects as fx
+from zmesh._core.links import reliable_link as links
+from zmesh._core.links.reliable_link import Links
+from zmesh._core.timers import Timers
 
 A, B = b"a" * 8, b"b" * 8
 FROM, TO = A + b"client..", B + b"worker.."

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from zmesh.core.effects import Send
-from zmesh.core.links import unknown_nodes as unknown_nodes
-from zmesh.core.links.unknown_nodes import UnknownNodes
-from zmesh.core.timers import Timers
+from zmesh._core.effects import Send
+from zmesh._core.links import unknown_nodes
+from zmesh._core.links.unknown_nodes import UnknownNodes
+from zmesh._core.timers import Timers
 
 NODE, DEAD = b"newcomer", b"deceased"
 D, R = b"node....driver..", b"node....reader.."

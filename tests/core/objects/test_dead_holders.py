@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Effect, Send
-from zmesh.core.objects.dead_holders import CYCLE_WAIT_S, DeadHolders, lends
-from zmesh.core.timers import Timers
-from zmesh.wire.codec import encode
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages import DeathHandled, Done, Hold, Work
-from zmesh.wire.messages.actors import Call, Follow
-from zmesh.wire.messages.nodes import PeersDied
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.dead_holders import CYCLE_WAIT_S, DeadHolders, lends
+from zmesh._core.timers import Timers
+from zmesh._wire.codec import encode
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages import DeathHandled, Done, Hold, Work
+from zmesh._wire.messages.actors import Call, Follow
+from zmesh._wire.messages.nodes import PeersDied
 
 N, F, G = b"n" * 8, b"f" * 8, b"g" * 8
 D, W, W2 = N + b"driver..", N + b"worker..", N + b"worker2."
@@ -53,7 +53,7 @@ def test_a_client_without_borrowers_is_released_at_once(node: Node) -> None:
 
 def test_a_client_is_released_when_each_borrower_has_answered_as_often_as_it_should(node: Node) -> None:
     node.all.sent_to(D, F)
-    node.all.sent_to(D, b"z" * 8)  # it is no member any more
+    node.all.sent_to(D, b"z" * 8)  # it is not a member any more
     node.all.client_died(D, {W: 2}, [F, G])
     assert node.said() == [(F, PeersDied([D])), (G, PeersDied([D]))]
     node.all.handled(W, D)

@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import DropSegments, Effect, Send
-from zmesh.core.objects.directory import Directory
-from zmesh.core.objects.reconciliation import Reconciliation
-from zmesh.core.objects.remote_references import RemoteReferences
-from zmesh.core.store.copies import Copies
-from zmesh.core.store.evacuation import Evacuation
-from zmesh.core.timers import Timers
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages import (
+from zmesh._core.effects import DropSegments, Effect, Send
+from zmesh._core.objects.directory import Directory
+from zmesh._core.objects.reconciliation import Reconciliation
+from zmesh._core.objects.remote_references import RemoteReferences
+from zmesh._core.store.copies import Copies
+from zmesh._core.store.evacuation import Evacuation
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages import (
     ERROR,
     INLINE,
     PENDING,
@@ -24,7 +24,7 @@ from zmesh.wire.messages import (
     KeepSegments,
     RecycleSegments,
 )
-from zmesh.wire.messages.objects import Forget, Missing
+from zmesh._wire.messages.objects import Forget, Missing
 
 NODE = b"n" * 8
 A, B, C = (NODE + name * 8 for name in (b"a", b"b", b"c"))

@@ -4,11 +4,11 @@ from typing import Any
 
 from tests.core.roles.test_client import CPU, NODE, D, Driver, W
 from tests.core.roles.test_node import DRIVER, OTHER, Host
-from zmesh.core.objects.catalog import ROWS_MAX
-from zmesh.core.objects.listing import ANSWER_S
-from zmesh.wire import messages as m
-from zmesh.wire.ids import object_id
-from zmesh.wire.messages import objects as s
+from zmesh._core.objects.catalog import ROWS_MAX
+from zmesh._core.objects.listing import ANSWER_S
+from zmesh._wire import messages as m
+from zmesh._wire.ids import object_id
+from zmesh._wire.messages import objects as s
 
 OID = object_id(DRIVER, 7, 0)
 ROW = (OID, m.STORED, 1000, 5, 2, 1, 3, "f", "/x.py:1")

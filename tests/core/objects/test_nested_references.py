@@ -3,12 +3,12 @@
 import pytest
 
 from tests.core.roles.test_client import NODE, D, Driver, N, W, Worker
-from zmesh.core.objects.holds import LOOK_S
-from zmesh.core.records import Entry, Inputs
-from zmesh.wire import messages as m
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages.actors import Call, CallerGone
-from zmesh.wire.messages.objects import AllHolds, HoldAtLeast, HoldsChecksum, Recount, Uncounted
+from zmesh._core.objects.holds import LOOK_S
+from zmesh._core.records import Entry, Inputs
+from zmesh._wire import messages as m
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages.actors import Call, CallerGone
+from zmesh._wire.messages.objects import AllHolds, HoldAtLeast, HoldsChecksum, Recount, Uncounted
 
 FAR = b"f" * 8
 HOME = node_peer(FAR)

@@ -4,15 +4,15 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Effect, Send
-from zmesh.core.objects.holds import GONE_LOOKS, LOOK_S, HoldReporter, added, weight
-from zmesh.core.objects.reconciliation import APART_S, Reconciliation
-from zmesh.core.objects.remote_references import RemoteReferences
-from zmesh.core.timers import Timers
-from zmesh.runtime.node.table_sizes import table_sizes
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages import Release
-from zmesh.wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.holds import GONE_LOOKS, LOOK_S, HoldReporter, added, weight
+from zmesh._core.objects.reconciliation import APART_S, Reconciliation
+from zmesh._core.objects.remote_references import RemoteReferences
+from zmesh._core.timers import Timers
+from zmesh._runtime.node.table_sizes import table_sizes
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages import Release
+from zmesh._wire.messages.objects import AllHolds, HoldsChecksum, Recount, Uncounted
 
 N, M = b"n" * 8, b"m" * 8
 HOME, A, B = node_peer(N), N + b"a" * 8, M + b"b" * 8

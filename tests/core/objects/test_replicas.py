@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import DropCopies, Effect, FetchCopy, Send
-from zmesh.core.objects.replicas import ASK_MAX, ORPHAN_S, Replicas
-from zmesh.core.store.copies import Copies
-from zmesh.core.timers import Timers
-from zmesh.wire.ids import NodeID, node_peer, object_id
-from zmesh.wire.messages import ERROR, STORED, Fetched
-from zmesh.wire.messages.objects import AskReplica, DropReplica, KeepReplica, ReplicaAt, ReplicaCount, Replicated
+from zmesh._core.effects import DropCopies, Effect, FetchCopy, Send
+from zmesh._core.objects.replicas import ASK_MAX, ORPHAN_S, Replicas
+from zmesh._core.store.copies import Copies
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NodeID, node_peer, object_id
+from zmesh._wire.messages import ERROR, STORED, Fetched
+from zmesh._wire.messages.objects import AskReplica, DropReplica, KeepReplica, ReplicaAt, ReplicaCount, Replicated
 
 US, HOME = b"us......", b"home...."
 NODE = node_peer(US)

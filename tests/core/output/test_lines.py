@@ -1,6 +1,6 @@
 """Workers' output: whole lines, under the name of whoever wrote them, and nothing lost."""
 
-from zmesh.core.output.lines import LINE_BYTES_MAX, LogStream, mark
+from zmesh._core.output.lines import LINE_BYTES_MAX, LogStream, mark
 
 
 def test_lines_come_out_whole() -> None:

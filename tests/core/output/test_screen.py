@@ -1,6 +1,6 @@
 """What workers' output looks like: names and pids are right, whoever writes, and lines grow."""
 
-from zmesh.core.output.screen import ERASED, Screen, Terminal
+from zmesh._core.output.screen import ERASED, Screen, Terminal
 
 A, B = (b"a", 1, "(f pid=1) "), (b"b", 2, "(g pid=2) ")
 

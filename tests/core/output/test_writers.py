@@ -1,6 +1,6 @@
 """Who gets a result hears which workers wrote something by then."""
 
-from zmesh.core.output.writers import KNOWN_MAX, Writers
+from zmesh._core.output.writers import KNOWN_MAX, Writers
 
 ME, OTHER, A, B = b"me", b"other", b"a", b"b"
 

@@ -7,15 +7,15 @@ from typing import Any
 import msgpack
 import pytest
 
-from zmesh.core.effects import Effect, KillProcess, Send, Spawn
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.records import Executing, Limits
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.timers import Timers
+from zmesh._core.effects import Effect, KillProcess, Send, Spawn
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Executing, Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import checked, encode
+from zmesh._wire.ids import node_peer, object_id
 from zmesh.exceptions import RemoteProtocolError, UnknownWordError
-from zmesh.wire import messages as m
-from zmesh.wire.codec import checked, encode
-from zmesh.wire.ids import node_peer, object_id
 
 NODE, FAR = b"n" * 8, b"f" * 8
 RIVAL = NODE + b"rival..."

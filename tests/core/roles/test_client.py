@@ -6,22 +6,22 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Connect, Disconnect, Effect, Exit, Interrupt, Recycle, Resolved, Send, Show, Warn
-from zmesh.core.records import LEASED, Entry, Inputs, Spec, Task
-from zmesh.core.roles.blocking import BLOCK_AFTER_S
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.roles.task_leases import DRAIN_S
-from zmesh.core.roles.worker import WorkerCore
-from zmesh.core.tasks.thief import LINKS_MAX
-from zmesh.core.tasks.unschedulable import INFEASIBLE_GRACE_S
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import actor_id, node_peer, object_id
-from zmesh.wire.messages import actors as a
-from zmesh.wire.messages.nodes import IT_LEFT, HostLeaves
-from zmesh.wire.messages.output import Flush, Flushed, Shown
-from zmesh.wire.messages.tasks import Wrote
+from zmesh._core.effects import Connect, Disconnect, Effect, Exit, Interrupt, Recycle, Resolved, Send, Show, Warn
+from zmesh._core.records import LEASED, Entry, Inputs, Spec, Task
+from zmesh._core.roles.blocking import BLOCK_AFTER_S
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.roles.task_leases import DRAIN_S
+from zmesh._core.roles.worker import WorkerCore
+from zmesh._core.tasks.thief import LINKS_MAX
+from zmesh._core.tasks.unschedulable import INFEASIBLE_GRACE_S
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import actor_id, node_peer, object_id
+from zmesh._wire.messages import actors as a
+from zmesh._wire.messages.nodes import IT_LEFT, HostLeaves
+from zmesh._wire.messages.output import Flush, Flushed, Shown
+from zmesh._wire.messages.tasks import Wrote
 
 N = b"n" * 8
 NODE = node_peer(N)
@@ -31,7 +31,7 @@ CPU = {"CPU": m.UNIT}
 
 def describe(status: int) -> tuple[int | None, str | None, str]:
     return (
-        (status >> 8, None, f"ended with exit code {status >> 8}")
+        (status >> 8, None, f"exited with code {status >> 8}")
         if status > 255
         else (None, "SIGKILL", "was killed by SIGKILL")
     )
@@ -891,7 +891,7 @@ def test_an_actor_that_ended_submits_nothing_more_and_leaves_when_its_threads_le
 def test_an_actor_asks_its_owner_for_its_own_handle(worker: Worker) -> None:
     _threaded(worker, [])
     oid = actor_id(D, 1)
-    for error, status in (("", m.INLINE), ("no handle of it is left", m.ERROR)):
+    for error, status in (("", m.INLINE), ("no handle to it remains", m.ERROR)):
         entry, ticket = worker.core.actors.ask_own_handle(oid)
         (asked,) = worker.said(D)
         assert asked == a.ShareActor(ticket.seq, oid)

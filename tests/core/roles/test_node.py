@@ -5,22 +5,22 @@ from typing import Any
 
 import pytest
 
-from cli.report import describe
-from zmesh.core.effects import Effect, FlushOutput, KillProcess, Prepare, ReadOutput, Send, Spawn, Warn
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.records import END_S, TASKS_END_S, Executing, Limits
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.scheduling.matchmaking import NEXT_ACTOR_S
-from zmesh.core.scheduling.oversubscription import OVERBOOKED_S
-from zmesh.core.scheduling.workers import AHEAD_S
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.constraints import ENVIRONMENT
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages.actors import BecomeActor, Outlive
-from zmesh.wire.messages.groups import CreateGroup
-from zmesh.wire.messages.nodes import EndJob, Expelled, HostLeaves
-from zmesh.wire.messages.output import Flush, Shown
+from cli.status import describe
+from zmesh._core.effects import Effect, FlushOutput, KillProcess, Prepare, ReadOutput, Send, Spawn, Warn
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import END_S, TASKS_END_S, Executing, Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.scheduling.matchmaking import NEXT_ACTOR_S
+from zmesh._core.scheduling.oversubscription import OVERBOOKED_S
+from zmesh._core.scheduling.workers import AHEAD_S
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.constraints import ENVIRONMENT
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.actors import BecomeActor, Outlive
+from zmesh._wire.messages.groups import CreateGroup
+from zmesh._wire.messages.nodes import EndJob, Expelled, HostLeaves
+from zmesh._wire.messages.output import Flush, Shown
 
 NODE = b"n" * 8
 DRIVER, OTHER = NODE + b"driver..", NODE + b"other..."
@@ -389,7 +389,7 @@ def test_at_the_limit_of_workers_an_idle_one_of_another_job_makes_room() -> None
     host.driver(OTHER)
     host.demand(1, peer=OTHER)
     assert [type(message) for message in host.said(worker)] == [m.Stop]
-    assert "as many as it may" in host.core.status.all()["demands"][0]["waits_for"]
+    assert "which is its limit" in host.core.status.all()["demands"][0]["waits_for"]
     host.core.worker_ended(worker, 0, host.now, "", "")
     assert len(host.born()) == 1
 
@@ -484,7 +484,7 @@ def test_a_task_for_a_node_on_another_python_is_told_why_it_cannot_run(host: Hos
     far = b"f" * 8
     there = f"node:{far.hex()}"
     host.demand(1, CPU | {there: 1})
-    assert "is no member" in host.said(DRIVER)[-1].text
+    assert "is not a member" in host.said(DRIVER)[-1].text
     host.core.member_up(far, {"CPU": m.UNIT, there: 1 << 40}, 0.0, "3.12")
     host.demand(1, CPU | {there: 1})
     told = host.said(DRIVER)[-1]
@@ -581,7 +581,7 @@ def test_a_worker_is_no_driver_and_a_driver_no_worker(host: Host) -> None:
     [worker] = attached(host)
     host.core.receive(worker, m.Hello("driver", 7, {}), host.now)
     [welcome] = host.said(worker)
-    assert welcome.refused == "this node did not start you as that"
+    assert welcome.refused == "this node did not start a worker with that ID"
 
 
 def test_the_job_of_a_demand_stays_what_it_was(host: Host) -> None:

@@ -3,11 +3,11 @@
 from typing import Any
 
 from tests.core.roles.test_node import CPU, DRIVER, Host
-from zmesh.core.records import environment_of, without_environment
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.constraints import is_constraint
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.shapes import environment_of, without_environment
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.constraints import is_constraint
 
 ONE, TWO = CPU | {"env:1": 1}, CPU | {"env:2": 1}
 

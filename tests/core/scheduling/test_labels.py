@@ -2,11 +2,11 @@
 
 import pytest
 
-from zmesh.core.records import in_group, outside_group
-from zmesh.core.scheduling.labels import amount_of, label_text
-from zmesh.core.scheduling.resources import Resources
-from zmesh.core.tasks.victim import Victim
-from zmesh.wire.messages import UNIT
+from zmesh._core.scheduling.labels import amount_of, label_text
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.shapes import in_group, outside_group
+from zmesh._core.tasks.victim import Victim
+from zmesh._wire.messages import UNIT
 
 ZONE_A = {"CPU": UNIT, "label:zone": 1 << 40, "label:zone=a": 1 << 40}
 NONE = {"CPU": UNIT}

@@ -6,12 +6,12 @@ import pytest
 
 from tests.core.roles.test_client import CPU, NODE, D, Driver, W, died
 from tests.core.roles.test_node import DRIVER, Host
-from zmesh.core.effects import KillProcess
-from zmesh.core.records import Executing
-from zmesh.core.roles.task_leases import DRAIN_S
-from zmesh.core.scheduling.memory_monitor import KILL_PAUSE_S, ROWS_MAX, MemoryMonitor, Usage
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages import PENDING, UNIT, FreeResources, WorkerDied
+from zmesh._core.effects import KillProcess
+from zmesh._core.records import Executing
+from zmesh._core.roles.task_leases import DRAIN_S
+from zmesh._core.scheduling.memory_monitor import KILL_PAUSE_S, ROWS_MAX, MemoryMonitor, Usage
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages import PENDING, UNIT, FreeResources, WorkerDied
 
 MB = 1_000_000
 
@@ -58,7 +58,7 @@ def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
     memory_monitor = MemoryMonitor()
     memory_monitor.sample(0.95)
     lines = memory_monitor.describe(usages[0], usages).splitlines()
-    assert lines[0] == "was killed by its node, as 95% of the memory were in use (its limit is 92%):"
+    assert lines[0] == "was killed by its node because 95% of memory was in use (the limit is 92%):"
     assert lines[2].split() == ["1", "1", "1", "f1", "<-", "this", "one"]
     assert lines[3].split() == ["14", "14", "-", "f14"]
     assert len(lines) == ROWS_MAX + 4
@@ -130,7 +130,7 @@ def test_while_memory_is_short_no_worker_but_the_first_is_started() -> None:
     host.demand(3)
     assert len(host.born()) == 1
     (demand,) = host.core.status.all()["demands"]
-    assert demand["waits_for"] == "memory is short: 85% of it is in use"
+    assert demand["waits_for"] == "memory is low: 85% of it is in use"
     host.effects.clear()
     host.core.job_workers.memory(0.5, told, 1.0)
     assert len(host.born()) == 2

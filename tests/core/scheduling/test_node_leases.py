@@ -1,10 +1,10 @@
 """What a node offers to whom: few at once, but never so few that a bundle's tasks find nobody."""
 
 from tests.core.roles.test_node import CPU, Host
-from zmesh.core.effects import Send
-from zmesh.core.roles.status import NAMES_MAX, ending, labels
-from zmesh.core.scheduling.offers import PARKED_AT_MAX
-from zmesh.wire import messages as m
+from zmesh._core.effects import Send
+from zmesh._core.roles.status import NAMES_MAX, ending, labels
+from zmesh._core.scheduling.offers import PARKED_AT_MAX
+from zmesh._wire import messages as m
 
 VICTIMS = [bytes([65 + index]) * 8 for index in range(6)]
 GROUP = b"g" * 16
@@ -61,9 +61,9 @@ def test_an_offer_is_repeated_if_a_lease_on_it_came_to_nothing():
 
 def test_what_ends_with_a_node_is_told_by_name_but_not_without_end() -> None:
     assert ending([], []) == []
-    assert ending([{"name": "a"}, {"name": "b"}], []) == ["2 detached actor(s) end with this node: a, b"]
+    assert ending([{"name": "a"}, {"name": "b"}], []) == ["2 detached actor(s) will stop with this node: a, b"]
     (told,) = ending([], ["g"] * (NAMES_MAX + 1))
-    assert told == f"{NAMES_MAX + 1} detached placement group(s) end with this node: " + "g, " * NAMES_MAX + "..."
+    assert told == f"{NAMES_MAX + 1} detached placement group(s) will stop with this node: " + "g, " * NAMES_MAX + "..."
 
 
 def test_the_labels_of_a_node_are_read_from_its_constraints() -> None:

@@ -1,7 +1,7 @@
-"""core/scheduling/remote_nodes.py: why no member can run something."""
+"""_core/scheduling/remote_nodes.py: why no member can run something."""
 
-from zmesh.core.scheduling.remote_nodes import RemoteNodes
-from zmesh.wire.constraints import NODE
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
+from zmesh._wire.constraints import NODE
 
 ME, OTHER, GONE = (bytes([number]) * 8 for number in (1, 2, 3))
 
@@ -11,4 +11,4 @@ def test_only_a_node_that_is_gone_is_no_member() -> None:
     nodes.up(OTHER, {f"{NODE}{OTHER.hex()}": 1})
     for node in (ME, OTHER):
         assert nodes.explain({f"{NODE}{node.hex()}": 1, "lamp": 1}, "no lamp") == "no lamp"
-    assert "is no member" in nodes.explain({f"{NODE}{GONE.hex()}": 1}, "no such node")
+    assert "is not a member" in nodes.explain({f"{NODE}{GONE.hex()}": 1}, "no such node")

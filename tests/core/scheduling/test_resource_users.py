@@ -1,7 +1,7 @@
 """What a client says of who has the resources, from the answers of nodes."""
 
-from zmesh.core.scheduling.resource_users import ACTOR, GROUP, LONG_S, NAMES_MAX, PARENT, TASK, describe, moves
-from zmesh.wire.messages import UNIT
+from zmesh._core.scheduling.resource_users import ACTOR, GROUP, LONG_S, NAMES_MAX, PARENT, TASK, describe, moves
+from zmesh._wire.messages import UNIT
 
 ME, OTHER = b"m" * 16, b"o" * 16
 HOST = {"CPU": 2 * UNIT, "GPU": UNIT, "memory": 10**9 * 8 * UNIT, "disk": UNIT}

@@ -6,8 +6,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, precondition, rule
 
-from zmesh.core.scheduling.resources import Booking, Resources
-from zmesh.wire.messages import UNIT
+from zmesh._core.scheduling.resources import Booking, Resources
+from zmesh._wire.messages import UNIT
 
 
 def test_what_the_node_never_has_is_named() -> None:

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from zmesh.core.effects import DropCopies, FetchCopy, Send
-from zmesh.core.store.copies import FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
-from zmesh.core.store.pulls import Pulls
-from zmesh.core.timers import Timers
-from zmesh.wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies
+from zmesh._core.effects import DropCopies, FetchCopy, Send
+from zmesh._core.store.copies import FULL_PAUSE_S, FULL_TRIES, UNUSED_S, Copies
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.timers import Timers
+from zmesh._wire.messages import ERROR, PENDING, STORED, Pull, Pulled, ReleaseCopies
 
 HERE, THERE = b"here....", b"there..."
 NODE = HERE + bytes(8)

@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import DropCopies, Effect, FetchCopy, Send, Warn
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.records import Limits, Task
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages.objects import Missing
+from zmesh._core.effects import DropCopies, Effect, FetchCopy, Send, Warn
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Limits, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages.objects import Missing
 
 US, LEAVER, THIRD = b"us......", b"leaver..", b"third..."
 NODE, GOING = node_peer(US), node_peer(LEAVER)
@@ -212,7 +212,7 @@ def test_what_a_leaving_node_counts_for_others_is_told_as_lost(host: Host) -> No
     assert sorted(lost) == sorted([inner, outer])
     told = host.core.evacuation.report(len(lost))
     assert told.lost == 2
-    assert "end with it" in told.notes[0]
+    assert "are lost when it stops" in told.notes[0]
 
 
 def test_only_a_node_may_say_that_it_leaves(host: Host) -> None:

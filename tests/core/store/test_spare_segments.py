@@ -1,14 +1,14 @@
-from zmesh.core.store.spare_segments import SPARE_S, SpareSegments
-from zmesh.core.timers import Timers
+from zmesh._core.store.recycled_segments import SPARE_S, RecycledSegments
+from zmesh._core.timers import Timers
 
 
 class Rig:
-    """SpareSegments of at most 100 bytes, and what they gave back."""
+    """RecycledSegments of at most 100 bytes, and what they gave back."""
 
     def __init__(self) -> None:
         self.timers = Timers()
         self.dropped: list[int] = []
-        self.spare_segments = SpareSegments(self.timers, 100, self.dropped.append)
+        self.spare_segments = RecycledSegments(self.timers, 100, self.dropped.append)
 
 
 def test_a_spare_segment_is_taken_by_one_of_its_size() -> None:
@@ -74,7 +74,7 @@ def test_to_give_one_back_may_bring_about_that_the_others_go() -> None:
         dropped.append(segment)
         spare_segments.clear()
 
-    spare_segments = SpareSegments(Timers(), 100, drop)
+    spare_segments = RecycledSegments(Timers(), 100, drop)
     for segment in (1, 2, 3):
         assert spare_segments.keep(segment, 10, 0.0)
     spare_segments.clear()

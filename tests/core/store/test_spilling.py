@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.store.spilling import (
+from zmesh._core.store.spilling import (
     ASK_S,
     BUSY_S,
     FULL,
@@ -463,7 +463,7 @@ def test_one_that_is_dropped_leaves_nothing(when: str) -> None:
     assert desk.store.drop(1, 0.0) == (when in ("waiting", "spilled"))
     desk.said()
     if when == "reading":
-        assert desk.told == [(1, GONE, "the node let go of it")]
+        assert desk.told == [(1, GONE, "the node released it")]
         desk.open(1)
         assert desk.told[1][1] == GONE
         desk.store.restored(1, "", 0.0)

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.store import transfer
-from zmesh.core.store.transfer import CHUNK_BYTES, Ask, Finished, Receiver, Server
+from zmesh._core.store import object_transfer
+from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver, Server
 
 S = b"source.."  # where it was made, and is counted
 OID = S + b"o" * 20
-LARGE_AT_ONCE = transfer.ORIGIN_WINDOW_BYTES // (transfer.WINDOW_CHUNKS * CHUNK_BYTES)
-SMALL_AT_ONCE = transfer.ORIGIN_WINDOW_BYTES // transfer.TRANSFER_BYTES_MIN
+LARGE_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // (object_transfer.WINDOW_CHUNKS * CHUNK_BYTES)
+SMALL_AT_ONCE = object_transfer.ORIGIN_WINDOW_BYTES // object_transfer.TRANSFER_BYTES_MIN
 
 
 class Net:
@@ -122,11 +122,12 @@ def test_one_receiver_gets_each_chunk_once_within_its_window() -> None:
     net.run()
     assert whole(net, net.names[0])
     assert net.sent[S] == 40
-    assert transfer.WINDOW_CHUNKS <= net.most_asked <= transfer.FAST_WINDOW_CHUNKS
+    assert object_transfer.WINDOW_CHUNKS <= net.most_asked <= object_transfer.FAST_WINDOW_CHUNKS
 
 
 @pytest.mark.parametrize(
-    ("gap_s", "window", "lanes"), [(0.1, transfer.WINDOW_CHUNKS, {0}), (0.001, transfer.FAST_WINDOW_CHUNKS, {0, 1, 2})]
+    ("gap_s", "window", "lanes"),
+    [(0.1, object_transfer.WINDOW_CHUNKS, {0}), (0.001, object_transfer.FAST_WINDOW_CHUNKS, {0, 1, 2})],
 )
 def test_only_a_fast_source_gets_a_wide_window_and_several_connections(gap_s, window, lanes):
     asks = []
@@ -245,7 +246,7 @@ def test_what_cannot_be_had_where_it_was_made_is_asked_for_where_it_is_counted()
     receiver.start(MOVED, 1, CHUNK_BYTES, S, 2.0)
     assert effects[-1].node == HOME
     receiver.refused(HOME, MOVED, "never heard of it", 2.0)
-    assert effects[-1] == Finished(MOVED, transfer.GONE)
+    assert effects[-1] == Finished(MOVED, object_transfer.GONE)
 
 
 def test_what_lies_on_the_disk_of_a_full_store_is_not_lost_unless_its_home_has_it() -> None:
@@ -283,7 +284,7 @@ def test_an_object_that_is_not_asked_for_any_longer_is_forgotten() -> None:
     assert server.parent(b"a" * 8, OID, 0.0) is None
     assert server.parent(b"b" * 8, OID, 0.0) is None
     assert server.parent(b"c" * 8, OID, 0.0) == b"a" * 8
-    server.look(transfer.FORGET_S + 1)
+    server.look(object_transfer.FORGET_S + 1)
     assert server.parent(b"c" * 8, OID, 100.0) is None
 
 

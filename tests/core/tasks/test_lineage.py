@@ -4,17 +4,17 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Effect, Recycle, Send, Unseen
-from zmesh.core.records import Entry, Inputs, Spec, Task
-from zmesh.core.roles.client import ClientCore
-from zmesh.core.roles.worker import WorkerCore
-from zmesh.core.tasks import lineage
-from zmesh.core.tasks.lifecycle import STARVED_MAX
-from zmesh.core.timers import Timers
-from zmesh.wire import messages as m
-from zmesh.wire.codec import decode, encode
-from zmesh.wire.ids import node_peer, object_id
-from zmesh.wire.messages.objects import Forget, Missing, Remember, Seek
+from zmesh._core.effects import Effect, Recycle, Send, UnhandledError
+from zmesh._core.records import Entry, Inputs, Spec, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.roles.worker import WorkerCore
+from zmesh._core.tasks import lineage
+from zmesh._core.tasks.lifecycle import STARVED_MAX
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import node_peer, object_id
+from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
 
 US, FAR, THIRD = b"us......", b"far.....", b"third..."
 NODE = node_peer(US)
@@ -454,7 +454,7 @@ def test_a_task_without_retries_is_not_run_again(owner: Owner) -> None:
     oid = owner.oid(once)
     owner.core.references.drop(once)
     text = lost(owner, task)
-    assert f"f needs object {oid.hex()} to make it again, and once has max_retries=0" in text
+    assert f"f needs object {oid.hex()} to recompute it, and once has max_retries=0" in text
 
 
 def test_retries_and_second_runs_come_out_of_one_budget(owner: Owner) -> None:
@@ -467,7 +467,7 @@ def test_retries_and_second_runs_come_out_of_one_budget(owner: Owner) -> None:
     [(seq, attempt, _)] = owner.work(THIRD + b"worker.t")
     owner.done((seq, attempt), peer=THIRD + b"worker.t")
     owner.pulls_fail()
-    assert "twice was started 2 times, as often as max_retries=1 allows" in owner.failure(task)
+    assert "twice was started 2 times, the most that max_retries=1 allows" in owner.failure(task)
 
 
 def test_runs_that_memory_cost_do_not_count_against_second_runs(owner: Owner) -> None:
@@ -508,8 +508,8 @@ def test_a_run_that_fails_this_time_is_told(owner: Owner) -> None:
     task = owner.result()
     seq, attempt = owner.made_again(task)
     owner.done((seq, attempt), m.FAILED, b"error", peer=NEAR)
-    assert "f was run again to make it, and failed: it raised an exception this time" in owner.failure(task)
-    assert not [effect for effect in owner.core.effects if isinstance(effect, Unseen)], "it is told once"
+    assert "f was run again to recompute it, and failed: it raised an exception this time" in owner.failure(task)
+    assert not [effect for effect in owner.core.effects if isinstance(effect, UnhandledError)], "it is told once"
 
 
 def test_an_input_that_was_put_and_let_go_of_is_told(owner: Owner) -> None:
@@ -529,7 +529,7 @@ def test_a_result_from_the_time_before_there_were_other_hosts_is_told(owner: Own
     owner.hear(NODE, m.MembersChanged([CPU]))
     task = owner.result()
     assert not owner.core.lineage
-    assert "when there were no other hosts" in lost(owner, task)
+    assert "when the mesh had one host" in lost(owner, task)
 
 
 def test_what_an_actor_gave_is_not_made_again(owner: Owner) -> None:
@@ -594,7 +594,7 @@ def test_a_run_whose_input_failed_meanwhile_ends_at_once(owner: Owner) -> None:
     owner.hear(NODE, m.Fetched([(object_id(STRANGER, 3), m.STORED, (5, 1000, NEAR))]))
     task = owner.result(entry)
     owner.core.places.moved_to(entry, m.ERROR, ("OwnerDiedError", "its owner is gone", {}))
-    assert "f was run again to make it, and failed: its owner is gone" in lost(owner, task)
+    assert "f was run again to recompute it, and failed: its owner is gone" in lost(owner, task)
     assert owner.core.tasks.open == 0
 
 
@@ -628,7 +628,7 @@ def test_the_largest_of_the_oldest_goes_first_and_says_so(owner: Owner, monkeypa
     owner.localize(small, large, more, huge, child)
     owner.pulls_fail()
     for task in (large, huge):
-        assert "was dropped: recipes took more than" in owner.failure(task)
+        assert "was evicted: lineage took more than" in owner.failure(task)
     assert owner.core.tasks.open == 3
     for task in (small, large, child, more, huge):
         owner.core.references.drop(task)
@@ -645,7 +645,7 @@ def test_stored_arguments_are_held_and_go_when_the_store_is_full(owner: Owner) -
     assert Recycle([3]) not in owner.core.effects
     owner.hear(NODE, m.Trim())
     assert owner.core.effects[-2:] == [Recycle([3]), Recycle([])]
-    assert "their room was needed" in lost(owner, task)
+    assert "the store needed the space" in lost(owner, task)
 
 
 def test_stored_arguments_serve_a_second_run(owner: Owner) -> None:

@@ -5,10 +5,10 @@ from typing import Any
 from tests.core.actors.test_caller import Driver as Caller
 from tests.core.actors.test_caller import Server
 from tests.core.roles.test_client import CPU, NODE, D, Driver, W, Worker, died, driver, worker  # noqa: F401  # fixtures
-from zmesh.core.records import Task
-from zmesh.core.tasks.streams import REPLAY_WAIT_S
-from zmesh.wire import messages as m
-from zmesh.wire.ids import object_id
+from zmesh._core.records import Task
+from zmesh._core.tasks.streams import REPLAY_WAIT_S
+from zmesh._wire import messages as m
+from zmesh._wire.ids import object_id
 
 
 def begin(driver: Driver, **options: Any) -> Task:  # noqa: F811

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import Send
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.timers import Timers
-from zmesh.core.watching.node_side import AGAIN_S, ANSWER_S, FAN_OUT, Looks, shares
-from zmesh.wire.codec import checked, encode
-from zmesh.wire.ids import node_peer
-from zmesh.wire.messages.watching import Look, Seen
+from zmesh._core.effects import Send
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.monitoring.node_side import AGAIN_S, ANSWER_S, FAN_OUT, NodeMonitoring, shares
+from zmesh._core.timers import Timers
+from zmesh._wire.codec import checked, encode
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.monitoring import Look, Seen
 
 ASKER = b"asker of 16 byte"
 WALL = 1.8e9
@@ -31,10 +31,15 @@ class Net:
         self.dead = [self.nodes[number] for number in dead]
         self.answer: Seen | None = None
         self.looks = {
-            node: Looks(node, self._host(number, (skew or {}).get(number, 0.0)), self.effects[node], self.timers[node],
-                        clients=dict)
+            node: NodeMonitoring(
+                node,
+                self._host(number, (skew or {}).get(number, 0.0)),
+                self.effects[node],
+                self.timers[node],
+                clients=dict,
+            )
             for number, node in enumerate(self.nodes)
-        }  # fmt: skip
+        }
 
     @staticmethod
     def _host(number: int, skew: float) -> HostCalls:
@@ -97,7 +102,7 @@ def test_a_thousand_nodes_are_two_steps_and_none_talks_to_more_than_its_share() 
 def test_silent_nodes_are_named_and_the_others_count() -> None:
     net = Net(100, dead=(40, 77))
     seen = net.look()
-    assert sorted(seen.silent) == [f"node {node.hex()} did not answer in time" for node in net.dead]
+    assert sorted(seen.silent) == [f"node {node.hex()} did not respond in time" for node in net.dead]
     assert sum(row[2] for row in seen.rows if row[0] == "function") == sum(range(1, 101)) - 41 - 78
 
 
@@ -107,7 +112,7 @@ def test_a_client_that_owes_an_answer_is_named_and_not_waited_for_again() -> Non
     effects: list[Any] = []
     timers = Timers()
     host = HostCalls(recorded=lambda look, clock, now: ([], 0), clock=lambda: WALL)
-    looks = Looks(node, host, effects, timers, clients=lambda: {client: 7})
+    looks = NodeMonitoring(node, host, effects, timers, clients=lambda: {client: 7})
 
     def ask(now: float) -> list[Any]:
         """Return the messages that leave at once."""
@@ -119,7 +124,7 @@ def test_a_client_that_owes_an_answer_is_named_and_not_waited_for_again() -> Non
     assert asked[0] == client
     timers.tick(ANSWER_S)
     said = effects[-1].message.silent
-    assert said == [f"process 7 of node {node.hex()} did not answer in time"]
+    assert said == [f"process 7 of node {node.hex()} did not respond in time"]
     assert [(to, message.silent) for to, message in ask(2.0)] == [(ASKER, said)]
     looks.answered(client, Seen(asked[1].request, []), 3.0)  # it goes on
     assert [to for to, _ in ask(3.0)] == [client]
@@ -129,7 +134,9 @@ def test_a_client_that_owes_an_answer_is_named_and_not_waited_for_again() -> Non
 
 def test_a_suspended_client_is_named_at_once() -> None:
     node, effects = b"the node", list[Any]()
-    looks = Looks(node, HostCalls(is_stopped=lambda pid: pid == 7), effects, Timers(), clients=lambda: {ASKER: 7})
+    looks = NodeMonitoring(
+        node, HostCalls(is_stopped=lambda pid: pid == 7), effects, Timers(), clients=lambda: {ASKER: 7}
+    )
     looks.request(ASKER, Look(1, ["open"], {}, 0.0, 10, 0.0, []), 0.0)
     (answer,) = effects
     assert answer.message.silent == [f"process 7 of node {node.hex()} is suspended: `kill -CONT 7` resumes it"]
@@ -143,9 +150,16 @@ def test_clocks_an_hour_apart_are_set_to_that_of_the_asker() -> None:
 
 @pytest.mark.parametrize(
     "rows",
-    [[["nonsense", 1]], [["function", "f", -1, 0, 0, 0, 0.0, 0.0, 0]], [["failure"]], [["function", "f"]], [7], [[]],
-     [["metric", "counter", "n", "", "", {}, "nan", 1.0]]],
-)  # fmt: skip
+    [
+        [["nonsense", 1]],
+        [["function", "f", -1, 0, 0, 0, 0.0, 0.0, 0]],
+        [["failure"]],
+        [["function", "f"]],
+        [7],
+        [[]],
+        [["metric", "counter", "n", "", "", {}, "nan", 1.0]],
+    ],
+)
 def test_rows_that_make_no_sense_are_refused_before_anything_is_added(rows: Any) -> None:
     with pytest.raises(Exception, match="malformed"):
         checked(encode(Seen(1, rows)))

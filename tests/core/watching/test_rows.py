@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from zmesh.core.watching.rows import FUNCTIONS_MAX, merge, pick
-from zmesh.core.watching.submission_times import STEP_S, STEPS_MAX, SubmissionTimes
-from zmesh.wire.runs import DIED, FAILED, FINISHED, RUN, RUN_BYTES
+from zmesh._core.monitoring.rows import FUNCTIONS_MAX, merge, pick
+from zmesh._core.monitoring.submission_times import STEP_S, STEPS_MAX, SubmissionTimes
+from zmesh._wire.runs import DIED, FAILED, FINISHED, RUN, RUN_BYTES
 
 
 def runs(rng: random.Random, count: int) -> list[tuple[int, int, int]]:

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from zmesh._runtime.host import addresses
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.host import addresses
 
 NAMES = {"seeds": ["10.1.0.1", "10.1.0.2", "10.1.0.3"], "other": ["10.1.0.9"], "me": ["127.0.1.1"]}
 NAMES |= {"dual": ["::1", "127.0.0.1"], "six": ["fd00::9"]}
@@ -57,7 +57,7 @@ def test_auto_is_the_address_by_which_members_reach_this_host(monkeypatch: pytes
     assert addresses.own([]) == "10.1.0.8"
     monkeypatch.delenv("SSH_CONNECTION")
     routes.clear()
-    with pytest.raises(ConfigError, match="give one"):
+    with pytest.raises(ConfigError, match="specify one"):
         addresses.own([])
 
 

@@ -4,9 +4,10 @@ import os
 
 import pytest
 
-from zmesh.runtime.host import cgroups, machine
-from zmesh.runtime.node.memory import MemoryGauge
-from zmesh.wire.constraints import UNIT
+from zmesh._runtime.host import machine
+from zmesh._runtime.node.memory import MemoryGauge
+from zmesh._system import cgroups
+from zmesh._wire.constraints import UNIT
 
 GIB = 1 << 30
 V2 = "30 25 0:26 / {top}/v2 rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"

@@ -5,10 +5,10 @@ import os
 import pytest
 
 from zmesh import get_gpu_ids
+from zmesh._runtime.host import gpus, machine
+from zmesh._runtime.host.gpus import CUDA, HIP, ROCR
+from zmesh._wire.constraints import UNIT
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.host import gpus, machine
-from zmesh.runtime.host.gpus import CUDA, HIP, ROCR
-from zmesh.wire.constraints import UNIT
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from zmesh.runtime.host import machine
-from zmesh.runtime.host.machine import total_resources
+from zmesh._runtime.host import machine
+from zmesh._runtime.host.machine import total_resources
 
 
 def test_a_kind_of_gpus_may_be_said_too() -> None:
@@ -30,7 +30,7 @@ def test_a_port_that_drops_what_is_sent_is_told_from_one_that_nobody_listens_on(
     with socket.socket() as server, socket.socket() as first, socket.socket() as second:
         server.bind(("127.0.0.1", 0))
         address = server.getsockname()
-        assert machine.why_unreachable(*address) == "the host answers, but no program listens on this port"
+        assert machine.why_unreachable(*address) == "the host responds, but nothing is listening on this port"
         server.listen(0)
         assert machine.why_unreachable(*address) == ""
         server.accept()[0].close()

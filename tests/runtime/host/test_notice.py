@@ -5,9 +5,9 @@ import types
 
 import pytest
 
-from zmesh.runtime.growing.commands import Commands
-from zmesh.runtime.growing.notice import Notice
-from zmesh.runtime.host import processes
+from zmesh._runtime.autoscaling.commands import Commands
+from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
+from zmesh._runtime.host import processes
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ def test_a_failure_is_logged_once_and_the_node_keeps_asking(capfd, code, output,
     results, left = iter([(code, output)] * 3 + [(0, "")]), []
     commands = types.SimpleNamespace(run=lambda text, seconds, then: then(*next(results)))
     timers = types.SimpleNamespace(set=lambda at, call: call(at))
-    Notice("ask", commands, timers, lambda: left.append(True)).ask(0.0)
+    TerminationNotice("ask", commands, timers, lambda: left.append(True)).ask(0.0)
     assert left == [True]
     assert len(capfd.readouterr().err.splitlines()) == lines
 

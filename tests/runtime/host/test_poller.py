@@ -1,6 +1,6 @@
 import os
 
-from zmesh.runtime.host.poller import Watch
+from zmesh._runtime.host.poller import Poller
 
 
 class Pipe:
@@ -24,12 +24,12 @@ class Pipe:
         os.close(self._end)
 
 
-def look(watch: Watch) -> None:
+def look(watch: Poller) -> None:
     watch.dispatch(watch.wait(0))
 
 
 def test_what_is_watched_is_read_until_it_is_removed() -> None:
-    watch, pipe = Watch(), Pipe()
+    watch, pipe = Poller(), Pipe()
     watch.add(pipe.fd, pipe.read)
     look(watch)
     assert pipe.seen == 1
@@ -42,7 +42,7 @@ def test_what_is_watched_is_read_until_it_is_removed() -> None:
 
 
 def test_a_reader_may_end_the_watch_of_one_that_is_readable_too() -> None:
-    watch, first, second = Watch(), Pipe(), Pipe()
+    watch, first, second = Poller(), Pipe(), Pipe()
     read = []
 
     def only(fd: int) -> None:
@@ -59,7 +59,7 @@ def test_a_reader_may_end_the_watch_of_one_that_is_readable_too() -> None:
 
 
 def test_a_set_is_replaced_as_a_whole() -> None:
-    watch, pipes = Watch(), [Pipe() for _ in range(3)]
+    watch, pipes = Poller(), [Pipe() for _ in range(3)]
     seen: list[int] = []
     watch.replace({pipe.fd: pipe for pipe in pipes[:2]}, seen.append)
     watch.replace({pipe.fd: pipe for pipe in pipes[1:]}, seen.append)
@@ -71,7 +71,7 @@ def test_a_set_is_replaced_as_a_whole() -> None:
 
 def test_a_number_that_a_set_gave_up_belongs_to_who_has_it_now() -> None:
     # A library closes a socket of the set; before the set is told anew, a process begins whose pipe gets the number.
-    watch, gone, stays = Watch(), Pipe(), Pipe()
+    watch, gone, stays = Poller(), Pipe(), Pipe()
     seen: list[int] = []
     watch.replace({gone.fd: gone, stays.fd: stays}, seen.append)
     gone.close()
@@ -86,7 +86,7 @@ def test_a_number_that_a_set_gave_up_belongs_to_who_has_it_now() -> None:
 
 
 def test_a_number_that_a_new_socket_of_the_set_has_is_watched_again():
-    watch, gone, seen = Watch(), Pipe(), []
+    watch, gone, seen = Poller(), Pipe(), []
     watch.replace({gone.fd: gone}, seen.append)
     gone.close()
     new = Pipe(gone.fd)

@@ -1,4 +1,4 @@
-"""runtime/host/processes.py and runtime/worker/forkserver.py with real processes: who starts, who is told, and that
+"""_runtime/host/processes.py and _runtime/worker/forkserver.py with real processes: who starts, who is told, and that
 nobody is left.
 
 A stand-in node (STAND_IN) does what node_main does with them, and obeys this test over its stdin. Its workers run the
@@ -25,9 +25,9 @@ import pytest
 
 from tests.processes import gone
 from tests.until import until
+from zmesh._runtime.host import processes, rundir
+from zmesh._runtime.host.processes import describe_status
 from zmesh.exceptions import ConfigError, NotRunningError
-from zmesh.runtime.host import processes, rundir
-from zmesh.runtime.host.processes import describe_status
 
 DEADLINE_S = 60.0
 
@@ -50,7 +50,7 @@ def main(ready):
     if do == "refuse":
         os.write(ready, json.dumps({"error": "no such setting: x", "kind": "ConfigError"}).encode() + b"\n")
         sys.exit(2)
-    from zmesh.runtime.host.rundir import RunDir
+    from zmesh._runtime.host.rundir import RunDir
 
     if do == "stubborn":
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -80,8 +80,8 @@ def born():
 
 def fork_server(folder):
     "A node that is only its forkserver: obeys lines of JSON, says what happened in lines of JSON."
-    from zmesh.runtime.worker.blackbox import BlackBoxes
-    from zmesh.runtime.worker.forkserver import ForkServer, Started
+    from zmesh._runtime.worker.blackbox import BlackBoxes
+    from zmesh._runtime.worker.forkserver import ForkServer, Started
 
     os.register_at_fork(after_in_child=born)
     fork = os.fork
@@ -451,8 +451,8 @@ def home(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[pa
     """Have start_node start the stand-in, in a run directory of this test; returns a directory for its files."""
     (tmp_path / "stand_in.py").write_text(STAND_IN)
     monkeypatch.syspath_prepend(str(tmp_path))
-    assert "zmesh.runtime.node.start" in processes._BOOT
-    monkeypatch.setattr(processes, "_BOOT", processes._BOOT.replace("zmesh.runtime.node.start", "stand_in"))
+    assert "zmesh._runtime.node.start" in processes._BOOT
+    monkeypatch.setattr(processes, "_BOOT", processes._BOOT.replace("zmesh._runtime.node.start", "stand_in"))
     short = pathlib.Path(f"/tmp/zt-{os.getpid()}-{os.urandom(3).hex()}")
     short.mkdir(mode=0o700)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(short))
@@ -606,12 +606,12 @@ def test_whoever_stops_a_node_hears_what_it_waits_for(home: pathlib.Path, monkey
     leave_report = processes.stop_node(node.record, 0.3, tell=told.append)
     assert (told[0], leave_report) == (
         "it finishes a task",
-        {"moved": 1, "notes": ["the node did not end within 0.3 s and was killed"]},
+        {"moved": 1, "notes": ["the node did not stop within 0.3 s and was killed"]},
     )
     processes.reap(node.pid)
     node = processes.start_node({"do": "stubborn"}, private=False, name="mule")
     assert processes.stop_node(node.record, DEADLINE_S, now=True)["notes"][0].startswith(
-        "the node did not end within 0.1 s"
+        "the node did not stop within 0.1 s"
     )
     processes.reap(node.pid)
 
@@ -624,7 +624,7 @@ def test_a_node_that_gives_no_reason_is_reported_only_after_a_while(monkeypatch:
     assert told == []
     monkeypatch.setattr(processes, "monotonic", lambda: processes.SILENT_S)
     look()
-    assert told == ["it has not said why"]
+    assert told == ["it gave no reason"]
 
 
 def test_stop_does_not_touch_a_process_that_is_no_node(home: pathlib.Path) -> None:
@@ -665,14 +665,14 @@ def test_wait_exit_says_whether_the_process_ended() -> None:
 
 
 def test_a_status_is_told_in_words() -> None:
-    assert describe_status(3 << 8) == (3, None, "ended with exit code 3")
+    assert describe_status(3 << 8) == (3, None, "exited with code 3")
     assert describe_status(signal.SIGSEGV) == (None, "SIGSEGV", "was killed by SIGSEGV")
     assert describe_status(63) == (None, "signal 63", "was killed by signal 63")
 
 
 def test_the_fd_limit_is_raised_to_what_is_allowed() -> None:
     program = (
-        "import resource as r; from zmesh.runtime.host.descriptors import raise_limit;"
+        "import resource as r; from zmesh._runtime.host.descriptors import raise_limit;"
         "hard = r.getrlimit(r.RLIMIT_NOFILE)[1]; r.setrlimit(r.RLIMIT_NOFILE, (64, hard)); raise_limit();"
         "assert r.getrlimit(r.RLIMIT_NOFILE)[0] == hard"
     )

@@ -1,4 +1,4 @@
-"""runtime/host/rundir.py: one node a name, whoever else looks or cleans up; nothing of strangers is trusted or
+"""_runtime/host/rundir.py: one node a name, whoever else looks or cleans up; nothing of strangers is trusted or
 deleted."""
 
 import fcntl
@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from zmesh._runtime.host import rundir
+from zmesh._runtime.host.rundir import RunDir
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.host import rundir
-from zmesh.runtime.host.rundir import RunDir
 
 
 @pytest.fixture(autouse=True)

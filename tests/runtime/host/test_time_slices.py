@@ -1,4 +1,4 @@
-"""runtime/host/time_slices.py: what changes, and what must not."""
+"""_runtime/host/time_slices.py: what changes, and what must not."""
 
 import os
 import threading
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import zmesh
-from zmesh.runtime.host.time_slices import SLICE_S, restore, shorten, slice_s
+from zmesh._runtime.host.time_slices import SLICE_S, restore, shorten, slice_s
 
 
 def in_a_thread(function: Callable[[], Any]) -> Any:

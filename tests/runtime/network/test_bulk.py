@@ -13,17 +13,17 @@ from tests.ports import free_ports
 from tests.relay import Relay
 from tests.runtime.network.test_mesh_sockets import new_keys
 from tests.until import HANGS_S
-from zmesh._linux import memfd_create
-from zmesh.core.store.transfer import CHUNK_BYTES
-from zmesh.runtime.network.bulk import FULL_THERE, Bulk
-from zmesh.runtime.network.curve import CurveKeys
-from zmesh.runtime.store.server import NO_ROOM
+from zmesh._core.store.object_transfer import CHUNK_BYTES
+from zmesh._runtime.network.bulk import FULL_THERE, Bulk
+from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.store.server import NO_ROOM
+from zmesh._system import memory_file
 
 OBJECT = secrets.token_bytes(28)
 
 
 def memory(data: bytes) -> int:
-    fd = memfd_create("test")
+    fd = memory_file("test")
     os.ftruncate(fd, len(data))
     os.pwrite(fd, data, 0)
     return fd
@@ -135,7 +135,7 @@ def test_what_is_not_there_is_said(sides: list[Side]) -> None:
     b.knows(a)
     b.fetch(a, 100)
     turn([a, b], lambda: b.ended)
-    assert b.ended == [(OBJECT, "its node let go of it, or never heard of it")]
+    assert b.ended == [(OBJECT, "its node released it, or never had it")]
     b.fetch(sides[2], 100, secrets.token_bytes(28))
     turn([a, b], lambda: len(b.ended) == 2)
     assert "gone" in b.ended[1][1]

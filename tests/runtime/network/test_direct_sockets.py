@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 import zmq
 
-from zmesh.core import effects as fx
-from zmesh.core.links.direct_links import DirectLinks
-from zmesh.core.links.reliable_link import Links
-from zmesh.core.timers import Timers
-from zmesh.runtime.network import local_sockets as sockets_module
-from zmesh.runtime.network.direct_sockets import DirectSockets
-from zmesh.runtime.network.keyring import Keyring
-from zmesh.runtime.network.local_sockets import ClientSockets
-from zmesh.wire.ids import node_peer
+from zmesh._core import effects as fx
+from zmesh._core.links.direct_links import DirectLinks
+from zmesh._core.links.reliable_link import Links
+from zmesh._core.timers import Timers
+from zmesh._runtime.network import local_sockets as sockets_module
+from zmesh._runtime.network.direct_sockets import DirectSockets
+from zmesh._runtime.network.keyring import Keyring
+from zmesh._runtime.network.local_sockets import ClientSockets
+from zmesh._wire.ids import node_peer
 
 HERE, THERE = b"driverAA", b"farnodeB"
 ME = HERE + b"driver.."

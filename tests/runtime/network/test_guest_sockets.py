@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from tests.runtime.network.test_mesh_sockets import A, B, C, Peer, new_keys, until
-from zmesh.core.timers import Timers
-from zmesh.runtime.network.curve import CurveKeys
-from zmesh.runtime.network.guest_sockets import OTHER_KEY, GuestSockets
-from zmesh.runtime.network.link_frames import Heard
-from zmesh.runtime.network.local_sockets import new_context
+from zmesh._core.timers import Timers
+from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.network.guest_sockets import OTHER_KEY, GuestSockets
+from zmesh._runtime.network.link_frames import ReceivedFrames
+from zmesh._runtime.network.local_sockets import new_context
 
 G, H = b"g" * 8, b"h" * 8
 
@@ -28,7 +28,7 @@ class Guest:
         def note(kind: str) -> Callable[..., None]:
             return lambda *args: self.heard.append((kind, *args))
 
-        heard = Heard(*map(note, ("parcel", "ack", "word", "bulk", "up", "down", "bad")))
+        heard = ReceivedFrames(*map(note, ("parcel", "ack", "word", "bulk", "up", "down", "bad")))
         self.sockets = GuestSockets(self.context, me, seeds, keys, heard, self.timers, give_up_s, self.relays.append)
 
     def has(self, kind: str) -> list[Any]:

@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 import pytest
 
+from zmesh._runtime.network.keyring import KEYS_MAX, Key, Keyring, Secret, hkdf, keyring_path
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.network.keyring import KEYS_MAX, Key, Keyring, Secret, hkdf, keyring_path
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_a_new_keyring_is_for_its_user_alone_and_reads_back(path: str) -> None:
     derived = [key.server_secret.reveal(), key.client_secret.reveal(), key.derive("http", 32).reveal()]
     assert len(set(derived)) == 3
     assert all(len(secret) == 32 for secret in derived)
-    with pytest.raises(ConfigError, match="there is a key already"):
+    with pytest.raises(ConfigError, match="a key already exists"):
         Keyring.create(path)
 
 

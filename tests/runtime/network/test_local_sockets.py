@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from zmesh.runtime.network.local_sockets import SOME_FRAMES, ClientSockets
-from zmesh.wire.ids import node_peer
+from zmesh._runtime.network.local_sockets import SOME_FRAMES, ClientSockets
+from zmesh._wire.ids import node_peer
 
 N = b"n" * 8
 A, B = N + b"peer..aa", N + b"peer..bb"

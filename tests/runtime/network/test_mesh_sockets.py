@@ -16,14 +16,14 @@ import zmq
 from tests.ports import free_ports
 from tests.relay import Relay
 from tests.until import HANGS_S
+from zmesh._runtime.network import link_frames as parcels
+from zmesh._runtime.network import mesh_sockets, tcp
+from zmesh._runtime.network.bulk import Bulk
+from zmesh._runtime.network.curve import CurveKeys, Gate, check_library, curve_keys, secure_client
+from zmesh._runtime.network.link_frames import ReceivedFrames
+from zmesh._runtime.network.local_sockets import new_context
+from zmesh._runtime.network.mesh_sockets import MeshSockets
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.network import link_frames as parcels
-from zmesh.runtime.network import mesh_sockets
-from zmesh.runtime.network.bulk import Bulk
-from zmesh.runtime.network.curve import CurveKeys, Gate, check_library, curve_keys, secure_client
-from zmesh.runtime.network.link_frames import Heard
-from zmesh.runtime.network.local_sockets import new_context
-from zmesh.runtime.network.mesh_sockets import MeshSockets
 
 A, B, C = (name * 8 for name in (b"a", b"b", b"c"))
 
@@ -42,7 +42,7 @@ class Peer:
         self.gate = Gate(self.context, accepted or [keys])
         self.port = free_ports()
         note = self.heard.append
-        told = Heard(
+        told = ReceivedFrames(
             parcel=lambda *args: note(("parcel", *args)),
             ack=lambda *args: note(("ack", *args)),
             word=lambda *args: note(("word", *args)),
@@ -141,6 +141,25 @@ def test_what_is_published_reaches_those_who_subscribe(peers: Any) -> None:
 
     until(heard, a, b)
     assert b.has("word")[0] == ("word", A, b"news")
+
+
+def test_a_publication_that_arrives_before_the_handshake_is_noticed_is_read(peers: Any) -> None:
+    """The descriptor of a subscription with an unread message never becomes readable again."""
+    keys = new_keys()
+    a, b = peers(A, keys), peers(B, keys)
+    b.sockets.subscribe(A, a.address)
+    b.drain()
+    subscription = b.sockets._heard_from[A]
+
+    def arrived() -> bool:
+        a.sockets.publish(b"news")
+        return bool(subscription.socket.poll(0) and subscription.monitor.poll(0))
+
+    until(arrived, a)
+    b.sockets.ready(subscription.monitor.getsockopt(zmq.FD))
+    while b.sockets.drain():
+        pass
+    assert b.has("word")
 
 
 def test_a_word_to_a_seed_waits_for_the_connection(peers: Any) -> None:
@@ -294,7 +313,7 @@ def test_bytes_of_strangers_are_cut_off_and_members_still_get_through(peers: Any
                 closed = True
             return closed
 
-        until(cut, b, seconds=2 * mesh_sockets.HANDSHAKE_MS / 1000)
+        until(cut, b, seconds=2 * tcp.HANDSHAKE_MS / 1000)
     a = peers(A, keys)
     a.sockets.tell(b"", b.address, b"hello")
     until(lambda: b.has("word"), a, b)
@@ -325,7 +344,7 @@ def raw_dealer(context: Any, keys: CurveKeys, identity: bytes, address: tuple[st
     dealer.linger = 0
     dealer.routing_id = identity
     secure_client(dealer, keys)
-    dealer.connect(mesh_sockets.endpoint(*address))
+    dealer.connect(tcp.endpoint(*address))
     return dealer
 
 
@@ -439,7 +458,7 @@ def test_an_old_libzmq_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_another_takes_over_an_identity_and_the_parcels_name_their_sender(peers: Any) -> None:
     """Only a member can: it has the key. Its parcels are for us to number, so nothing is doubled
-    (core/links/reliable_link.py)."""
+    (_core/links/reliable_link.py)."""
     keys = new_keys()
     b = peers(B, keys)
     context = new_context()
@@ -490,7 +509,7 @@ def outlive_broken_connections() -> None:
         dealer.close()
     until(lambda: len(b.has("word")) > 5000, b)
     # The process ended with the second heartbeat of ZeroMQ after that.
-    router = mesh_sockets.tune(context.socket(zmq.ROUTER), "127.0.0.1", 1000)
+    router = tcp.tune(context.socket(zmq.ROUTER), "127.0.0.1", 1000)
     assert router.getsockopt(zmq.HEARTBEAT_IVL) == 0
     router.close()
     bulk.close()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from zmesh.runtime.node import log as node_log
+from zmesh._runtime.node import log as node_log
 
 
 @pytest.fixture

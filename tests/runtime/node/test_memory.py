@@ -1,4 +1,4 @@
-"""runtime/node/memory.py: what it says of this machine, and of cgroups it is shown."""
+"""_runtime/node/memory.py: what it says of this machine, and of cgroups it is shown."""
 
 import mmap
 import os
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from zmesh.runtime.host import cgroups
-from zmesh.runtime.node.memory import MemoryGauge, anonymous_bytes
+from zmesh._runtime.node.memory import MemoryGauge
+from zmesh._system import anonymous_bytes, cgroups
 
 
 @pytest.fixture

@@ -10,24 +10,24 @@ from typing import Any
 import msgpack
 import pytest
 
-from cli import report
+from cli import status as report
 from tests.core.roles.test_any_words import Talk, bent
 from tests.ports import free_ports
-from zmesh.core import effects as fx
-from zmesh.core.host_calls import HostCalls
-from zmesh.core.records import Limits
-from zmesh.core.roles.node import NodeCore
-from zmesh.core.timers import Timers
+from zmesh._core import effects as fx
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.timers import Timers
+from zmesh._runtime.network.keyring import Keyring
+from zmesh._runtime.network.link_frames import BULK, WORD, letter_head, parcel_head
+from zmesh._runtime.network.mesh_sockets import GUEST_ID, ROUTING_ID
+from zmesh._runtime.node.mesh import Mesh
+from zmesh._runtime.store.server import SegmentServer
+from zmesh._wire import gossip as g
+from zmesh._wire import messages as m
+from zmesh._wire.codec import checked, encode
+from zmesh._wire.ids import node_peer
 from zmesh.exceptions import RemoteProtocolError
-from zmesh.runtime.network.keyring import Keyring
-from zmesh.runtime.network.link_frames import BULK, WORD, letter_head, parcel_head
-from zmesh.runtime.network.mesh_sockets import GUEST_ID, ROUTING_ID
-from zmesh.runtime.node.mesh import Mesh
-from zmesh.runtime.store.server import SegmentServer
-from zmesh.wire import gossip as g
-from zmesh.wire import messages as m
-from zmesh.wire.codec import checked, encode
-from zmesh.wire.ids import node_peer
 
 ME, DRIVER = b"n" * 8, b"n" * 8 + b"driver.."
 OTHERS = [bytes([letter]) * 8 for letter in b"fgh"]
@@ -44,7 +44,7 @@ OUTPUTS = (fx.Publish, fx.Subscribe, fx.Unsubscribe, fx.SendGossip, fx.Post, fx.
 
 
 class Node:
-    """The cores of a node and runtime/node/mesh.py, wired as in runtime/node/main.py, with one driver."""
+    """The cores of a node and _runtime/node/mesh.py, wired as in _runtime/node/main.py, with one driver."""
 
     def __init__(self, directory: pathlib.Path) -> None:
         port = free_ports()
@@ -134,7 +134,7 @@ def row(node: bytes, inc: int = 0, **meta: Any) -> list[Any]:
 def test_a_member_whose_row_makes_no_sense_is_not_taken_in(node: Node, meta: dict[str, Any]) -> None:
     node.says(g.Join, OTHERS[0], row(OTHERS[0], **meta))
     assert not node.mesh.membership.members
-    assert any("makes no sense" in text for text in node.warned)
+    assert any("dropped an invalid" in text for text in node.warned)
     assert "members" not in node.status()
 
 
@@ -148,7 +148,7 @@ def test_a_load_that_makes_no_sense_is_dropped_and_its_member_lives(node: Node, 
     node.says(g.Join, OTHERS[0], row(OTHERS[0]))
     node.says(g.Heartbeat, OTHERS[0], 1, 0, 0.0, LOAD)
     node.says(g.Heartbeat, OTHERS[0], 2, 0, 0.0, LOAD | load)
-    assert any("makes no sense" in text for text in node.warned)
+    assert any("dropped an invalid" in text for text in node.warned)
     assert "CPU 2.5 of 4" in node.status()
 
 

@@ -2,7 +2,7 @@
 
 import pathlib
 
-from zmesh.runtime.output.detached_log import DetachedLog
+from zmesh._runtime.output.detached_log import DetachedLog
 
 
 def test_the_log_keeps_the_last_lines_in_two_files(tmp_path: pathlib.Path) -> None:

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from zmesh.core.effects import FlushOutput, ReadOutput, Send
-from zmesh.core.output.lines import mark
-from zmesh.core.timers import Timers
-from zmesh.runtime.host.poller import Watch
-from zmesh.runtime.output.pipes import PIPE_BYTES, REST_S, Outputs
+from zmesh._core.effects import FlushOutput, ReadOutput, Send
+from zmesh._core.output.lines import mark
+from zmesh._core.timers import Timers
+from zmesh._runtime.host.poller import Poller
+from zmesh._runtime.output.pipes import PIPE_BYTES, REST_S, Outputs
 
 W = b"worker"
 ANSWER = Send(b"driver", "flushed")
@@ -21,7 +21,7 @@ class Node:
     """A node that has one worker, and a program that shows what it is sent when it is told to."""
 
     def __init__(self) -> None:
-        self.watch, self.timers = Watch(), Timers()
+        self.watch, self.timers = Poller(), Timers()
         self.effects: list[Any] = []
         self.sent: list[Any] = []
         self.function, self.alive = "f", True

@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from zmesh.core.effects import Show
-from zmesh.runtime.output.printer import Printer
-from zmesh.runtime.program import notebook
+from zmesh._core.effects import Show
+from zmesh._runtime.output.printer import Printer
+from zmesh._runtime.program import notebook
 
 
 def show(text: str, stream: int = 1) -> Show:

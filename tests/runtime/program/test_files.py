@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from zmesh.options import environments as envs
-from zmesh.runtime.program.files import ProgramFiles, is_trusted, job_config, program_root
+from zmesh._options import archives
+from zmesh._runtime.program.files import ProgramFiles, is_trusted, job_config, program_root
 
 SOMEBODY = 12345  # no user of this machine
 
@@ -32,7 +32,7 @@ def project(tmp_path: pathlib.Path) -> pathlib.Path:
     return path
 
 
-def names(files: list[envs.File]) -> list[str]:
+def names(files: list[archives.File]) -> list[str]:
     return [file.name for file in files]
 
 
@@ -41,18 +41,18 @@ def elsewhere(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_what_lies_beside_a_script_travels_but_not_what_is_hidden(project: pathlib.Path) -> None:
-    assert names(envs.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
+    assert names(archives.files_beside(str(project), [])) == ["data.csv", "helper.py", "package/__init__.py"]
 
 
 def test_of_a_large_directory_only_loaded_modules_travel(
     project: pathlib.Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loaded = [str(project / "helper.py"), os.__file__]
-    monkeypatch.setattr(envs, "BESIDE_BYTES_MAX", 5)
-    assert names(envs.files_beside(str(project), loaded)) == ["helper.py"]
+    monkeypatch.setattr(archives, "BESIDE_BYTES_MAX", 5)
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
     monkeypatch.undo()
-    monkeypatch.setattr(envs, "BESIDE_FILES_MAX", 2)
-    assert names(envs.files_beside(str(project), loaded)) == ["helper.py"]
+    monkeypatch.setattr(archives, "BESIDE_FILES_MAX", 2)
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
 
 
 def test_of_a_directory_that_others_may_write_and_of_a_home_only_loaded_modules_travel(
@@ -60,10 +60,10 @@ def test_of_a_directory_that_others_may_write_and_of_a_home_only_loaded_modules_
 ) -> None:
     loaded = [str(project / "helper.py")]
     project.chmod(0o777)
-    assert names(envs.files_beside(str(project), loaded)) == ["helper.py"]
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
     project.chmod(0o755)
     monkeypatch.setenv("HOME", str(project))
-    assert names(envs.files_beside(str(project), loaded)) == ["helper.py"]
+    assert names(archives.files_beside(str(project), loaded)) == ["helper.py"]
 
 
 def test_on_its_own_host_a_program_is_followed_wherever_it_is(project: pathlib.Path) -> None:
@@ -120,6 +120,7 @@ def test_a_copy_takes_the_place_of_the_programs_directory(project: pathlib.Path,
 
 def test_the_files_of_a_program_are_those_of_its_script(project: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
     main = sys.modules["__main__"]
+    monkeypatch.delitem(sys.modules, "zmesh_cli.main", raising=False)  # other tests import it
     monkeypatch.setattr(main, "__spec__", None, raising=False)
     monkeypatch.setattr(main, "__file__", str(project / "helper.py"), raising=False)
     os.chdir("/")
@@ -133,10 +134,10 @@ def test_the_files_of_a_program_are_those_of_its_script(project: pathlib.Path, m
 
 def test_files_that_cannot_travel_are_left_out(project: pathlib.Path) -> None:
     (project / os.fsdecode(b"bad\xff")).write_text("no text")
-    files = envs.files_beside(str(project), [])
+    files = archives.files_beside(str(project), [])
     assert names(files) == ["data.csv", "helper.py", "package/__init__.py"]
     (project / "data.csv").unlink()  # after the list was made
-    assert envs.pack(files)[0] == envs.pack(envs.files_beside(str(project), []))[0]
+    assert archives.pack(files)[0] == archives.pack(archives.files_beside(str(project), []))[0]
 
 
 def test_files_of_tasks_have_the_modes_of_the_programs_own(tmp_path: pathlib.Path) -> None:

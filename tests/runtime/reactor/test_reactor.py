@@ -1,4 +1,4 @@
-"""The three rules of runtime/reactor/reactor.py, each against what breaks it: other threads, signals, garbage
+"""The three rules of _runtime/reactor/reactor.py, each against what breaks it: other threads, signals, garbage
 collections."""
 
 import gc
@@ -18,14 +18,14 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh import api
-from zmesh.runtime.reactor.waiter import Waiter
+from zmesh._api import functions as api
+from zmesh._runtime.reactor.waiter import Waiter
 
 
 @pytest.fixture(scope="module")
 def mesh() -> Iterator[Any]:
     zmesh.init(num_cpus=2)
-    yield api._session
+    yield api.require_running()
     zmesh.shutdown()
 
 

@@ -1,6 +1,7 @@
-"""runtime/reactor/spinning.py: when a wait polls before it sleeps, and how often the processes are counted for that."""
+"""When a wait polls before it sleeps, and how often the processes are counted for that."""
 
-from zmesh.runtime.reactor.spinning import COUNT_S, SHORT_WAIT_S, SPIN_MAX_S, SPIN_S, Spinning, running_processes
+from zmesh._runtime.reactor.spinning import COUNT_S, SHORT_WAIT_S, SPIN_MAX_S, SPIN_S, Spinning
+from zmesh._system import running_threads
 
 
 class Machine:
@@ -52,4 +53,4 @@ def test_with_one_cpu_no_wait_polls() -> None:
 
 
 def test_the_kernel_counts_at_least_this_process() -> None:
-    assert running_processes() >= 1
+    assert running_threads() >= 1

@@ -1,6 +1,6 @@
 """What the reactor reads of the timers."""
 
-from zmesh.core.timers import Timers
+from zmesh._core.timers import Timers
 
 
 def test_the_soonest_deadline_follows_what_is_set_cancelled_and_fired() -> None:

@@ -24,14 +24,14 @@ import numpy as np
 import pytest
 
 from tests.until import HANGS_S, until
-from zmesh._linux import F_ADD_SEALS, memfd_create
+from zmesh import _system
+from zmesh._runtime.store import client as store
+from zmesh._runtime.store import mappings, slabs
+from zmesh._runtime.store.client import Store
+from zmesh._runtime.store.server import SegmentServer
+from zmesh._runtime.store.slabs import class_bytes
+from zmesh._runtime.values import serialization
 from zmesh.exceptions import LocalProtocolError, NodeDiedError, NotRunningError, ObjectLostError, StoreFullError
-from zmesh.runtime.store import client as store
-from zmesh.runtime.store import mappings, slabs
-from zmesh.runtime.store.client import Store
-from zmesh.runtime.store.server import SegmentServer
-from zmesh.runtime.store.slabs import class_bytes
-from zmesh.runtime.values import serialization
 
 MIB = 1024 * 1024
 CAPACITY = 16 * MIB
@@ -155,7 +155,7 @@ def test_another_client_reads_what_one_wrote(alice: Store, bob: Store) -> None:
 
 def test_the_descriptor_a_reader_gets_is_read_only(node: Node, alice: Store) -> None:
     segment, _ = put(alice, np.arange(100_000))
-    channel = store._Channel(node.path, b"x")
+    channel = store.Channel(node.path, b"x")
     (size,), (fd,) = channel.ask("open", segment)
     assert size == class_bytes(800_000)
     assert fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
@@ -240,7 +240,7 @@ def test_nobody_looks_for_written_pages_if_no_page_fault_came(
     looked: list[int] = []
     monkeypatch.setattr(mappings, "LOOK_S", 0.0)
     monkeypatch.setattr(mappings, "page_faults", lambda: faults)
-    monkeypatch.setattr(mappings, "_has_own_pages", lambda memory, size: looked.append(size))
+    monkeypatch.setattr(_system, "has_private_pages", lambda memory, size: looked.append(size))
     assert get(bob, where).sum() == 500_000
     assert bool(looked) is looks
 
@@ -609,7 +609,7 @@ def test_a_client_that_did_not_say_hello_is_cut_off(node: Node) -> None:
 
 @pytest.mark.slow
 def test_a_descriptor_that_is_no_sealed_memfd_is_refused_and_closed(node: Node, tmp_path: Path) -> None:
-    loose = memfd_create("loose")
+    loose = _system.memory_file("loose")
     file = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     for fd in (loose, file):
         before = descriptors()
@@ -635,9 +635,9 @@ def test_descriptors_that_nobody_asked_for_are_closed(node: Node) -> None:
 
 def test_what_a_client_said_before_it_died_registers_nothing_after_its_death(node: Node) -> None:
     """The death of a process may be heard before its last words: nobody would ever drop that segment."""
-    fd = memfd_create("late")
+    fd = _system.memory_file("late")
     os.ftruncate(fd, MIB)
-    fcntl.fcntl(fd, F_ADD_SEALS, store.SEALS)
+    _system.seal(fd)
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
         client.recv(100)

@@ -2,9 +2,9 @@
 
 import pytest
 
+from zmesh._runtime.store import wait_for_space
+from zmesh._runtime.store.wait_for_space import when_full
 from zmesh.exceptions import StoreFullError, TaskError
-from zmesh.runtime.store import patience
-from zmesh.runtime.store.patience import when_full
 
 
 class Failed(TaskError, StoreFullError):  # type: ignore[misc]  # as a task that raised one is told
@@ -13,7 +13,7 @@ class Failed(TaskError, StoreFullError):  # type: ignore[misc]  # as a task that
 
 def test_it_is_done_again_until_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr(patience, "sleep", pauses.append)
+    monkeypatch.setattr(wait_for_space, "sleep", pauses.append)
     left = [StoreFullError("full"), StoreFullError("full")]
 
     def attempt() -> str:
@@ -23,7 +23,7 @@ def test_it_is_done_again_until_there_is_room(monkeypatch: pytest.MonkeyPatch) -
 
     assert when_full(attempt) == "value"
     assert len(pauses) == 2
-    assert all(patience.PAUSE_S[0] <= pause <= patience.PAUSE_S[1] for pause in pauses)
+    assert all(wait_for_space.PAUSE_S[0] <= pause <= wait_for_space.PAUSE_S[1] for pause in pauses)
 
 
 @pytest.mark.parametrize("error", [Failed("f raised"), ValueError("no")], ids=["of a task", "another"])
@@ -37,12 +37,12 @@ def test_other_errors_are_raised_at_once(error: Exception) -> None:
 
 def test_in_the_end_it_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
-    monkeypatch.setattr(patience, "monotonic", lambda: now[0])
-    monkeypatch.setattr(patience, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
+    monkeypatch.setattr(wait_for_space, "monotonic", lambda: now[0])
+    monkeypatch.setattr(wait_for_space, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
 
     def attempt() -> None:
         raise StoreFullError("full")
 
     with pytest.raises(StoreFullError):
         when_full(attempt)
-    assert now[0] >= patience.PATIENCE_S
+    assert now[0] >= wait_for_space.PATIENCE_S

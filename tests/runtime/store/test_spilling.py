@@ -18,13 +18,13 @@ import pytest
 
 from tests.runtime.store.test_client import ALICE, BOB, get
 from tests.until import until
-from zmesh.core.store import spilling
-from zmesh.core.store.spilling import RESIDENT, SPILLED
+from zmesh._core.store import spilling
+from zmesh._core.store.spilling import RESIDENT, SPILLED
+from zmesh._runtime.store.client import Store
+from zmesh._runtime.store.server import NO_ROOM, SegmentServer
+from zmesh._runtime.store.spill_files import SpillDisk, Spilled
+from zmesh._runtime.values import serialization
 from zmesh.exceptions import ObjectLostError, SpillError, StoreFullError
-from zmesh.runtime.store.client import Store
-from zmesh.runtime.store.server import NO_ROOM, SegmentServer
-from zmesh.runtime.store.spill_files import SpillDisk, Spilled
-from zmesh.runtime.values import serialization
 
 MIB = 1024 * 1024
 CAPACITY = 16 * MIB
@@ -303,7 +303,7 @@ def test_one_that_is_dropped_while_it_comes_back_is_lost(slow: tuple[Node, SlowD
     until(lambda: node.state(places[0]) == "reading")
     node.call(lambda: node.server.drop([places[0][0]]))
     thread.join(60)
-    assert "let go of it" in str(failed[0])
+    assert "released it" in str(failed[0])
     disk.go.set()
     until(lambda: not node.state(places[0]))
 

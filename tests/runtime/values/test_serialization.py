@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from zmesh._runtime.values import serialization
+from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.serialization import pack, to_inline, unpack_inline
 from zmesh.exceptions import (
     LocalProtocolError,
     SerializationError,
 )
-from zmesh.runtime.values import serialization
-from zmesh.runtime.values.edits import Excerpt
-from zmesh.runtime.values.serialization import pack, to_inline, unpack_inline
 
 
 class Ref:
@@ -257,7 +257,7 @@ def test_arrays_captured_by_a_function_stay_writable() -> None:
 def test_what_a_script_defines_travels_by_value() -> None:
     script = """
         import sys
-        from zmesh.runtime.values.serialization import dumps_function, pack, to_inline
+        from zmesh._runtime.values.serialization import dumps_function, pack, to_inline
         class Point:
             def __init__(self, x): self.x = x
             def double(self): return Point(2 * self.x)
@@ -275,7 +275,7 @@ def test_variables_that_a_function_names_in_a_query_of_pandas_travel_with_it() -
     """Those whose name is in another text do not: often that is a column, and the variable a large table."""
     script = """
         import sys
-        from zmesh.runtime.values.serialization import dumps_function
+        from zmesh._runtime.values.serialization import dumps_function
         limit, price, word, here = 2, 3, 4, 5
         def select(frame, here):
             return [table["price"].query("a > @limit and b < @here and c == 'me@word'") for table in frame]
@@ -289,8 +289,8 @@ def test_variables_that_a_function_names_in_a_query_of_pandas_travel_with_it() -
 
 def test_neither_numpy_nor_cloudpickle_is_imported_before_it_is_needed() -> None:
     script = (
-        "import sys; from zmesh.runtime.store import client\n"
-        "from zmesh.runtime.values import serialization as s, task_errors as e\n"
+        "import sys; from zmesh._runtime.store import client\n"
+        "from zmesh._runtime.values import serialization as s, task_errors as e\n"
         "s.unpack_inline(s.to_inline(s.pack([1, 'a']))); e.unpack_error(e.pack_error(ValueError(1), 'f', 1))\n"
         "assert not {'numpy', 'cloudpickle'} & set(sys.modules), 'imported'"
     )
@@ -371,7 +371,7 @@ def test_an_error_about_what_belongs_to_a_process_says_what_to_do() -> None:
         socket.socket() as end,
     ):
         for thing in (threading.Lock(), contextvars.ContextVar("user"), file, connection, end):
-            with pytest.raises(SerializationError, match="make it inside the task, or keep it in an actor"):
+            with pytest.raises(SerializationError, match="create it inside the task, or keep it in an actor"):
                 serialization.dumps_function(lambda thing=thing: thing)
 
 

@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 
-from zmesh.runtime.values.serialization import dumps_function, pack, to_inline, unpack_inline
+from zmesh._runtime.values.serialization import dumps_function, pack, to_inline, unpack_inline
 
 ROWS = 20_000
 

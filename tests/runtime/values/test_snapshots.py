@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from zmesh.runtime.values import snapshots
-from zmesh.runtime.values.snapshots import Snapshot, is_constant
+from zmesh._runtime.values import snapshots
+from zmesh._runtime.values.snapshots import Snapshot, is_constant
 
 
 class Plain:

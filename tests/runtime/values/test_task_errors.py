@@ -16,10 +16,10 @@ import numpy as np
 import pytest
 
 from tests.runtime.values.test_serialization import Ref, inline
+from zmesh._runtime.values import serialization, task_errors
+from zmesh._runtime.values.serialization import pack
+from zmesh._runtime.values.task_errors import pack_error, told_error, unpack_error
 from zmesh.exceptions import MeshError, RemoteTraceback, SerializationError, TaskError, WorkerDiedError
-from zmesh.runtime.values import serialization, task_errors
-from zmesh.runtime.values.serialization import pack
-from zmesh.runtime.values.task_errors import pack_error, told_error, unpack_error
 
 
 class PlainError(ValueError):
@@ -310,7 +310,7 @@ def test_a_class_that_the_reader_does_not_know_becomes_text() -> None:
         import sys, types
         module = types.ModuleType("only_there"); sys.modules["only_there"] = module
         exec("class ThereError(Exception): pass", module.__dict__)
-        from zmesh.runtime.values.task_errors import pack_error
+        from zmesh._runtime.values.task_errors import pack_error
         sys.stdout.write(pack_error(module.ThereError("x"), "f", 1).hex())
     """
     run = [sys.executable, "-c", textwrap.dedent(script)]
@@ -324,14 +324,14 @@ def test_the_class_of_a_script_comes_home_as_itself() -> None:
     """It went to the worker by value; `except MyError` at home must still catch it."""
     script = """
         import pickle, subprocess, sys
-        from zmesh.runtime.values.serialization import dumps_function
-        from zmesh.runtime.values.task_errors import unpack_error
+        from zmesh._runtime.values.serialization import dumps_function
+        from zmesh._runtime.values.task_errors import unpack_error
         class MyError(Exception): pass
         def fail(): raise MyError("x")
         worker = '''
         import sys
-        from zmesh.runtime.values.serialization import loads
-        from zmesh.runtime.values.task_errors import pack_error
+        from zmesh._runtime.values.serialization import loads
+        from zmesh._runtime.values.task_errors import pack_error
         try: loads(bytes.fromhex(sys.argv[1]))()
         except BaseException as error: print(pack_error(error, "fail", 1).hex())
         '''.replace("        ", "")
@@ -412,7 +412,7 @@ def test_frames_of_zmesh_are_left_out_of_the_traceback() -> None:
     except SerializationError as error:
         result: Any = unpack_error(pack_error(error, "work", 1))
     assert "in user_code" in str(result.__cause__)
-    assert "runtime/values/serialization.py" not in str(result.__cause__)
+    assert "_runtime/values/serialization.py" not in str(result.__cause__)
 
 
 def test_an_error_raised_by_zmesh_alone_keeps_its_frames() -> None:
@@ -421,7 +421,7 @@ def test_an_error_raised_by_zmesh_alone_keeps_its_frames() -> None:
     except ZeroDivisionError as error:
         error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
         result: Any = unpack_error(pack_error(error, "work", 1))
-    assert "runtime/values/serialization.py" in result.traceback_text
+    assert "_runtime/values/serialization.py" in result.traceback_text
 
 
 def test_lines_that_only_the_program_knows_are_added_to_the_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -474,15 +474,19 @@ class ExhaustedError(StopIteration):
     pass
 
 
-@pytest.mark.parametrize("error", [StopIteration(5), StopAsyncIteration(5), ExhaustedError(5)], ids=repr)
+@pytest.mark.parametrize("error", [StopIteration(5), ExhaustedError(5)], ids=repr)
 def test_the_end_of_an_iterator_becomes_a_runtime_error_that_names_it(error):
     result = travelled(error)
     for one in (result, pickle.loads(pickle.dumps(result)), travelled(result)):
         assert isinstance(one, RuntimeError)
         assert isinstance(one, TaskError)
-        assert not isinstance(one, StopIteration | StopAsyncIteration)
+        assert not isinstance(one, StopIteration)
         assert str(one) == f"work raised {type(error).__name__}: 5"
         assert (type(one.cause), one.cause.args) == (type(error), (5,))
+
+
+def test_stop_async_iteration_still_ends_an_async_for_loop():
+    assert isinstance(travelled(StopAsyncIteration()), StopAsyncIteration)
 
 
 def test_an_error_whose_class_cannot_be_subclassed_is_raised_as_itself():

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import Any
 
-from zmesh.runtime.watching import profiler
+from zmesh._runtime.monitoring import profiler
 
 OURS = profiler.__file__
 

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from zmesh.runtime.watching import recorder
-from zmesh.runtime.watching.recorder import FAILURES_MAX, NAMES_MAX, RUNS_MAX, STREAK, Recorders, Recording
-from zmesh.wire.messages import CANCELLED, ERROR, INLINE, LOST
-from zmesh.wire.runs import RUN, RUN_BYTES
+from zmesh._runtime.monitoring import recorder
+from zmesh._runtime.monitoring.recorder import FAILURES_MAX, NAMES_MAX, RUNS_MAX, STREAK, Recorders, Recording
+from zmesh._wire.messages import CANCELLED, ERROR, INLINE, LOST
+from zmesh._wire.runs import RUN, RUN_BYTES
+from zmesh._wire.series import SeriesTable
 
 OWNER = b"owner of 16 byte"
 
@@ -147,3 +148,14 @@ def test_a_slot_that_was_not_used_takes_no_memory(recorders: Recorders) -> None:
     recorders.writer(4000).record(run(spec("f"), 1, 1.0), INLINE, None, 1.5)
     assert os.fstat(recorders._fd).st_blocks * 512 < 100_000
     assert len(recorders.reader(4000).runs(0.0)) == RUN_BYTES
+
+
+def test_the_next_worker_inherits_nothing_from_one_that_finished_no_run(recorders: Recorders) -> None:
+    writer = recorders.writer(1)
+    writer.belongs(OWNER)
+    writer.became_actor(run(spec("A"), 1, 0.0))
+    table = SeriesTable(writer.series)
+    table.add(table.entry("counter", "rows", "", "", {}), 1.0, 5.0)
+    recorders.begin(1)
+    found = recorders.reader(1)
+    assert (found.series(0.0), found.actor, found.job) == ([], None, bytes(16))

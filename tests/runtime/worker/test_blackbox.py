@@ -1,4 +1,4 @@
-"""runtime/worker/blackbox.py: what the node reads is what the worker wrote, of one task, at any moment."""
+"""_runtime/worker/blackbox.py: what the node reads is what the worker wrote, of one task, at any moment."""
 
 import os
 from types import SimpleNamespace
@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.until import until
-from zmesh.runtime.worker import blackbox
-from zmesh.runtime.worker.blackbox import LABEL_BYTES, BlackBoxes
+from zmesh._runtime.worker import blackbox
+from zmesh._runtime.worker.blackbox import LABEL_BYTES, BlackBoxes
 
 OWNER = b"o" * 16
 JOB = b"j" * 16

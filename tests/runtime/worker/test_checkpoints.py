@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zmesh.runtime.worker.checkpoints import Checkpoints
+from zmesh._runtime.worker.checkpoints import Checkpoints
 
 
 class Counter:

@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from zmesh._options import archives
+from zmesh._options import environments as envs
+from zmesh._runtime.worker import environments
+from zmesh._runtime.worker.environments import Cache, Environment
 from zmesh.exceptions import NodeDiedError, RuntimeEnvError
-from zmesh.options import environments as envs
-from zmesh.runtime.worker import environments
-from zmesh.runtime.worker.environments import Cache, Environment
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def wheel(directory: pathlib.Path, name: str = "tiny", version: str = "1.0", bod
 
 
 def packed(directory: pathlib.Path, *, module: bool = False) -> tuple[str, bytes]:
-    return envs.pack(envs.files_of(str(directory), module=module))
+    return archives.pack(archives.files_of(str(directory), module=module))
 
 
 # The cache.
@@ -105,7 +106,7 @@ def test_what_failed_to_be_made_leaves_nothing_and_is_made_by_the_next(root: pat
 def test_a_maker_that_is_killed_leaves_nothing_that_counts(root: pathlib.Path) -> None:
     code = f"""
 import os, time
-from zmesh.runtime.worker.environments import Cache
+from zmesh._runtime.worker.environments import Cache
 def make(path):
     os.mkdir(path)
     open(os.path.join(path, "half"), "w").close()
@@ -280,5 +281,5 @@ def test_pip_installs_beside_what_is_there(root: pathlib.Path, tmp_path: pathlib
 def test_a_failed_installation_has_pips_text(tmp_path: pathlib.Path) -> None:
     broken = tmp_path / "broken-1.0-py3-none-any.whl"
     broken.write_bytes(b"no zip")
-    with pytest.raises(RuntimeEnvError, match=r"(?s)could not install .*broken.*exit code 1. Its output:.*is invalid"):
+    with pytest.raises(RuntimeEnvError, match=r"(?s)could not install .*broken.*with code 1. Its output:.*is invalid"):
         Environment(lambda oid: b"").enter({"id": "1", "pip": list(envs.requirements([str(broken)]))})

@@ -1,4 +1,4 @@
-"""runtime/worker/templates.py and preload.py: heavy modules are imported once a host, by a process that can be
+"""_runtime/worker/templates.py and preload.py: heavy modules are imported once a host, by a process that can be
 forked."""
 
 import os
@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import zmesh
+from zmesh._runtime.program.preload import HEAVY_MODULES, heavy_modules
 from zmesh.exceptions import ConfigError
-from zmesh.runtime.program.preload import HEAVY_MODULES, heavy_modules
 from zmesh.util.barrier import Barrier
 
 Package = Callable[..., Any]

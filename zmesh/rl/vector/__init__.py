@@ -1,1 +1,1 @@
-"""Environments on all hosts behind the vector interfaces of other libraries."""
+"""Distributed environments behind the vector interfaces of Gymnasium and Stable-Baselines3."""

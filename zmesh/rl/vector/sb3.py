@@ -1,4 +1,4 @@
-"""The environments of a VecEnv as Stable-Baselines3 takes them. `VecEnv.sb3()` makes one."""
+"""The Stable-Baselines3 adapter for a `VecEnv`. Create one with `VecEnv.sb3()`."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -8,12 +8,12 @@ import numpy as np
 from stable_baselines3.common.monitor import Monitor
 from stable_baselines3.common.vec_env import VecEnv as Base
 
-from zmesh.rl.learners.nets import Array
+from zmesh.rl._learners.networks import Array
 from zmesh.util._private_api import private_api
 
 
 class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and is Any
-    """Tells of ended episodes as its Monitor does, so that it can log their returns."""
+    """A Stable-Baselines3 VecEnv. It reports finished episodes as `Monitor` does, so their returns are logged."""
 
     def __init__(self, envs: Any) -> None:
         self._envs = envs
@@ -22,7 +22,7 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         self._begun = time.time()
 
     def reset(self) -> Any:
-        """Begin an episode in each environment."""
+        """Reset all environments."""
         with private_api("stable-baselines3", "2.9"):
             seeds, options = None if self._seeds[0] is None else list(self._seeds), self._options[0] or None
             self._reset_seeds()
@@ -33,11 +33,11 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         return observations
 
     def step_async(self, actions: Array) -> None:
-        """Begin a step in each environment."""
+        """Start a step in every environment without waiting."""
         self._envs.step_async(actions)
 
     def step_wait(self) -> tuple[Any, Array, Array, list[dict[str, Any]]]:
-        """Return what the step gave."""
+        """Wait for the step, and return (observations, rewards, dones, infos)."""
         observations, rewards, terminated, truncated, infos = self._envs.step_wait()
         ended = terminated | truncated
         self._totals += rewards
@@ -58,16 +58,16 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         return observations, rewards.astype(np.float32), ended, told
 
     def close(self) -> None:
-        """End the actors."""
+        """Stop the actors."""
         self._envs.close()
 
     def get_attr(self, attr_name: str, indices: Any = None) -> list[Any]:
-        """Return an attribute of some environments."""
+        """Return an attribute of the selected environments."""
         values = self._envs.get_attr(attr_name)
         return [values[at] for at in self._get_indices(indices)]
 
     def set_attr(self, attr_name: str, value: Any, indices: Any = None) -> None:
-        """Set an attribute of some environments."""
+        """Set an attribute of the selected environments."""
         if indices is None:
             self._envs.set_attr(attr_name, [value] * self.num_envs)
             return
@@ -77,16 +77,16 @@ class SB3VecEnv(Base):  # type: ignore[misc]  # the package may be absent, and i
         self._envs.set_attr(attr_name, values)
 
     def env_method(self, method_name: str, *method_args: Any, indices: Any = None, **method_kwargs: Any) -> list[Any]:
-        """Return what a method of all environments gives, for some of them."""
+        """Call a method on all environments, and return the results of the selected ones."""
         values = self._envs.call(method_name, *method_args, **method_kwargs)
         return [values[at] for at in self._get_indices(indices)]
 
     def env_is_wrapped(self, wrapper_class: Any, indices: Any = None) -> list[bool]:
-        """Return True for Monitor, as what that tells is told here."""
+        """Return True for `Monitor`, whose episode statistics this class provides."""
         return [issubclass(wrapper_class, Monitor) for _ in self._get_indices(indices)]
 
     def get_images(self) -> Sequence[Array]:
-        """Return a picture of each environment."""
+        """Return a rendered image of each environment."""
         return list(self._envs.render())
 
     def _get_indices(self, indices: Any) -> Iterable[int]:

@@ -1,6 +1,6 @@
-"""Environments in actors, on all hosts, behind the vector interface of gymnasium, and that of Stable-Baselines3.
+"""`VecEnv`, which runs environments in actors across the cluster behind Gymnasium's vector interface.
 
-A vector step costs a message to each actor and back. So it pays for environments whose steps take long.
+Each vector step costs one round trip per actor, so it is worthwhile only for environments with slow steps.
 """
 
 import functools
@@ -8,7 +8,7 @@ import itertools
 import logging
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import gymnasium
 import numpy as np
@@ -16,50 +16,56 @@ from gymnasium import spaces
 from gymnasium.vector import AutoresetMode, SyncVectorEnv
 from gymnasium.vector.utils import batch_space
 
-from zmesh import api, cluster
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._base.validation import check_integer
+from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
-from zmesh.object_ref import ObjectRef
 from zmesh.remote_function import remote
-from zmesh.rl.envs import Maker, maker_of
-from zmesh.rl.learners.nets import Array
+from zmesh.rl._learners.networks import Array
+from zmesh.rl.envs import EnvFactory, env_factory
 
-JUDGED_STEPS = 200  # after so many steps it is known whether one process would be faster
+if TYPE_CHECKING:
+    from zmesh.rl._types import EnvLike
+    from zmesh.rl.vector.sb3 import SB3VecEnv
+
+EFFICIENCY_CHECK_STEPS = 200  # steps after which to warn if a single process would be faster
 
 _log = logging.getLogger("zmesh.rl")
 
 
-class Part:
-    """Some of the environments, in an actor. They are made by the first call, so that their errors are raised there."""
+class EnvShard:
+    """An actor that holds some of the environments. The first call creates them, so that it raises their errors."""
 
-    def __init__(self, makers: list[Maker], mode: str, render_mode: str | None) -> None:
-        self._arguments = makers, mode, render_mode
+    def __init__(self, factories: list[EnvFactory], mode: str, render_mode: str | None) -> None:
+        self._arguments = factories, mode, render_mode
         self._envs: Any = None
 
     def _made(self) -> Any:
         if self._envs is None:
-            makers, mode, render_mode = self._arguments
-            functions = [functools.partial(one.make, render_mode) for one in makers]
+            factories, mode, render_mode = self._arguments
+            functions = [functools.partial(one.make, render_mode) for one in factories]
             self._envs = SyncVectorEnv(functions, copy=False, autoreset_mode=mode)
         return self._envs
 
     def reset(self, seeds: list[int | None], options: dict[str, Any] | None) -> tuple[Any, dict[str, Any]]:
-        """Begin episodes."""
+        """Reset the environments."""
         found: tuple[Any, dict[str, Any]] = self._made().reset(seed=seeds, options=options)
         return found
 
     def step(self, actions: Any) -> tuple[Any, ...]:
-        """Take a step in each environment, and say last how many seconds that took."""
+        """Step each environment. The last item of the result is the elapsed time in seconds."""
         begun = time.perf_counter()
         found = self._made().step(actions)
         return *found, time.perf_counter() - begun
 
     def set_mode(self, mode: str) -> None:
-        """Change when ended episodes begin anew."""
+        """Set the autoreset mode."""
         self._made().autoreset_mode = AutoresetMode(mode)
 
     def call(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, ...]:
-        """Return what a method, or an attribute, of each environment gives."""
+        """Call a method, or get an attribute, of each environment."""
         return tuple(self._made().call(name, *arguments, **options))
 
     def set_attr(self, name: str, values: list[Any]) -> None:
@@ -68,21 +74,21 @@ class Part:
 
 
 class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may be absent, and is Any
-    """Steps environments in actors; for the same seeds it gives what `gymnasium.vector.SyncVectorEnv` gives.
+    """Steps environments in actors. For the same seeds, results match `gymnasium.vector.SyncVectorEnv`.
 
-    Use it in one thread.
+    Not thread-safe.
 
     Args:
-        env: an id, a class, a function, or an environment; or a list with a function for each environment.
-        num_envs: how many there are, if it is no list.
-        num_workers: how many actors have them; by default as many as the mesh has CPUs.
-        autoreset_mode: when ended episodes begin anew.
-        seed: of the first `reset`, if that is given none.
-        env_config: goes to the class.
-        render_mode: of all environments.
+        env: A Gymnasium ID, a class, a function or an instance; or a list with one function per environment.
+        num_envs: Number of environments. Ignored if `env` is a list.
+        num_workers: Number of actors. Default: the number of CPUs in the cluster.
+        autoreset_mode: When finished episodes are reset.
+        seed: The seed for the first `reset`, if that call has none.
+        env_config: Passed to the class or function.
+        render_mode: The render mode of all environments.
 
     Raises:
-        ConfigError: there is no such environment, or a number is invalid.
+        ConfigError: The environment is unknown, or a count is invalid.
 
     Example:
         >>> with contextlib.closing(zmesh.rl.VecEnv("CartPole-v1", 4, num_workers=2, seed=0)) as envs:
@@ -94,7 +100,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 
     def __init__(
         self,
-        env: Any,
+        env: "EnvLike | Sequence[EnvLike]",
         num_envs: int = 8,
         num_workers: int | None = None,
         autoreset_mode: str | AutoresetMode = AutoresetMode.NEXT_STEP,
@@ -104,12 +110,14 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         render_mode: str | None = None,
     ) -> None:
         for name, value in (("num_envs", num_envs), ("num_workers", num_workers)):
-            if value is not None and (not isinstance(value, int) or value < 1):
-                raise ConfigError(f"{name} must be a whole number from 1, not {value!r}")
+            if value is not None:
+                check_integer(name, value, allow_bool=True)
         mode = AutoresetMode(autoreset_mode)
-        makers = [maker_of(one, env_config) for one in (env if isinstance(env, list | tuple) else [env] * num_envs)]
-        num_envs = len(makers)
-        probe = makers[0].make(render_mode)
+        factories = [
+            env_factory(one, env_config) for one in (env if isinstance(env, list | tuple) else [env] * num_envs)
+        ]
+        num_envs = len(factories)
+        probe = factories[0].make(render_mode)
         self.num_envs, self.render_mode, self.spec = num_envs, render_mode, getattr(probe, "spec", None)
         self.metadata = {**probe.metadata, "autoreset_mode": mode}
         self.single_observation_space, self.single_action_space = probe.observation_space, probe.action_space
@@ -119,8 +127,8 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         workers = min(num_envs, num_workers or max(1, int(cluster.cluster_resources().get("CPU", 1))))
         bounds = [num_envs * number // workers for number in range(workers + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(bounds)]
-        actor: Any = remote(Part)
-        self._parts = [actor.remote(makers[one], mode.value, render_mode) for one in self._slices]
+        actor: Any = remote(EnvShard)
+        self._parts = [actor.remote(factories[one], mode.value, render_mode) for one in self._slices]
         self._seed = seed
         self._seen: list[Any] = [None] * workers  # the last observations of each part
         self._asked: list[ObjectRef[Any]] = []
@@ -129,7 +137,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
     def reset(
         self, *, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
     ) -> tuple[Any, dict[str, Any]]:
-        """Begin an episode in each environment, or in those of `options["reset_mask"]`."""
+        """Reset all environments, or only those selected by `options["reset_mask"]`."""
         seed, self._seed = (self._seed if seed is None else seed), None
         seeds = (
             [seed + at for at in range(self.num_envs)]
@@ -137,7 +145,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
             else list(seed or [None] * self.num_envs)
         )
         if len(seeds) != self.num_envs:
-            raise ConfigError(f"there are {self.num_envs} environments, but {len(seeds)} seeds")
+            raise ConfigError(f"expected {self.num_envs} seeds, one per environment; got {len(seeds)}")
         mask = None if options is None else options.get("reset_mask")
         infos: list[dict[str, Any]] = [{} for _ in self._open_parts]
         asked = {}
@@ -156,42 +164,43 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         return self._parts
 
     def step_async(self, actions: Any) -> None:
-        """Begin a step in each environment."""
-        if self._steps == JUDGED_STEPS // 2:
+        """Start a step in every environment without waiting."""
+        if self._steps == EFFICIENCY_CHECK_STEPS // 2:
             self._inside, self._begun = 0.0, time.perf_counter()
         given = [_part_of(self.single_action_space, actions, one) for one in self._slices]
         self._asked = [part.step.remote(one) for part, one in zip(self._open_parts, given, strict=True)]
 
     def step_wait(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
-        """Return what the step gave."""
+        """Wait for the step, and return (observations, rewards, terminations, truncations, infos)."""
         found = api.get(self._asked)
         self._asked = []
         self._seen = [one[0] for one in found]
-        self._judge(sum(one[5] for one in found))
+        self._warn_if_inefficient(sum(one[5] for one in found))
         rewards, terminated, truncated = (np.concatenate([one[at] for one in found]) for at in (1, 2, 3))
         return self._joined(self._seen), rewards, terminated, truncated, self._merged([one[4] for one in found])
 
     def step(self, actions: Any) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
-        """Take a step in each environment."""
+        """Step every environment, and return (observations, rewards, terminations, truncations, infos)."""
         self.step_async(actions)
         return self.step_wait()
 
-    def _judge(self, inside: float) -> None:
-        """Say it once if the messages take longer than the steps of all environments one after the other."""
+    def _warn_if_inefficient(self, inside: float) -> None:
+        """Warn once if the round trips take longer than stepping all environments in sequence would."""
         self._steps += 1
         self._inside += inside
-        if self._steps == JUDGED_STEPS:
+        if self._steps == EFFICIENCY_CHECK_STEPS:
             outside = time.perf_counter() - self._begun
             if self._inside < 0.8 * outside:
-                steps = JUDGED_STEPS // 2
+                steps = EFFICIENCY_CHECK_STEPS // 2
                 _log.warning(
-                    "one process is faster for such quick steps: %.1f ms in a SyncVectorEnv, %.1f ms here",
+                    "these environments would run faster in one process: %.1f ms per step in a SyncVectorEnv, %.1f "
+                    "ms in this VecEnv",
                     1000 * self._inside / steps,
                     1000 * outside / steps,
                 )
 
     def call(self, name: str, *arguments: Any, **options: Any) -> tuple[Any, ...]:
-        """Return what a method, or an attribute, of each environment gives."""
+        """Call a method, or get an attribute, of each environment."""
         found = api.get([part.call.remote(name, arguments, options) for part in self._open_parts])
         return tuple(one for part in found for one in part)
 
@@ -200,28 +209,28 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         return self.call(name)
 
     def set_attr(self, name: str, values: Any) -> None:
-        """Set an attribute: to each value of a list, or to one value everywhere."""
+        """Set an attribute of each environment, from a list with one value each or from a single value."""
         given = list(values) if isinstance(values, list | tuple) else [values] * self.num_envs
         if len(given) != self.num_envs:
-            raise ConfigError(f"there are {self.num_envs} environments, but {len(given)} values")
+            raise ConfigError(f"expected {self.num_envs} values, one per environment; got {len(given)}")
         api.get(
             [part.set_attr.remote(name, given[one]) for part, one in zip(self._open_parts, self._slices, strict=True)]
         )
 
     def render(self) -> tuple[Any, ...]:
-        """Return a picture of each environment, as its `render_mode` says."""
+        """Return each environment's rendering for its `render_mode`."""
         return self.call("render")
 
     def close_extras(self, **_: Any) -> None:
-        """End the actors."""
+        """Stop the actors. Called by `close`."""
         for part in self._parts:
             kill(part)
         self._parts = []
 
-    def sb3(self) -> Any:
-        """Return the same environments as a `VecEnv` of Stable-Baselines3.
+    def sb3(self) -> "SB3VecEnv":
+        """Return these environments as a Stable-Baselines3 `VecEnv`.
 
-        From then on an ended episode begins anew in the same step, as it expects.
+        This switches the autoreset mode to same-step, which Stable-Baselines3 expects.
         """
         from zmesh.rl.vector.sb3 import SB3VecEnv
 
@@ -240,7 +249,7 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
 
 
 def _joined(space: Any, parts: list[Any]) -> Any:
-    """Return the observations of all parts as those of one vector."""
+    """Concatenate the observations of all shards into one batch."""
     if isinstance(space, spaces.Dict):
         return {name: _joined(one, [part[name] for part in parts]) for name, one in space.items()}
     if isinstance(space, spaces.Tuple):
@@ -260,7 +269,7 @@ def _part_of(space: Any, actions: Any, which: slice) -> Any:
 
 
 def _merged(infos: list[dict[str, Any]], counts: list[int]) -> dict[str, Any]:
-    """Return the infos of all parts as those of one vector: environments that say nothing have 0 or None."""
+    """Merge the infos of all shards. Environments without a value for a key get 0 or None."""
     found: dict[str, Any] = {}
     for name in dict.fromkeys(name for one in infos for name in one):
         values = [one.get(name) for one in infos]

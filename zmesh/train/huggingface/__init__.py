@@ -1,1 +1,1 @@
-"""For programs that train with libraries of Hugging Face."""
+"""Integrations with Hugging Face libraries."""

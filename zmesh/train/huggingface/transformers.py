@@ -1,6 +1,6 @@
-"""Reports of the Trainer of Transformers, under the names of Ray. Needs transformers.
+"""Integration with the Transformers `Trainer`, with Ray's names. Requires transformers.
 
-The Trainer finds its ranks by itself, as under torchrun.
+The `Trainer` discovers its ranks from the environment, as it does under torchrun.
 """
 
 import os
@@ -13,14 +13,14 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
-from zmesh.runs.checkpoints import Checkpoint
+from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train.context import get_context, report
 
 
 class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transformers has no types
-    """Reports whenever the Trainer saves: the metrics that it has logged, and its files.
+    """Reports the logged metrics and the checkpoint files whenever the `Trainer` saves.
 
-    In the checkpoint the files are in the folder `checkpoint`.
+    The files are stored in the checkpoint's `checkpoint` subdirectory.
 
     Example:
         >>> trainer.add_callback(RayTrainReportCallback())
@@ -29,7 +29,7 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
     CHECKPOINT_NAME = "checkpoint"
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Report. All ranks come here."""
+        """Report the metrics and the checkpoint. Called on every rank."""
         metrics: dict[str, Any] = {}
         for log in state.log_history:
             metrics |= log
@@ -43,7 +43,7 @@ class RayTrainReportCallback(TrainerCallback):  # type: ignore[misc]  # transfor
 
 
 class _Batches(IterableDataset):  # type: ignore[misc]  # torch has no types here
-    """What yields whole batches, as a dataset of torch."""
+    """Wraps an iterable of batches as a torch dataset."""
 
     def __init__(self, batches: Iterable[Any]) -> None:
         self._batches = batches
@@ -53,9 +53,9 @@ class _Batches(IterableDataset):  # type: ignore[misc]  # torch has no types her
 
 
 def prepare_trainer(trainer: Any) -> Any:
-    """Let datasets of the Trainer be batches, such as `get_dataset_shard("train").iter_torch_batches(batch_size=8)`.
+    """Let a `Trainer` use iterables of batches, such as `get_dataset_shard("train").iter_torch_batches()`.
 
-    Each rank takes all of its batches. Datasets of torch are left as they are: the Trainer shares them out.
+    Each rank consumes all of its own batches. Torch datasets are unaffected, and the `Trainer` splits them as usual.
     """
     own_train, own_eval = trainer.get_train_dataloader, trainer.get_eval_dataloader
 

@@ -1,4 +1,4 @@
-"""TensorFlow in several ranks, which MultiWorkerMirroredStrategy connects."""
+"""Distributed TensorFlow training with MultiWorkerMirroredStrategy."""
 
 import json
 import os
@@ -9,13 +9,10 @@ from zmesh.train.data_parallel_trainer import DataParallelTrainer
 
 
 class TensorflowTrainer(DataParallelTrainer):
-    """Runs a function that uses TensorFlow in several processes, and tells it by TF_CONFIG where they are.
+    """Runs a TensorFlow training function in several processes, with TF_CONFIG set in each.
 
-    Make and compile the model under `tf.distribute.MultiWorkerMirroredStrategy().scope()`.
-
-    Args:
-        train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: see `DataParallelTrainer`.
+    Build and compile the model inside `tf.distribute.MultiWorkerMirroredStrategy().scope()`. See `DataParallelTrainer`
+    for the arguments.
     """
 
     def _setup(self) -> Callable[[], None]:
@@ -23,7 +20,7 @@ class TensorflowTrainer(DataParallelTrainer):
 
 
 def _connect() -> None:
-    """Say where all ranks are, and which this one is."""
+    """Set TF_CONFIG to the addresses of all ranks and the index of this one."""
     context = get_context()
     if context.get_world_size() > 1:
         task = {"type": "worker", "index": context.get_world_rank()}

@@ -1,4 +1,4 @@
-"""Callbacks for training libraries, which report their metrics. Import the module of the library that you use.
+"""Callbacks that report metrics from training libraries. Import the submodule for the library that you use.
 
-Names are Ray Tune's: pytorch_lightning, xgboost, lightgbm, keras, ray_train.
+The submodules have Ray Tune's names: pytorch_lightning, xgboost, lightgbm, keras and ray_train.
 """

@@ -1,20 +1,21 @@
-"""For Keras: `model.fit(..., callbacks=[ReportCheckpointCallback()])` reports each epoch."""
+"""Keras integration: `model.fit(..., callbacks=[ReportCheckpointCallback()])` reports each epoch."""
 
 from typing import Any
 
 from keras.callbacks import Callback
 
-from zmesh.tune.integration.reporting import Metrics, chosen, report_with_file
+from zmesh.tune.integration._reporting import Metrics, report_with_file, select_metrics
 
 
 class ReportCheckpointCallback(Callback):  # type: ignore[misc]  # the library may be missing
-    """Reports the metrics of an epoch, with the model as a checkpoint.
+    """Reports Keras metrics and saves the model as a checkpoint.
 
     Args:
-        checkpoint_on: the hook that also saves the model, one of the next; None: none does.
-        report_metrics_on: the hook, or hooks, that report, without "on_".
-        metrics: which ones: names, or `{name in the report: name in Keras}`; by default all.
-        filename: of the model in the directory of the checkpoint.
+        checkpoint_on: The hook at which to save the model. It must be in `report_metrics_on`. None disables
+            checkpoints.
+        report_metrics_on: The Keras hook or hooks at which to report, without the "on_" prefix.
+        metrics: The metrics to report, as names or `{reported name: Keras name}`. Default: all.
+        filename: The name of the model file in the checkpoint.
     """
 
     _report = staticmethod(report_with_file)
@@ -30,7 +31,7 @@ class ReportCheckpointCallback(Callback):  # type: ignore[misc]  # the library m
         self._metrics, self._filename = metrics, filename
         hooks = [report_metrics_on] if isinstance(report_metrics_on, str) else report_metrics_on
         if checkpoint_on is not None and checkpoint_on not in hooks:
-            raise ValueError(f"a checkpoint goes with a report: checkpoint_on must be one of {hooks}")
+            raise ValueError(f"checkpoint_on must be one of the reporting hooks {hooks}; got {checkpoint_on!r}")
         for hook in hooks:
             if not hasattr(Callback, f"on_{hook}"):
                 raise ValueError(f"Keras has no hook on_{hook}")
@@ -38,8 +39,8 @@ class ReportCheckpointCallback(Callback):  # type: ignore[misc]  # the library m
 
     def _reporter(self, *, saves: bool) -> Any:
         def report(*arguments: Any, logs: dict[str, Any] | None = None) -> None:
-            there = logs or next((one for one in arguments if isinstance(one, dict)), {})
-            self._report(chosen(self._metrics, there), self._filename, self.model.save if saves else None)
+            available = logs or next((one for one in arguments if isinstance(one, dict)), {})
+            self._report(select_metrics(self._metrics, available), self._filename, self.model.save if saves else None)
 
         return report
 

@@ -1,14 +1,17 @@
-"""For LightGBM: `lightgbm.train(..., callbacks=[TuneReportCheckpointCallback()])` reports each round of boosting."""
+"""LightGBM integration: `lightgbm.train(..., callbacks=[TuneReportCheckpointCallback()])` reports each round."""
 
 from typing import Any
 
 from lightgbm import Booster
 
-from zmesh.tune.integration.boosting import RoundCallback
+from zmesh.tune.integration._boosting import RoundCallback
 
 
 class TuneReportCheckpointCallback(RoundCallback):
-    """See RoundCallback. The data are called as `valid_names=` says."""
+    """Reports each boosting round and saves checkpoints. Metric names start with a name from `valid_names=`.
+
+    See `RoundCallback` for the arguments.
+    """
 
     CHECKPOINT_NAME = "model.txt"
     order = 20  # LightGBM calls those with a lower number first
@@ -22,4 +25,4 @@ class TuneReportCheckpointCallback(RoundCallback):
                 found[f"{data}-{name}"] = values[0]
             else:  # of `lightgbm.cv`: mean, and deviation at the end
                 found |= {f"{data}-{name}-mean": values[0], f"{data}-{name}-stdv": values[2]}
-        self._tell(env.iteration, found, env.model.save_model, is_last=env.iteration == env.end_iteration - 1)
+        self._report_round(env.iteration, found, env.model.save_model, is_last=env.iteration == env.end_iteration - 1)

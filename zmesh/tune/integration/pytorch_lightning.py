@@ -1,24 +1,24 @@
-"""For Lightning: `Trainer(callbacks=[TuneReportCheckpointCallback({"loss": "val_loss"})])` reports each validation."""
+"""Lightning integration: `Trainer(callbacks=[TuneReportCheckpointCallback()])` reports after each validation."""
 
 import importlib.util
 import sys
 from typing import Any
 
-from zmesh.tune.integration.reporting import Metrics, chosen, report_with_file
+from zmesh.tune.integration._reporting import Metrics, report_with_file, select_metrics
 
-# Lightning comes under two names, whose classes do not know each other: the program has chosen one of them.
+# Lightning has two package names with incompatible classes. Use the one that the program imported.
 _IS_OLD = "pytorch_lightning" in sys.modules or not importlib.util.find_spec("lightning")
 package: Any = importlib.import_module("pytorch_lightning" if _IS_OLD else "lightning.pytorch")
 
 
 class TuneReportCheckpointCallback(package.Callback):  # type: ignore[misc]  # the library may be missing
-    """Reports metrics, with a checkpoint of the trainer.
+    """Reports Lightning metrics with a checkpoint of the trainer.
 
     Args:
-        metrics: which ones: names, or `{name in the report: name in Lightning}`; by default all.
-        filename: of the checkpoint in its directory.
-        save_checkpoints: whether there are any.
-        on: when: names of Lightning's hooks without "on_".
+        metrics: The metrics to report, as names or `{reported name: Lightning name}`. Default: all.
+        filename: The name of the file in the checkpoint.
+        save_checkpoints: Whether to save a checkpoint with each report.
+        on: The Lightning hook or hooks at which to report, without the "on_" prefix.
     """
 
     def __init__(
@@ -37,15 +37,15 @@ class TuneReportCheckpointCallback(package.Callback):  # type: ignore[misc]  # t
 
     def _report(self, trainer: Any, *_: Any) -> None:
         if not trainer.sanity_checking:
-            metrics = chosen(self._metrics, trainer.callback_metrics)
+            metrics = select_metrics(self._metrics, trainer.callback_metrics)
             report_with_file(metrics, self._filename, trainer.save_checkpoint if self._saves else None)
 
 
 class TuneReportCallback(TuneReportCheckpointCallback):
-    """Reports metrics only.
+    """Reports Lightning metrics without checkpoints.
 
     Args:
-        metrics, on: as above.
+        metrics, on: See `TuneReportCheckpointCallback`.
     """
 
     def __init__(self, metrics: Metrics = None, on: str | list[str] = "validation_end") -> None:

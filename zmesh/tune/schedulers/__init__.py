@@ -1,4 +1,8 @@
-"""Schedulers end trials early. Subclass `TrialScheduler` for one of your own. Names and defaults are Ray Tune's."""
+"""Trial schedulers, which stop or pause trials early. The names and defaults are Ray Tune's.
+
+To write your own, subclass `TrialScheduler`. Schedulers use no I/O or clock. They are pickled into `study.db`, so their
+class and attribute names are a stored format.
+"""
 
 from typing import Any
 
@@ -33,8 +37,8 @@ _BY_NAME: dict[str, type[TrialScheduler]] = {
 
 
 def create_scheduler(scheduler: str, **settings: Any) -> TrialScheduler:
-    """Return a scheduler by its name, such as "asha", made with these settings."""
+    """Create a scheduler by name, such as "asha". The keyword arguments are passed to its constructor."""
     cls = _BY_NAME.get(scheduler.lower())
     if cls is None:
-        raise ConfigError(f"there is no scheduler {scheduler!r}; there are {', '.join(_BY_NAME)}")
+        raise ConfigError(f"unknown scheduler {scheduler!r}; valid names are {', '.join(_BY_NAME)}")
     return cls(**settings)

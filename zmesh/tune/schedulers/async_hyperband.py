@@ -1,4 +1,4 @@
-"""ASHA: trials climb a ladder, and at each rung only the best part of them goes on. No I/O, no clock.
+"""The asynchronous successive halving algorithm (ASHA).
 
 Source: Li et al., A System for Massively Parallel Hyperparameter Tuning, arXiv 1810.05934.
 """
@@ -8,26 +8,28 @@ from bisect import insort
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from zmesh._runs.metrics import lookup, percentile
+from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import lookup, percentile
 from zmesh.tune.schedulers.scheduler import TrialScheduler
 
 if TYPE_CHECKING:
+    from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
-    from zmesh.tune.study import Study
 
 
 class AsyncHyperBandScheduler(TrialScheduler):
-    """ASHA: at certain times, the rungs, only the best part of the trials goes on.
+    """ASHA: compares trials at fixed milestones, called rungs, and lets only the best fraction continue.
 
     Args:
-        time_attr: what counts as time, a key of the results that grows.
-        metric, mode: what is compared; "min" or "max". By default those of the Tuner.
-        max_t: trials end at this time.
-        grace_period: no trial ends before this time; the first rung.
-        reduction_factor: one of so many trials goes on at each rung, which is so many times later than the last.
-        brackets: how many ladders there are; each begins a rung later than the one before.
-        stop_last_trials: whether trials end at `max_t`.
+        time_attr: The result key that measures progress. Its value must increase.
+        metric, mode: The metric to compare, and "min" or "max". Default: those of the Tuner.
+        max_t: The time at which trials stop, in units of `time_attr`.
+        grace_period: The time of the first rung. No trial is stopped earlier.
+        reduction_factor: At each rung, one in `reduction_factor` trials continues. It is also the ratio between the
+            times of consecutive rungs.
+        brackets: Number of brackets. Each bracket starts one rung later than the previous one.
+        stop_last_trials: Whether to stop trials that reach `max_t`.
     """
 
     needs_metric = True
@@ -36,7 +38,7 @@ class AsyncHyperBandScheduler(TrialScheduler):
         self,
         time_attr: str = "training_iteration",
         metric: str | None = None,
-        mode: str | None = None,
+        mode: Mode | None = None,
         max_t: float = 100,
         grace_period: float = 1,
         reduction_factor: float = 4,
@@ -44,10 +46,11 @@ class AsyncHyperBandScheduler(TrialScheduler):
         stop_last_trials: bool = True,
     ) -> None:
         if not 0 < grace_period <= max_t:
-            raise ConfigError(f"grace_period must be above 0 and at most max_t={max_t}, not {grace_period}")
+            raise ConfigError(f"grace_period must be positive and at most max_t={max_t}; got {grace_period}")
         if reduction_factor <= 1 or brackets < 1:
             raise ConfigError(
-                f"reduction_factor must be above 1 and brackets at least 1, not {reduction_factor} and {brackets}"
+                f"reduction_factor must be greater than 1 and brackets at least 1; got {reduction_factor} and "
+                f"{brackets}"
             )
         self.metric, self.mode = metric, mode
         self.time_attr, self._max_t, self._stops_last = time_attr, max_t, stop_last_trials
@@ -56,34 +59,34 @@ class AsyncHyperBandScheduler(TrialScheduler):
         self._rng = random.Random(0)
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
-        """Choose a bracket: those with more rungs come more often."""
+        """Assign the trial to a random bracket, favoring brackets with more rungs."""
         weights = [2.718281828 ** len(bracket.rungs) for bracket in self._brackets]
         (self._of[trial.trial_id],) = self._rng.choices(self._brackets, weights)
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
-        """See TrialScheduler."""
+        """Stop the trial if it has reached `max_t` or is below the cutoff of its rung."""
         if self.has_all(result):
             return self.STOP
         now, value = lookup(result, self.time_attr), self.score_of(result)
         return self.CONTINUE if self._of[trial.trial_id].goes_on(trial.trial_id, now, value) else self.STOP
 
     def has_all(self, result: dict[str, Any]) -> bool:
-        """See TrialScheduler."""
+        """Return whether the trial has reached `max_t` and must stop."""
         return self._stops_last and bool(lookup(result, self.time_attr) >= self._max_t)
 
     def on_trial_complete(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
-        """Later trials are compared with this one, too."""
+        """Record the final result so that later trials are compared with it."""
         bracket = self._of.pop(trial.trial_id, None)
         if bracket is not None:
             value = self.score_of(result)
             bracket.goes_on(trial.trial_id, lookup(result, self.time_attr), value)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:
-        """Forget it."""
+        """Remove the trial from its bracket."""
         self._of.pop(trial.trial_id, None)
 
     def next_report(self, trial: "Trial", iteration: int) -> float:
-        """The next rung of any bracket, if time is counted in reports."""
+        """Return the next rung of any bracket if time is measured in iterations, otherwise the next iteration."""
         if self.time_attr != "training_iteration":
             return iteration + 1
         times = [time for bracket in self._brackets for time, _, _ in bracket.rungs]
@@ -95,7 +98,7 @@ ASHAScheduler = AsyncHyperBandScheduler
 
 
 class _Bracket:
-    """A ladder of rungs: at each, a trial is compared with those that were there before."""
+    """A sequence of rungs. At each rung, a trial is compared with the trials that reached it earlier."""
 
     def __init__(self, grace_period: float, max_t: float, factor: float, skipped: int) -> None:
         times = []
@@ -108,7 +111,7 @@ class _Bracket:
         self._kept = 1 - 1 / factor
 
     def goes_on(self, trial: str, now: float, value: float) -> bool:
-        """Note the score of a trial at the latest rung it has reached, and return whether it is good enough."""
+        """Record a trial's score at the highest new rung it has reached, and return whether it may continue."""
         for time, scores, seen in self.rungs:
             if now < time or trial in seen:
                 continue

@@ -1,4 +1,4 @@
-"""Ends trials that are worse than the median of the others. No I/O, no clock.
+"""The median stopping rule, which stops trials that perform worse than the median of the others.
 
 Source: Golovin et al., Google Vizier, KDD 2017, section 3.2.2.
 """
@@ -7,22 +7,23 @@ from bisect import bisect_left
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from zmesh.runs.metrics import lookup, percentile
+from zmesh._runs.metrics import lookup, percentile
+from zmesh._runs.types import Mode
 from zmesh.tune.schedulers.scheduler import TrialScheduler
 
 if TYPE_CHECKING:
+    from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
-    from zmesh.tune.study import Study
 
 
 class MedianStoppingRule(TrialScheduler):
-    """Ends a trial whose best result is worse than the median of what the others had on average until that time.
+    """Stops a trial if its best result is worse than the median of the other trials' running averages at that time.
 
     Args:
-        time_attr: what counts as time, a key of the results that grows.
-        metric, mode: what is compared; "min" or "max". By default those of the Tuner.
-        grace_period: no trial ends before this time, and what was reported earlier does not count.
-        min_samples_required: how many other trials must have got as far.
+        time_attr: The result key that measures progress. Its value must increase.
+        metric, mode: The metric to compare, and "min" or "max". Default: those of the Tuner.
+        grace_period: No trial is stopped before this time, and earlier results are excluded from the averages.
+        min_samples_required: Minimum number of other trials that must have reached the same time.
     """
 
     needs_metric = True
@@ -31,7 +32,7 @@ class MedianStoppingRule(TrialScheduler):
         self,
         time_attr: str = "time_total_s",
         metric: str | None = None,
-        mode: str | None = None,
+        mode: Mode | None = None,
         grace_period: float = 60.0,
         min_samples_required: int = 3,
     ) -> None:
@@ -40,7 +41,7 @@ class MedianStoppingRule(TrialScheduler):
         self._seen: dict[str, _Curve] = {}  # {trial: its results so far}
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
-        """See TrialScheduler."""
+        """Stop the trial if it is below the median."""
         now = lookup(result, self.time_attr)
         mine = self._seen.setdefault(trial.trial_id, _Curve())
         mine.add(now, self.score_of(result), counts=now >= self._grace_period)
@@ -67,7 +68,7 @@ class _Curve:
             self._sums.append(self._sums[-1] + value)
 
     def mean_until(self, now: float) -> float:
-        """Return the mean of the results that are not later."""
+        """Return the mean of the results up to and including `now`."""
         count = bisect_left(self._times, now)
         count += count < len(self._times) and self._times[count] == now
         return self._sums[count] / count if count else -inf

@@ -1,6 +1,6 @@
-"""Population based training: trials that fall behind go on with the state of a better one, and a changed config.
+"""Population based training (PBT): trials that fall behind copy a better trial's state and mutate its config.
 
-No I/O, no clock. Source: Jaderberg et al., Population Based Training of Neural Networks, arXiv 1711.09846.
+Source: Jaderberg et al., Population Based Training of Neural Networks, arXiv 1711.09846.
 """
 
 import math
@@ -8,32 +8,34 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from zmesh._runs.metrics import flat, lookup
+from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import flat, lookup
 from zmesh.tune.schedulers.scheduler import TrialScheduler
 from zmesh.tune.search.sample import Domain
 
 if TYPE_CHECKING:
+    from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
-    from zmesh.tune.study import Study
 
 
 class PopulationBasedTraining(TrialScheduler):
-    """Each `num_samples` trial is a member of the population. Trials must report checkpoints, and go on from them.
+    """Evolves a population of `num_samples` trials. Trials must report checkpoints and resume from them.
 
     Args:
-        time_attr: what counts as time, a key of the results that grows.
-        metric, mode: what is compared; "min" or "max". By default those of the Tuner.
-        perturbation_interval: time between two comparisons of a trial.
-        burn_in_period: time before the first one.
-        hyperparam_mutations: {parameter: a list, a domain, or a function without arguments that draws}. A value of a
-            list moves to a neighbour; numbers are multiplied by a factor, and may leave their range.
-        quantile_fraction: the worst such part of the trials copies from the best such part.
-        resample_probability: how often a parameter is drawn anew instead.
-        perturbation_factors: the factors.
-        custom_explore_fn: changes the config after that, and returns it.
-        synch: whether trials wait for each other, so that all are compared at the same time.
-        log_config, require_attrs: have no effect: each report has the config of its time, and needs the metric.
+        time_attr: The result key that measures progress. Its value must increase.
+        metric, mode: The metric to compare, and "min" or "max". Default: those of the Tuner.
+        perturbation_interval: The time between comparisons of a trial, in units of `time_attr`.
+        burn_in_period: The time before the first interval starts.
+        hyperparam_mutations: Maps each parameter to a list, a domain, or a function without arguments that samples a
+            value. A value from a list moves to an adjacent one. Other numbers are multiplied by a perturbation factor
+            and may leave their original range.
+        quantile_fraction: Trials in this bottom fraction copy from trials in the same top fraction.
+        resample_probability: The probability of resampling a parameter instead of perturbing it.
+        perturbation_factors: The factors by which numbers are multiplied.
+        custom_explore_fn: Receives the mutated config and returns the config to use.
+        synch: Whether trials wait for each other so that all are compared at the same time.
+        log_config, require_attrs: Ignored. Every report records its config and must contain the metric.
     """
 
     needs_metric = True
@@ -43,7 +45,7 @@ class PopulationBasedTraining(TrialScheduler):
         self,
         time_attr: str = "time_total_s",
         metric: str | None = None,
-        mode: str | None = None,
+        mode: Mode | None = None,
         perturbation_interval: float = 60.0,
         burn_in_period: float = 0.0,
         hyperparam_mutations: dict[str, Any] | None = None,
@@ -56,13 +58,18 @@ class PopulationBasedTraining(TrialScheduler):
         require_attrs: bool = True,
     ) -> None:
         if not hyperparam_mutations and custom_explore_fn is None:
-            raise ConfigError('say what may change: hyperparam_mutations={"lr": tune.loguniform(1e-4, 1e-1)}')
+            raise ConfigError(
+                'hyperparam_mutations or custom_explore_fn is required, such as hyperparam_mutations={"lr": '
+                "tune.loguniform(1e-4, 1e-1)}"
+            )
         for name, values in flat(hyperparam_mutations or {}).items():
             if not isinstance(values, list | tuple | Domain) and not callable(values):
-                raise ConfigError(f"{name} may change to a list, a domain or what a function draws, not {values!r}")
+                raise ConfigError(
+                    f"{name} in hyperparam_mutations must be a list, a domain or a function; got {values!r}"
+                )
         if perturbation_interval <= 0 or not 0 <= quantile_fraction <= 0.5:
             raise ConfigError(
-                f"perturbation_interval must be above 0 and quantile_fraction from 0 to 0.5, not "
+                "perturbation_interval must be positive and quantile_fraction between 0 and 0.5; got "
                 f"{perturbation_interval} and {quantile_fraction}"
             )
         self.metric, self.mode = metric, mode
@@ -72,17 +79,17 @@ class PopulationBasedTraining(TrialScheduler):
         self._compared_at: dict[str, float] = {}  # {trial: time of its last comparison}
         self._scores: dict[str, list[float]] = {}  # {trial: its score at each comparison}
         self._synch = synch
-        self._ready: dict[str, None] = {}  # {trial: None} of those that go on after a comparison of all
+        self._ready: dict[str, None] = {}  # {trial: None} for trials that may resume after a synchronous comparison
         self._rng = random.Random(0)
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
-        """Draw parameters that the search space lacks."""
+        """Sample the mutable parameters that the search space does not define."""
         missing = {key: self._draw(values) for key, values in self._mutations.items() if key not in trial.config}
         trial.config = trial.config | missing
         self._compared_at[trial.trial_id] = self._burn_in
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
-        """Compare the trial if it is time to; PAUSE means that it goes on with another config, or lets others run."""
+        """Compare the trial if that is due. It is paused to switch configs or to let other trials run."""
         if not self._note(trial.trial_id, result):
             return self.CONTINUE
         if self._synch:
@@ -95,11 +102,11 @@ class PopulationBasedTraining(TrialScheduler):
                 self._copy(trial, donor)
                 return self.PAUSE
             if not any(one.checkpoint for one in study.trials):
-                return self.PAUSE  # which is an error without a checkpoint: else nobody would ever copy
+                return self.PAUSE  # pausing fails the trial; without checkpoints PBT would silently do nothing
         return self.PAUSE if study.has_waiting else self.CONTINUE
 
     def choose_paused(self, study: "Study", paused: "tuple[Trial, ...]") -> "Trial | None":
-        """Return the first; with `synch`, once all trials are here and have been compared."""
+        """Return the first paused trial. With `synch`, wait until all trials are paused and then compare them."""
         if not self._synch:
             return paused[0]
         if not self._ready and not study.running:
@@ -117,19 +124,19 @@ class PopulationBasedTraining(TrialScheduler):
         return chosen
 
     def _copy(self, trial: "Trial", donor: "Trial") -> None:
-        """Have a trial go on as the donor, which may not have got as far."""
-        # Of the two, others copy the one that has proved its state.
+        """Continue a trial from the donor's state, which may be at an earlier iteration."""
+        # Rank the copy just below the donor, so that other trials prefer the donor.
         *past, last = self._scores[donor.trial_id]
         self._scores[trial.trial_id] = [*past, math.nextafter(last, -math.inf)]
         self._compared_at[trial.trial_id] = self._compared_at[donor.trial_id]
         trial.copy_from(donor, self.explore(donor.config))
 
     def on_trial_restored(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
-        """Note its score, and change nothing."""
+        """Record the score without perturbing the trial."""
         self._note(trial.trial_id, result)
 
     def _note(self, trial_id: str, result: dict[str, Any]) -> bool:
-        """Note the score of a trial if it is time to, and return whether it is."""
+        """Record a trial's score if a comparison is due, and return whether it is."""
         now = lookup(result, self.time_attr)
         if now - self._compared_at[trial_id] < self._interval:
             return False
@@ -138,11 +145,11 @@ class PopulationBasedTraining(TrialScheduler):
         return True
 
     def _quantiles(self, comparison: int) -> tuple[list[str], list[str]]:
-        """Return the worst and the best trials of those that got as far, by their scores then.
+        """Return the worst and best of the trials that have reached a comparison, ranked by their scores at it.
 
-        By their latest scores, the trial that has just had its turn would look good, as it has trained longer. If most
-        have not got as far, the comparison before counts, too: else trials that always come first would be compared
-        with each other only.
+        Ranking by latest scores would favor the trial that ran last, since it has trained longer. If most trials have
+        not reached this comparison, the previous one is included. Otherwise the trials that always run first would only
+        be compared with each other.
         """
         scores = {trial: past[comparison - 1] for trial, past in self._scores.items() if len(past) >= comparison}
         ordered = sorted(scores, key=lambda trial: scores[trial])
@@ -154,11 +161,11 @@ class PopulationBasedTraining(TrialScheduler):
         return worst, best
 
     def _count(self, trials: int) -> int:
-        """Return how many of some trials copy, and from how many."""
+        """Return the size of the top and bottom quantiles for a number of trials."""
         return min(math.ceil(trials * self._fraction), trials // 2)
 
     def explore(self, config: dict[str, Any]) -> dict[str, Any]:
-        """Return a changed copy of a config."""
+        """Return a mutated copy of a config."""
         changed = self._mutate(config, self._mutations)
         return changed if self._explore_more is None else self._explore_more(changed)
 
@@ -187,15 +194,15 @@ class PopulationBasedTraining(TrialScheduler):
         return self._rng.choice(values) if isinstance(values, list | tuple) else values()
 
     def on_trial_complete(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
-        """Forget it: with its state there is nothing left to do."""
+        """Remove the trial from the population, since a copy of its state would have nothing left to do."""
         self._scores.pop(trial.trial_id, None)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:
-        """Forget it."""
+        """Remove the trial from the population."""
         self._scores.pop(trial.trial_id, None)
 
     def next_report(self, trial: "Trial", iteration: int) -> float:
-        """The next comparison, if time is counted in reports."""
+        """Return the next comparison if time is measured in iterations, otherwise the next iteration."""
         if self.time_attr != "training_iteration":
             return iteration + 1
         return max(iteration + 1, self._compared_at[trial.trial_id] + self._interval)

@@ -1,4 +1,8 @@
-"""Searchers propose configs. Subclass `Searcher` for one of your own. Names are Ray Tune's."""
+"""Search algorithms, which propose configs. The names are Ray Tune's.
+
+To write your own, subclass `Searcher`. Searchers and domains are pickled into `study.db`, so their class and attribute
+names are a stored format.
+"""
 
 from typing import Any
 
@@ -10,11 +14,11 @@ __all__ = ["BasicVariantGenerator", "ConcurrencyLimiter", "Searcher", "create_se
 
 
 def create_searcher(search_alg: str, **settings: Any) -> Searcher:
-    """Return a searcher by its name, "random" or "optuna", made with these settings."""
+    """Create a searcher by name, "random" or "optuna". The keyword arguments are passed to its constructor."""
     if search_alg in ("random", "variant_generator"):
         return BasicVariantGenerator(**settings)
     if search_alg == "optuna":
         from zmesh.tune.search.optuna import OptunaSearch
 
         return OptunaSearch(**settings)
-    raise ConfigError(f"there is no searcher {search_alg!r}; there are random, variant_generator, optuna")
+    raise ConfigError(f"unknown searcher {search_alg!r}; valid names are random, variant_generator, optuna")

@@ -1,25 +1,28 @@
-"""Grid search and random search: all points of the grids, values drawn for the rest."""
+"""Grid search and random search."""
 
 import random
 from collections.abc import Iterator
 from itertools import count, islice
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh.exceptions import ConfigError
+from zmesh.tune.search._variants import draw, grid_points, merged, sample_outside_grids
 from zmesh.tune.search.searcher import Searcher
-from zmesh.tune.search.variants import draw, draw_beside_grids, grid_points, merged
+
+if TYPE_CHECKING:
+    from numpy.random import Generator, RandomState
 
 
 class BasicVariantGenerator(Searcher):
-    """What a Tuner uses by default.
+    """The default searcher. It tries every grid point and samples the other parameters at random.
 
     Args:
-        points_to_evaluate: configs, or parts of them, that come before random ones. All are tried.
-        max_concurrent: how many trials run at a time; 0: as many as fit.
-        constant_grid_search: values are drawn once for each sample, and hold for all points of the grids.
-        random_state: a whole number, or a generator of NumPy, that makes the configs repeatable. By default the state
-            of `numpy.random` does, so that `numpy.random.seed` has the same effect.
+        points_to_evaluate: Full or partial configs to try before the random ones. All of them are tried.
+        max_concurrent: Maximum number of concurrent trials. 0 runs as many as fit.
+        constant_grid_search: Sample the random parameters once per sample, and use them for every grid point.
+        random_state: An integer seed or a NumPy generator, for reproducible configs. By default, the seed is drawn from
+            `numpy.random`, so `numpy.random.seed` has the same effect.
     """
 
     learns = False
@@ -29,25 +32,25 @@ class BasicVariantGenerator(Searcher):
         points_to_evaluate: list[dict[str, Any]] | None = None,
         max_concurrent: int = 0,
         constant_grid_search: bool = False,
-        random_state: Any = None,
+        random_state: "int | Generator | RandomState | None" = None,
     ) -> None:
         if max_concurrent < 0:
-            raise ConfigError(f"max_concurrent must be at least 0, not {max_concurrent}")
-        if hasattr(random_state, "bytes"):
+            raise ConfigError(f"max_concurrent must be non-negative; got {max_concurrent}")
+        if random_state is not None and hasattr(random_state, "bytes"):
             random_state = int.from_bytes(random_state.bytes(4))
         if random_state is not None and not isinstance(random_state, Integral):
-            raise ConfigError(f"random_state must be a whole number or a generator of NumPy, not {random_state!r}")
+            raise ConfigError(f"random_state must be an integer or a NumPy generator; got {random_state!r}")
         super().__init__()
         self.max_concurrent = max_concurrent
         self.total: int | None = None  # how many configs there will be, if that is known
         self._is_constant = constant_grid_search
         self._points = list(points_to_evaluate or [])
-        self.seed = None if random_state is None else int(random_state)  # of the chance that draws
+        self.seed: int | None = None if random_state is None else int(random_state)
         self._plan: tuple[dict[str, Any], int] = {}, 0  # the space, and samples of each point of its grids
         self._configs: Iterator[dict[str, Any]] = iter(())
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: dict[str, Any], **spec: Any) -> bool:
-        """Take the space, and from `spec` how many samples of each point of the grids to draw; -1: without end."""
+        """Adopt the search space. `spec["num_samples"]` is the number of samples per grid point, or -1 for no limit."""
         samples = spec.get("num_samples", 1)
         if samples != -1:
             samples = max(samples, len(self._points))
@@ -67,16 +70,16 @@ class BasicVariantGenerator(Searcher):
         return self.__dict__ | {"_configs": iter(())}  # a generator cannot be pickled; the next Tuner makes another
 
     def resume(self, seed: int | None, done: int) -> None:
-        """See Searcher."""
+        """Recreate the original sequence of configs and skip the first `done`."""
         self.seed = seed
         self._configs = islice(self._all(*self._plan, random.Random(seed)), done, None)
 
     def _all(self, space: dict[str, Any], samples: int, rng: random.Random) -> Iterator[dict[str, Any]]:
         for number in count() if samples == -1 else range(samples):
             part = merged(space, self._points[number]) if number < len(self._points) else space
-            for point in grid_points(draw_beside_grids(part, rng) if self._is_constant else part):
+            for point in grid_points(sample_outside_grids(part, rng) if self._is_constant else part):
                 yield draw(point, rng)
 
-    def suggest(self, trial_id: str) -> Any:
-        """Return the next config."""
+    def suggest(self, trial_id: str) -> dict[str, Any] | str | None:
+        """Return the next config, or FINISHED."""
         return next(self._configs, self.FINISHED)

@@ -1,70 +1,80 @@
-"""Configs by Optuna: its samplers learn from the trials that have ended. It runs in memory, in the caller of `fit`."""
+"""A searcher that uses Optuna's samplers. It runs in the process that calls `fit`, in memory by default."""
 
 import os
 import warnings
 from collections.abc import Callable, Sequence
 from heapq import nsmallest
 from math import isfinite
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from zmesh._api.internal import has_ray_semantics
+from zmesh._base.extras import missing_package
+from zmesh._runs.metrics import MISSING, flat, lookup, score
+from zmesh._runs.types import Mode
 from zmesh.exceptions import ConfigError
-from zmesh.runs.metrics import MISSING, lookup, score
-from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer
+from zmesh.tune.search._variants import is_grid, parts, replaced, unflatten
+from zmesh.tune.search.sample import Categorical, Domain, Float, Function, Integer, Normal
 from zmesh.tune.search.searcher import Searcher
-from zmesh.tune.search.variants import is_grid, parts, replaced
+
+if TYPE_CHECKING:
+    import optuna
 
 Domains = dict[str, tuple[tuple[Any, ...], Domain]]  # {name: (path in its part of the config, domain)}
 PLAIN = (type(None), bool, int, float, str)  # values that Optuna takes as categories
 
-# TPE looks at all trials for each new one. Of more than these it is shown the best and the last.
+# TPE's cost grows with the number of trials, so it sees only this many of the best and the latest.
 BEST_MAX, LAST_MAX = 50, 500
 
 
 class OptunaSearch(Searcher):
-    """Needs Optuna: `pip install optuna`.
+    """Proposes configs with an Optuna sampler, which learns from finished trials. Requires `pip install optuna`.
+
+    With a `GridSampler`, the search finishes when the grid is exhausted.
 
     Args:
-        space: {name: distribution of Optuna}; or a function that takes a trial of Optuna, calls its `suggest_...`
-            methods, and returns a dict of constants or None. By default the search space of the Tuner.
-        metric, mode: what is compared; "min" or "max". By default those of the Tuner. Lists name several goals.
-        points_to_evaluate: configs that come first; they may leave out parameters. "a/b" stands for nested ones, too.
-        sampler: a sampler of Optuna; by default TPE, which also counts the trials that run.
-        study_name, storage: a study of this name in a storage of Optuna is gone on with, or begun; by default it is in
-            memory, which is far faster. `study.db` in the folder of the search can be read by Optuna in any case.
-        seed: makes that sampler repeatable.
-        evaluated_rewards: the metric, or the list of metrics, of each of `points_to_evaluate`, if they have been
-            evaluated: then they are not tried again.
+        space: A dict of Tune's domains or of Optuna distributions, or a define-by-run function that takes an Optuna
+            trial, calls its `suggest_*` methods, and returns a dict of constants or None. Default: the Tuner's space.
+        metric, mode: The metric to optimize, and "min" or "max". Pass lists for several objectives. Default: those of
+            the Tuner.
+        points_to_evaluate: Full or partial configs to try first. Nested parameters can also be named "a/b".
+        sampler: An Optuna sampler. Default: TPE with `constant_liar`, which takes running trials into account.
+        study_name, storage: Create or continue the study with this name in an Optuna storage. By default, the study is
+            in memory, which is much faster. Optuna can read the experiment's `study.db` either way.
+        seed: The seed of the default sampler.
+        evaluated_rewards: The known metric, or list of metrics, of each entry in `points_to_evaluate`. If given, those
+            points are not run again.
 
     Attributes:
-        study: the `optuna.Study`, for its plots and importances.
+        study: The `optuna.Study`, for Optuna's plots and parameter importances.
     """
+
+    _evaluated: Sequence[tuple[dict[str, Any], float]] = ()  # points that were added before the study was created
 
     def __init__(
         self,
-        space: dict[str, Any] | Callable[[Any], dict[str, Any] | None] | None = None,
+        space: "dict[str, Any] | Callable[[optuna.Trial], dict[str, Any] | None] | None" = None,
         metric: str | Sequence[str] | None = None,
-        mode: str | Sequence[str] | None = None,
+        mode: Mode | Sequence[Mode] | None = None,
         points_to_evaluate: list[dict[str, Any]] | None = None,
-        sampler: Any = None,
+        sampler: "optuna.samplers.BaseSampler | None" = None,
         study_name: str | None = None,
-        storage: Any = None,
+        storage: "str | optuna.storages.BaseStorage | None" = None,
         seed: int | None = None,
         evaluated_rewards: list[Any] | None = None,
     ) -> None:
         super().__init__(metric, mode)
         try:
-            import optuna
+            import optuna  # noqa: F401
         except ImportError:
-            raise ImportError("OptunaSearch needs Optuna: pip install optuna") from None
+            raise missing_package("OptunaSearch", "Optuna", error=ImportError) from None
         if sampler is not None and seed is not None:
-            raise ConfigError("seed is for the default sampler: give it to your sampler")
+            raise ConfigError("seed applies only to the default sampler. Pass the seed to your sampler instead")
         if not all(isinstance(point, dict) for point in points_to_evaluate or ()):
             raise ConfigError(
-                f'points_to_evaluate must be a list of dicts, e.g. [{{"x": 1}}], not {points_to_evaluate!r}'
+                f'points_to_evaluate must be a list of dicts, such as [{{"x": 1}}]; got {points_to_evaluate!r}'
             )
         if evaluated_rewards is not None and len(evaluated_rewards) != len(points_to_evaluate or ()):
-            raise ConfigError("evaluated_rewards needs one value for each of points_to_evaluate")
-        self._optuna = optuna
+            raise ConfigError("evaluated_rewards must have one value for each entry in points_to_evaluate")
         self._given: Any = space
         self._space: Any = space  # {name: distribution of Optuna}, or a function
         self._template: dict[str, Any] = {}
@@ -75,36 +85,73 @@ class OptunaSearch(Searcher):
         self._next: list[dict[str, Any]] = []  # those of the points that come next
         self._trials: dict[str, Any] = {}  # {ID: trial of Optuna} of those that run
         self._sampler, self._seed = sampler, seed
-        self._place = {"study_name": study_name, "storage": storage, "load_if_exists": True}
+        self._place: dict[str, Any] = {"study_name": study_name, "storage": storage, "load_if_exists": True}
         self._memory: Any = None  # see `_memory`
         self._keys: list[str] = []  # the metrics
         self._goes_on = False  # with the study of `restore`
         self._is_exhausted = False  # the sampler has nothing left to propose
+        self._own_distributions: dict[str, Any] = {}  # {name: distribution} that `space` has defined so far
         self.study: Any = None
+        if isinstance(space, dict) and any(parts(space)):
+            self._adopt(space)
+
+    @property
+    def _optuna(self) -> Any:
+        """The package. It is not an attribute, because other searchers save this one with plain pickle."""
+        import optuna
+
+        return optuna
+
+    def _adopt(self, space: dict[str, Any]) -> None:
+        """Use a search space that consists of Tune's domains."""
+        self._template, self._distributions = space, {}
+        self._domains = self._find(space)
+        self._space = {name: self._distributions[name] for name in self._domains}
+
+    def _begin_without_tuner(self) -> None:
+        """Create the study if another searcher uses this one directly."""
+        if self.study is None:
+            if self._space is None:
+                raise ConfigError("OptunaSearch needs a search space: pass space=, or give the searcher to a Tuner")
+            self.set_search_properties(None, None, {})
+
+    def add_evaluated_point(
+        self,
+        parameters: dict[str, Any],
+        value: float,
+        error: bool = False,
+        pruned: bool = False,
+        intermediate_values: list[float] | None = None,
+    ) -> None:
+        """Tell the sampler the metric of a config that was evaluated elsewhere, unless it failed or was pruned."""
+        if error or pruned:
+            return
+        if self.study is None:
+            self._evaluated = [*self._evaluated, (parameters, value)]
+        else:
+            self._add(self._named(parameters), [value])
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: dict[str, Any], **spec: Any) -> bool:
-        """See Searcher."""
+        """Adopt the Tuner's objectives and search space, and create the study. See `Searcher`."""
         self._metric, self._mode = self._metric or metric, self._mode or mode
         self.goals = self.goals or spec.get("goals", ())
         if not self.goals and ((self._metric is None and not spec.get("infers_metric")) or self._mode is None):
             raise ConfigError('OptunaSearch needs a metric and a mode: TuneConfig(metric="loss", mode="min")')
         if self._given is None:
-            self._template, self._distributions = config, {}
-            self._domains = self._find(config)
-            self._space = {name: self._distributions[name] for name in self._domains}
+            self._adopt(config)
         elif any(not isinstance(part, Function) for _, part in parts(config)):
             return False
         self._begin()
         return True
 
     def _find(self, tree: Any, prefix: str = "") -> Domains:
-        """Return the domains in a part of the search space; note also those in the values of a choice."""
+        """Return the domains in part of the search space, and record the domains nested in choices."""
         found: Domains = {}
         for path, part in parts(tree):
             if isinstance(part, Function):
                 continue
             if is_grid(part):
-                raise ConfigError("OptunaSearch does not take grid_search: use choice, or sampler=GridSampler(...)")
+                raise ConfigError("OptunaSearch does not support grid_search. Use choice, or sampler=GridSampler(...)")
             name = prefix + "/".join(map(str, path))
             found[name] = path, part
             self._distributions[name] = self._distribution(name, part)
@@ -113,25 +160,27 @@ class OptunaSearch(Searcher):
         return found
 
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:
-        """See Searcher."""
+        """Load the state written by `save`, and continue its study."""
         super().restore(checkpoint_path)
         self._trials, self._goes_on = {}, True
 
     def _begin(self) -> None:
         self._is_exhausted = False
+        self._own_distributions = dict(self._given) if isinstance(self._given, dict) else {}
+        goals = self.goals or ((str(self._metric), str(self._mode)),)
+        ways = [f"{mode}imize" for _, mode in goals]
         if self._goes_on:
             self._goes_on = False
+            self._check_directions(ways)
             return
         optuna = self._optuna
         before = optuna.logging.get_verbosity()
-        optuna.logging.set_verbosity(optuna.logging.WARNING)  # it would tell of each new study
+        optuna.logging.set_verbosity(optuna.logging.WARNING)  # Optuna logs each new study
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
                 sampler = self._sampler or optuna.samplers.TPESampler(seed=self._seed, constant_liar=True)
-            goals = self.goals or ((str(self._metric), str(self._mode)),)
             self._keys = [metric for metric, _ in goals]
-            ways = [f"{mode}imize" for _, mode in goals]
             place = self._place
             if self._sampler is None and place["storage"] is None and len(goals) == 1:
                 self._memory = _memory(1 if ways == ["minimize"] else -1)
@@ -139,6 +188,9 @@ class OptunaSearch(Searcher):
             self.study = optuna.create_study(sampler=sampler, directions=ways, **place)
         finally:
             optuna.logging.set_verbosity(before)
+        self._check_directions(ways)
+        for parameters, value in self._evaluated:
+            self._add(self._named(parameters), [value])
         points = [self._named(point) for point in self._points]
         if self._rewards is None:
             self._next = points
@@ -146,13 +198,25 @@ class OptunaSearch(Searcher):
         for point, reward in zip(points, self._rewards, strict=True):
             self._add(point, list(reward) if isinstance(reward, list | tuple) else [reward])
 
+    def _check_directions(self, wanted: list[str]) -> None:
+        """Raise ConfigError if the study has other directions: Optuna silently keeps those of an existing one."""
+        found = [direction.name.lower() for direction in self.study.directions]
+        if found != wanted:
+            raise ConfigError(
+                f"the Optuna study {self.study.study_name!r} was created to {', '.join(found)}, but this search would "
+                f"{', '.join(wanted)}. Use the same mode, or another study_name"
+            )
+
     def _named(self, point: dict[str, Any]) -> dict[str, Any]:
-        """Return a point of the user by Optuna's names and values."""
+        """Convert a user-supplied config to Optuna's parameter names and values."""
         if not self._domains:
             return point
         known = {*self._domains, *self._template}
         if unknown := [name for name in point if name not in known]:
-            raise ConfigError(f"points_to_evaluate has {unknown[0]!r}, and the space only {', '.join(self._domains)}")
+            raise ConfigError(
+                f"points_to_evaluate has the unknown parameter {unknown[0]!r}; the search space defines "
+                f"{', '.join(self._domains)}"
+            )
         named: dict[str, Any] = {}
         for name, (path, domain) in self._domains.items():
             value = lookup(point, name, _at(point, path))
@@ -160,12 +224,12 @@ class OptunaSearch(Searcher):
                 continue
             made = self._encoded(name, domain, value)
             if made is None:
-                raise ConfigError(f"points_to_evaluate has {value!r} for {name!r}, which is none of its choices")
+                raise ConfigError(f"points_to_evaluate has {value!r} for {name!r}, which is not one of its choices")
             named |= made
         return named
 
     def on_metric_found(self, metric: str) -> None:
-        """See Searcher."""
+        """Use the inferred metric as the objective."""
         self._keys = [metric]
 
     def _values(self, result: dict[str, Any]) -> list[float] | None:
@@ -181,7 +245,7 @@ class OptunaSearch(Searcher):
 
     def _distribution(self, name: str, domain: Domain) -> Any:
         make = self._optuna.distributions
-        if isinstance(domain, Float):
+        if isinstance(domain, Float) and not isinstance(domain, Normal):
             step = None if domain.log else domain.q
             return make.FloatDistribution(domain.lower, domain.upper, log=domain.log, step=step)
         if isinstance(domain, Integer):
@@ -190,10 +254,13 @@ class OptunaSearch(Searcher):
         if isinstance(domain, Categorical):
             values = domain.categories if _is_plain(domain) else range(len(domain.categories))
             return make.CategoricalDistribution(values)
-        raise ConfigError(f"Optuna cannot draw {name!r} from a {type(domain).__name__}: use uniform or loguniform")
+        raise ConfigError(
+            f"Optuna cannot sample {name!r} from a {type(domain).__name__} domain. Use uniform or loguniform"
+        )
 
     def suggest(self, trial_id: str) -> Any:
-        """Return a config: what Optuna proposes, in its place in the search space."""
+        """Return a config with the values that Optuna proposes, or FINISHED."""
+        self._begin_without_tuner()
         if self._is_exhausted:
             return self.FINISHED
         if self._memory is None:
@@ -210,19 +277,20 @@ class OptunaSearch(Searcher):
         if callable(self._space):
             trial = self.study.ask()
             constants = self._space(trial) or {}
+            self._own_distributions |= trial.distributions
             self._trials[trial_id] = trial
-            return trial.params | constants
+            return _nested(trial.params | constants)
         trial = self.study.ask(self._space)
         self._trials[trial_id] = trial
         parameters, config = trial.params, self._template  # it copies them each time
         if not self._domains:
-            return parameters
+            return _nested(parameters)
         for name, (path, domain) in self._domains.items():
             config = replaced(config, path, self._decoded(trial, name, domain, parameters[name]))
         return config
 
     def _decoded(self, trial: Any, name: str, domain: Domain, drawn: Any) -> Any:
-        """Return what a parameter of Optuna is in the config. Domains in a chosen value are proposed by Optuna, too."""
+        """Convert an Optuna parameter to a config value. Optuna also samples the domains nested in a choice."""
         if isinstance(domain, Float | Integer) and domain.log and domain.q not in (None, 1):
             return domain.rounded(drawn)
         if not isinstance(domain, Categorical) or _is_plain(domain):
@@ -236,7 +304,7 @@ class OptunaSearch(Searcher):
         return value
 
     def _encoded(self, name: str, domain: Domain, value: Any) -> dict[str, Any] | None:
-        """Return the parameters of Optuna of which `_decoded` makes this value; None if it is no choice."""
+        """Invert `_decoded`: return the Optuna parameters for a value, or None if it is not a valid choice."""
         if not isinstance(domain, Categorical) or _is_plain(domain):
             return {name: value}
         for index, category in enumerate(domain.categories):
@@ -257,7 +325,7 @@ class OptunaSearch(Searcher):
         return None
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
-        """Note the value in the user's storage, for its curves. Optuna has no such values for several goals."""
+        """Record an intermediate value in a user-supplied storage. Optuna supports this for one objective only."""
         if self._place["storage"] is None or len(self._keys) != 1 or trial_id not in self._trials:
             return
         if (values := self._values(result)) is not None:
@@ -265,7 +333,7 @@ class OptunaSearch(Searcher):
                 self._trials[trial_id].report(values[0], result["training_iteration"])
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
-        """Tell Optuna the last value; a trial without one has failed."""
+        """Pass the final value to Optuna. A trial without a finite value is marked as failed."""
         trial = self._trials.pop(trial_id, None)
         if trial is None:  # it began in an earlier program
             if result:
@@ -286,12 +354,12 @@ class OptunaSearch(Searcher):
             self._is_exhausted = True
 
     def resume(self, seed: int | None, done: int) -> None:
-        """See Searcher. The sampler gets another seed, or it would propose the first configs again."""
+        """Continue a restored experiment. Reseeds the sampler, which would otherwise repeat its first configs."""
         del self._next[:done]
         self.study.sampler.reseed_rng()
 
     def on_trial_restored(self, trial_id: str, config: dict[str, Any], result: dict[str, Any], error: bool) -> None:
-        """Learn from a trial of an earlier program."""
+        """Add a finished trial of a restored experiment to the study."""
         values = self._values(result)
         if error or values is None or self._place["storage"] is not None:  # which has it
             return
@@ -299,15 +367,20 @@ class OptunaSearch(Searcher):
         for name, (path, domain) in self._domains.items():
             parameters |= self._encoded(name, domain, _at(config, path)) or {}
         if not self._domains and isinstance(self._space, dict):
-            parameters = {name: value for name, value in config.items() if name in self._space}
+            parameters = {name: value for name, value in (config | flat(config)).items() if name in self._space}
         self._add(parameters, values)
 
 
+def _nested(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Return Optuna's parameters as a config. In Ray, a name such as "a/b" stands for nested dicts."""
+    return unflatten(parameters) if has_ray_semantics() else parameters
+
+
 def _memory(sign: int) -> Any:
-    """Return a storage in memory that shows a part of many trials while `is_short` is true.
+    """Return an in-memory storage that exposes only the best and latest trials while `is_short` is true.
 
     Args:
-        sign: 1 if less is better, else -1.
+        sign: 1 to minimize, or -1 to maximize.
     """
     from optuna.storages import InMemoryStorage
     from optuna.trial import TrialState
@@ -318,6 +391,9 @@ def _memory(sign: int) -> Any:
             self.is_short = False
             self._best: list[Any] = []
             self._looked_at = 0  # how many trials there were when it looked for the best
+
+        def __reduce__(self) -> tuple[Any, ...]:
+            return _memory, (sign,), self.__getstate__()  # so the name `_memory` is part of a stored format
 
         def get_all_trials(self, study_id: int, deepcopy: bool = True, states: Any = None) -> list[Any]:
             found: list[Any] = super().get_all_trials(study_id, deepcopy, states)
@@ -334,7 +410,7 @@ def _memory(sign: int) -> Any:
 
 
 def _is_plain(domain: Categorical) -> bool:
-    """Return whether Optuna takes the values as they are; else it is given their indices."""
+    """Return whether Optuna accepts the categories directly. Otherwise it is given their indices."""
     return all(isinstance(value, PLAIN) for value in domain.categories)
 
 

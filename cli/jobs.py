@@ -1,0 +1,233 @@
+"""`zmesh job` and `zmesh run`: submit and manage jobs, whose records survive the loss of any two hosts."""
+
+import contextlib
+import json
+import os
+import shlex
+import signal
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from zmesh.exceptions import ConfigError, MeshError, NodeDiedError
+
+from .formatting import ago, table
+from .options import JSON, NODE, Duration
+
+_ID = click.argument("job_id", metavar="ID")
+_SUBMIT_OPTIONS = (
+    click.option(
+        "--name", "called", default="", metavar="NAME", help="Name to show in job listings. Default: the command."
+    ),
+    click.option(
+        "--restarts",
+        type=click.IntRange(min=0),
+        default=0,
+        metavar="N",
+        show_default=True,
+        help="Restart the job up to N times if its host fails.",
+    ),
+    click.option(
+        "--num-cpus",
+        type=click.FloatRange(min=0),
+        default=1.0,
+        show_default=True,
+        metavar="N",
+        help="Number of CPUs to reserve for the job.",
+    ),
+    click.option(
+        "--working-dir",
+        metavar="DIR",
+        help="Upload DIR and run the job in it. Default: the current path, which must exist on the job's host.",
+    ),
+    click.option(
+        "--node",
+        "name",
+        default="default",
+        envvar="ZMESH_NODE",
+        metavar="NAME",
+        show_default=True,
+        help="Node on this host to submit the job through.",
+    ),
+    click.argument("words", metavar="COMMAND...", nargs=-1, type=click.UNPROCESSED, required=True),
+)
+_WORDS = {"allow_interspersed_args": False}  # options after COMMAND belong to it
+
+
+def _submit_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    for option in reversed(_SUBMIT_OPTIONS):
+        function = option(function)
+    return function
+
+
+def _jobs(name: str) -> Any:
+    from zmesh._api import internal
+    from zmesh._jobs.client import Jobs
+
+    internal.init_for_any_python(name)
+    return Jobs()
+
+
+def _submit(jobs: Any, called: str, words: Any, **options: Any) -> str:
+    found: str = jobs.submit(words[0] if len(words) == 1 else shlex.join(words), name=called, **options)
+    return found
+
+
+@click.group()
+def job() -> None:
+    """Submit and manage jobs.
+
+    A job is a command that keeps running after the submitting process exits. Its record survives the loss of any two
+    hosts.
+    """
+
+
+@job.command(context_settings=_WORDS, short_help="Submit a command as a job.")
+@_submit_options
+def submit(name: str, **options: Any) -> None:
+    """Submit COMMAND as a job.
+
+    Prints the job ID once the job is recorded on three hosts (or on all, if there are fewer). A single word is passed
+    to the shell; several words are treated as a program and its arguments.
+    """
+    click.echo(_submit(_jobs(name), **options))
+
+
+@job.command("list")
+@NODE
+@JSON
+def list_command(name: str, as_json: bool) -> None:
+    """List jobs, oldest first."""
+    from zmesh._jobs.record import row
+
+    rows = [row(record) for record in _jobs(name).all()]
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+        return
+    shown = [
+        (one["id"], one["state"], ago(one["submitted_s"]), one["name"] or one["command"], _why(one)) for one in rows
+    ]
+    click.echo(table(("ID", "STATE", "SUBMITTED", "COMMAND", "WHY"), shown))
+
+
+def _why(row: dict[str, Any]) -> str:
+    again = f"started again {row['attempt']} time(s)" if row["attempt"] else ""
+    return "; ".join(filter(None, (row["why"], again)))
+
+
+@job.command()
+@_ID
+@NODE
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new output until the job finishes.")
+def logs(job_id: str, name: str, follow: bool) -> None:
+    """Print a job's output.
+
+    If the job's host has died, only the last 64 KiB are available.
+    """
+    _print(_jobs(name), job_id, follow=follow)
+
+
+def _print(jobs: Any, job_id: str, *, follow: bool, separate: bool = False) -> None:
+    def tell(why: str) -> None:
+        click.echo(f"zmesh: job {job_id} is waiting: {why}", err=True)
+
+    merged = ((0, data) for data in jobs.output(job_id, follow=follow, tell=tell))
+    for stream, data in jobs.streams(job_id, tell) if separate else merged:
+        file = (sys.stdout, sys.stderr)[stream].buffer
+        file.write(data)
+        file.flush()
+
+
+@job.command(short_help="Wait for a job and exit with its exit code.")
+@_ID
+@NODE
+@click.option(
+    "--timeout", type=Duration(), metavar="TIME", help="Stop waiting after TIME, e.g. 10m. Default: no limit."
+)
+def wait(job_id: str, name: str, timeout: float | None) -> None:
+    """Wait for a job to finish, and exit with its exit code, or with 124 on timeout."""
+    record = _jobs(name).wait(job_id, timeout)
+    sys.exit(_exit_code(record) if record.over else 124)
+
+
+def _exit_code(record: Any) -> int:
+    """Return the exit code of a finished job. If it has none, print the reason and return 1."""
+    if record.exit_code is None:
+        click.echo(f"zmesh: job {record.job_id}: {record.why}", err=True)
+        return 1
+    return int(record.exit_code)
+
+
+@job.command(short_help="Stop a job and all of its processes.")
+@_ID
+@NODE
+def stop(job_id: str, name: str) -> None:
+    """Stop a job and wait for it to exit.
+
+    All of its processes receive SIGTERM, followed by SIGKILL after 10 s.
+    """
+    jobs = _jobs(name)
+    jobs.find(job_id, stop=True)
+    click.echo(f"{job_id}: {jobs.wait(job_id).state}")
+
+
+@job.command()
+@_ID
+@NODE
+def delete(job_id: str, name: str) -> None:
+    """Delete a finished job and its output."""
+    if not _jobs(name).find(job_id, delete=True).over:
+        raise ConfigError(f"job {job_id} has not finished: stop it first with `zmesh job stop {job_id}`")
+
+
+@click.command(context_settings=_WORDS)
+@click.option("--detach", is_flag=True, help="Submit the job, print its ID and exit.")
+@_submit_options
+def run(name: str, detach: bool, **options: Any) -> None:
+    """Run COMMAND as a job, stream its output, and exit with its exit code.
+
+    The job is stopped if this command is interrupted by Ctrl-C or terminated by anything other than SIGKILL.
+
+    \b
+    zmesh run --num-cpus 4 --restarts 3 -- python train.py
+    """
+    from zmesh._jobs.client import JobNotFoundError, new_id
+    from zmesh._jobs.record import SEPARATE_STDERR
+
+    jobs = _jobs(name)
+    if detach:
+        click.echo(_submit(jobs, **options))
+        return
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:  # respect `nohup`
+            signal.signal(number, _exit_on_signal)
+    job_id = new_id()  # known before it is submitted, so that it can be stopped at any moment
+    # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
+    separate = not os.path.sameopenfile(1, 2)
+    try:
+        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR: "1"} if separate else {}, **options)
+        click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
+        _print(jobs, job_id, follow=True, separate=separate)
+        code = _exit_code(jobs.wait(job_id))
+    except NodeDiedError:
+        text = (
+            f"the node on this host died, but other hosts have a record of the job: run `zmesh job logs -f {job_id}` "
+            "on one of them to keep following it"
+        )
+        raise MeshError(text) from None
+    except (SystemExit, BrokenPipeError) as end:
+        with contextlib.suppress(JobNotFoundError):
+            jobs.find(job_id, stop=True)
+            jobs.wait(job_id, 15.0)
+        if isinstance(end, SystemExit):
+            raise
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # the reader is gone: silence the interpreter's final flush
+        code = 128 + signal.SIGPIPE
+    sys.exit(code)
+
+
+def _exit_on_signal(number: int, frame: object) -> None:
+    signal.signal(number, signal.SIG_IGN)  # `timeout` sends it twice, which must not interrupt stopping the job
+    raise SystemExit(128 + number)

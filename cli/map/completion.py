@@ -1,0 +1,49 @@
+"""Shell completion for flag values: members of the mesh, files and functions."""
+
+import contextlib
+import importlib
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem  # only needed during shell completion
+
+
+def members(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    """Complete the last name in a comma-separated list of members."""
+    from click.shell_completion import CompletionItem
+
+    from zmesh import lifecycle
+
+    before, comma, last = incomplete.rpartition(",")
+    with contextlib.suppress(Exception):
+        known = lifecycle.status("default")["members"]
+        names = [member["name"] or member["address"] for member in known if member["state"] == "alive"]
+        return [CompletionItem(f"{before}{comma}{name}") for name in names if name.startswith(last)]
+    return []
+
+
+def files(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    """Ask the shell to complete file names."""
+    from click.shell_completion import CompletionItem
+
+    return [CompletionItem(incomplete, type="file")]
+
+
+def functions(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    """Complete MODULE:FUNCTION with the modules in the current directory, or the functions of a module."""
+    import pkgutil
+
+    from click.shell_completion import CompletionItem
+
+    module, colon, name = incomplete.partition(":")
+    if not colon:
+        return [CompletionItem(f"{one.name}:") for one in pkgutil.iter_modules(["."]) if one.name.startswith(module)]
+    sys.path.insert(0, "")  # modules in the current directory
+    with contextlib.suppress(Exception):
+        found = vars(importlib.import_module(module))
+        fitting = [one for one, value in found.items() if callable(value) and one.startswith(name) and one[0] != "_"]
+        return [CompletionItem(f"{module}:{one}") for one in fitting]
+    return []

@@ -1,0 +1,1 @@
+"""Reports on a run: job output, the job log and progress."""

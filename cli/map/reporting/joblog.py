@@ -1,0 +1,179 @@
+"""Reads and writes job logs in the format of GNU parallel, and determines which jobs a resumed run skips.
+
+The log can be written to a pipe, such as `>(grep error)`.
+"""
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterator
+from typing import IO, NamedTuple
+
+from zmesh.exceptions import ConfigError
+
+READ_BYTES = 1 << 16
+HEADER = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n"
+
+
+class Entry(NamedTuple):
+    """One line of the log, describing a finished job."""
+
+    number: int
+    host: str
+    began: float  # Unix timestamp
+    seconds: float
+    sent: int  # bytes given to it
+    received: int  # bytes that it wrote
+    code: int
+    signal: int
+    command: str
+
+    @property
+    def failed(self) -> bool:
+        """Whether the job failed."""
+        return self.code != 0 or self.signal != 0
+
+    def line(self) -> str:
+        """Format the entry as a line of the log."""
+        fields = (self.number, self.host, f"{self.began:.3f}", f"{self.seconds:10.3f}", self.sent, self.received)
+        return "\t".join(map(str, (*fields, self.code, self.signal, self.command.replace("\n", "\0")))) + "\n"
+
+
+class JobLog:
+    """Writes a job log.
+
+    Args:
+        path: The path of the file. A leading + implies `more`.
+        more: Append to an existing log instead of overwriting it.
+    """
+
+    def __init__(self, path: str, *, more: bool) -> None:
+        path, more = path.removeprefix("+"), more or path.startswith("+")
+        try:
+            if more and os.path.isfile(path):
+                _drop_torn_line(path)
+            self._file = open(path, "a" if more else "w", errors="surrogateescape")  # noqa: SIM115  # as long as we run
+        except OSError as error:
+            raise ConfigError(f"--joblog {path}: {error.strerror}") from None
+        if not self._file.seekable() or self._file.tell() == 0:  # a pipe, as of `>(...)`, has nothing yet
+            with writing(self._file):
+                self._file.write(HEADER)
+                self._file.flush()
+
+    def add(self, entry: Entry) -> None:
+        """Write an entry and flush it, so that it survives a crash of this process."""
+        with writing(self._file):
+            self._file.write(entry.line())
+            self._file.flush()
+
+
+def _drop_torn_line(path: str) -> None:
+    """Truncate an incomplete last line, left by a writer that died, so that the next entry starts a new line."""
+    with open(path, "rb+") as file:
+        end = file.seek(0, os.SEEK_END)
+        while end:
+            begin = max(0, end - READ_BYTES)
+            file.seek(begin)
+            if last := file.read(end - begin).rfind(b"\n") + 1:
+                end = begin + last
+                break
+            end = begin
+        file.truncate(end)
+
+
+@contextlib.contextmanager
+def naming(path: str) -> Iterator[None]:
+    """Add the path to any OSError that lacks one, such as "No space left on device" from a write."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = error.filename or path
+        raise
+
+
+@contextlib.contextmanager
+def writing(file: IO[str]) -> Iterator[None]:
+    """Name the file in an error, and close it then: Python 3.13 would report its unwritten buffer again at exit."""
+    try:
+        with naming(file.name):
+            yield
+    except OSError:
+        with contextlib.suppress(OSError):
+            file.close()
+        raise
+
+
+class MemoryJobLog:
+    """A job log that is kept in memory."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+
+    def add(self, entry: Entry) -> None:
+        """Append an entry."""
+        self.entries.append(entry)
+
+
+def read(path: str) -> Iterator[Entry]:
+    """Yield the entries of a log, or nothing if the file does not exist."""
+    path = path.removeprefix("+")
+    if not os.path.exists(path):
+        return
+    with open(path, errors="surrogateescape", newline="\n") as file:
+        for count, line in enumerate(file, 1):
+            if count == 1 and line == HEADER:
+                continue
+            if not line.endswith("\n"):  # it was being written as its writer died
+                return
+            fields = line.rstrip("\n").split("\t", 8)
+            try:
+                number, host, began, seconds, sent, received, code, number_of_signal, command = fields
+                yield Entry(
+                    int(number),
+                    host,
+                    float(began),
+                    float(seconds),
+                    int(sent),
+                    int(received),
+                    int(code),
+                    int(number_of_signal),
+                    command.replace("\0", "\n"),
+                )
+            except ValueError:
+                raise ConfigError(f"{path} is not a valid job log: cannot parse line {count}") from None
+
+
+class CompletedJobs:
+    """The jobs that a resumed run skips.
+
+    Jobs are identified by their commands, so input lines may be added or removed between runs. Blocks of --pipe are
+    identified by their numbers.
+
+    Args:
+        entries: The entries of a log. The last entry with a given number and command is that job's result. The number
+            alone is not enough, because a run with different input may have assigned it to another job.
+        failed_again: Run failed jobs again.
+    """
+
+    def __init__(self, entries: Iterator[Entry], *, failed_again: bool) -> None:
+        last = {(entry.number, hash(entry.command)): entry.failed for entry in entries}
+        self._jobs = {job for job, failed in last.items() if not (failed_again and failed)}
+        self._left = Counter(command for _, command in self._jobs)
+
+    def has(self, number: int, command: str) -> bool:
+        """Return whether the job with this number and command is done."""
+        return (number, hash(command)) in self._jobs
+
+    def take(self, command: str) -> bool:
+        """Return whether a job with this command is done. Each logged job matches only once."""
+        key = hash(command)
+        if self._left[key] <= 0:
+            return False
+        self._left[key] -= 1
+        return True
+
+
+def failed(entries: Iterator[Entry]) -> list[Entry]:
+    """Return the last entry of each failed job. `CompletedJobs` explains how jobs are identified."""
+    last = {(entry.number, entry.command): entry for entry in entries}
+    return [entry for entry in last.values() if entry.failed]

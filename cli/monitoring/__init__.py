@@ -1,0 +1,1 @@
+"""Commands that show what a mesh is doing and why. They format the results of `zmesh.watch`."""

@@ -1,0 +1,71 @@
+"""`zmesh debug`: attaches to the pdb session of a task that has called `breakpoint()`, on any host."""
+
+import json
+import sys
+import time
+from typing import Any
+
+import click
+
+from zmesh.exceptions import ConfigError
+
+from ..formatting import ago, table
+from ..options import JSON, NODE
+
+POLL_INTERVAL_S = 0.05
+
+
+@click.command()
+@NODE
+@click.argument("number", type=click.IntRange(min=1), required=False)
+@JSON
+def debug(name: str, number: int | None, as_json: bool) -> None:
+    """Attach to a task that is paused in breakpoint().
+
+    If several tasks are paused, NUMBER selects one. The commands are those of Python's pdb. Ctrl-D detaches and leaves
+    the task paused.
+    """
+    from zmesh.watch.watch import Watch
+
+    with Watch(name) as watch:
+        waiting = watch.debuggers()
+        if as_json:
+            click.echo(json.dumps([one | {"number": at} for at, one in enumerate(waiting, 1)], indent=2))
+        elif not waiting:
+            click.echo("no task is paused in breakpoint()")
+        elif len(waiting) > 1 and number is None:
+            rows = [
+                (at, one["function"], one["where"], ago(one["since_s"]), one["node_name"] or one["node"], one["pid"])
+                for at, one in enumerate(waiting, 1)
+            ]
+            click.echo(table(("NUMBER", "FUNCTION", "AT", "SINCE", "NODE", "PID"), rows))
+            click.echo("attach to one with: zmesh debug NUMBER")
+        elif (number or 1) > len(waiting):
+            raise ConfigError(f"there is no task number {number}: {len(waiting)} task(s) are paused in breakpoint()")
+        else:
+            _attach(watch, waiting[(number or 1) - 1])
+
+
+def _attach(watch: Any, one: dict[str, Any]) -> None:
+    """Relay input and output between the terminal and the debugger until the session ends."""
+    click.echo(f"{one['function']} at {one['where']}, process {one['pid']} of {one['node_name'] or one['node']}")
+    line = None
+    while True:
+        reply = watch.debug(one, line)
+        line = None
+        if not reply:
+            click.echo("\nthe task has finished")
+            return
+        sys.stdout.write(reply["output"])
+        sys.stdout.flush()
+        one["seen"] = reply["seen"]
+        if reply["state"] == "over":
+            click.echo("the task has resumed")
+            return
+        if reply["state"] == "asks" and not reply["output"]:  # all that it has printed is shown
+            line = sys.stdin.readline()
+            if not line:
+                click.echo("\nthe task is still paused; run `zmesh debug` to attach again")
+                return
+        else:
+            time.sleep(POLL_INTERVAL_S)

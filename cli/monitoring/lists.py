@@ -1,0 +1,195 @@
+"""`zmesh tasks`, `actors`, `workers`, `failures` and `why`: list the contents of a mesh, and explain waits."""
+
+import json
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from zmesh.exceptions import ConfigError
+from zmesh.watch._ids import short
+
+from ..formatting import ago, error_line, plain_lines, size, span, table
+from ..options import JSON, NODE
+
+_STATE = click.option("--state", default="", metavar="STATE", help="Show only entries in this state.")
+_FUNCTION = click.option(
+    "--function", default="", metavar="NAME", help="Show only entries of this function, method (Class.name) or class."
+)
+_JOB = click.option("--job", default="", metavar="ID", help="Show only entries of this program.")
+_LIMIT = click.option(
+    "--limit", type=click.IntRange(min=1), default=100, show_default=True, metavar="N", help="Show up to N entries."
+)
+_ID = re.compile(r"\b[0-9a-f]{48}\b")  # of a task
+
+
+def _watch(name: str) -> Any:
+    from zmesh.watch.watch import Watch
+
+    return Watch(name)
+
+
+def _print_result(result: dict[str, Any], as_json: bool, show: Callable[[list[Any]], str], none: str) -> None:
+    """Print the rows of a result as JSON or as a table, and report omitted rows and unresponsive processes."""
+    rows = result["rows"]
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+    else:
+        click.echo(show(rows) if rows else none)
+        if result.get("more"):
+            click.echo(f"... and {result['more']:,} more; --limit shows more")
+    for text in result.get("silent", ()):
+        click.echo(f"zmesh: {text}", err=True)
+
+
+@click.command()
+@NODE
+@_STATE
+@_FUNCTION
+@_JOB
+@_LIMIT
+@JSON
+def tasks(name: str, state: str, function: str, job: str, limit: int, as_json: bool) -> None:
+    """List tasks: failed ones first, then running and waiting ones, then the most recent.
+
+    The states are WAITING (for arguments), QUEUED, RUNNING, FINISHED, FAILED and CANCELLED. Very short runs of one
+    function are combined into one row with a count.
+    """
+    with _watch(name) as watch:
+        result = watch.tasks(state=state, function=function, job=job, limit=limit)
+    _print_result(result, as_json, task_table, "no tasks: none has run here, or none matches the filters")
+
+
+def task_table(rows: list[Any]) -> str:
+    """Return the table of tasks."""
+
+    def about(one: Any) -> str:
+        return error_line(one["error"], one["error_type"]) or one["waits_for"]
+
+    def took(one: Any) -> str:
+        """Format how long a task ran, or how long it has been running or waiting."""
+        if one["started_s"] is None and one["ended_s"]:
+            return "never ran"
+        since = one["started_s"] or one["submitted_s"]
+        return "-" if since is None else span(max(0.0, (one["ended_s"] or time.time()) - since))
+
+    lines = [
+        (
+            one["state"],
+            one["name"] + (f" x {one['count']}" if one["count"] > 1 else ""),
+            took(one),
+            one["node_name"] or one["node"],
+            one["pid"] or "",
+            short(one["task_id"]),
+            about(one),
+        )
+        for one in rows
+    ]
+    return table(("STATE", "FUNCTION", "TIME", "NODE", "PID", "TASK", ""), lines)
+
+
+@click.command()
+@NODE
+@_STATE
+@_FUNCTION
+@_JOB
+@_LIMIT
+@JSON
+def actors(name: str, state: str, function: str, job: str, limit: int, as_json: bool) -> None:
+    """List actors, with the method that each is running and its number of pending calls."""
+    with _watch(name) as watch:
+        result = watch.actors(state=state, function=function, job=job, limit=limit)
+    _print_result(result, as_json, _actors, "no actors: none has been created, or none matches the filters")
+
+
+def _actors(rows: list[Any]) -> str:
+    lines = [
+        (
+            one["state"],
+            one["class_name"],
+            one["name"],
+            one["calls"],
+            one["runs"],
+            ago(one["since_s"]) if one["runs"] else "",
+            one["restarts"],
+            one["node_name"] or one["node"],
+            one["pid"] or "",
+            short(one["actor_id"]),
+            one["why"],
+        )
+        for one in rows
+    ]
+    return table(("STATE", "CLASS", "NAME", "CALLS", "RUNS", "SINCE", "RESTARTS", "NODE", "PID", "ACTOR", ""), lines)
+
+
+@click.command()
+@NODE
+@_STATE
+@_FUNCTION
+@_JOB
+@_LIMIT
+@JSON
+def workers(name: str, state: str, function: str, job: str, limit: int, as_json: bool) -> None:
+    """List worker processes, with the function that each is running and its private memory."""
+    with _watch(name) as watch:
+        result = watch.workers(state=state, function=function, job=job, limit=limit)
+    _print_result(result, as_json, _workers, "no workers: none has started yet, or none matches the filters")
+
+
+def _workers(rows: list[Any]) -> str:
+    lines = [
+        (
+            one["state"],
+            one["pid"],
+            one["function"] if one["task_id"] else "",
+            ago(one["since_s"]),
+            size(one["memory"]),
+            one["node_name"] or one["node"],
+            short(one["job"]),
+        )
+        for one in rows
+    ]
+    return table(("STATE", "PID", "RUNS", "SINCE", "MEMORY", "NODE", "JOB"), lines)
+
+
+@click.command()
+@NODE
+@_LIMIT
+@JSON
+def failures(name: str, limit: int, as_json: bool) -> None:
+    """Show task failures, grouped by cause, each with a count and one traceback."""
+    with _watch(name) as watch:
+        result = watch.failures(limit=limit)
+    _print_result(result, as_json, _failures, "nothing has failed")
+
+
+def _failures(rows: list[Any]) -> str:
+    shown = []
+    for one in reversed(rows):  # newest last, next to the prompt
+        hosts = ", ".join(name or node for name, node in zip(one["node_names"], one["nodes"], strict=True))
+        at = f" at {one['at']}" if one["at"] else ""
+        head = f"{one['count']:,} x {one['function']}: {one['error_type']}{at}"
+        times = f"first {ago(one['first_s'])}, last {ago(one['last_s'])}, on {hosts}; task {short(one['task_id'])}"
+        shown.append(f"{head}\n  {times}\n" + "".join(f"    {line}\n" for line in one["error"].splitlines()))
+    return plain_lines("\n".join(shown).rstrip())
+
+
+@click.command()
+@NODE
+@click.argument("what", metavar="TASK|ACTOR|GROUP|REF")
+@JSON
+def why(name: str, what: str, as_json: bool) -> None:
+    """Explain what a task, actor, placement group or object reference is waiting for, and what is blocking it.
+
+    Use an ID from `zmesh tasks`, `zmesh actors` or `ref.hex()`.
+    """
+    with _watch(name) as watch:
+        result = watch.why(what)
+    if not result:
+        raise ConfigError(f"nothing in this mesh has the ID {what!r}: `zmesh tasks` and `zmesh actors` list IDs")
+    if as_json:
+        click.echo(json.dumps(result, indent=2))
+    else:
+        click.echo(_ID.sub(lambda found: short(found[0]), plain_lines("\n".join(result["why"]))))

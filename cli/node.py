@@ -1,0 +1,216 @@
+"""`zmesh up` and `zmesh down`: start and stop nodes."""
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zmesh.exceptions import ConfigError
+
+from .options import NODE, Duration, Size
+
+if TYPE_CHECKING:
+    from zmesh.lifecycle import StoppedNode
+
+
+def _label(text: str) -> tuple[str, str]:
+    key, equals, value = text.partition("=")
+    if not key or not equals:
+        raise ConfigError(f"--label must have the form KEY=VALUE; got {text!r}")
+    return key, value
+
+
+@click.command(short_help="Start a node, or join an existing mesh.")
+@click.option("--host", metavar="ADDR", help="Local address to listen on, or auto to detect one. Default: 127.0.0.1.")
+@click.option(
+    "--hosts", metavar="A,B|FILE", help="Start a node on each of these hosts over SSH, instead of on this host."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65533),
+    metavar="PORT",
+    help="First of three consecutive ports to use. Default: 27700, or the next free ones.",
+)
+@click.option(
+    "--advertise", metavar="ADDR", help="Address at which other nodes reach this node. Default: the --host address."
+)
+@click.option(
+    "--join",
+    multiple=True,
+    metavar="ADDR[:PORT]",
+    help="Join the mesh of this live member, given as an address or as the name of a local node. Repeatable.",
+)
+@click.option(
+    "--key-file", metavar="FILE", help="Existing keyring file to use. Default: the path printed by `zmesh key path`."
+)
+@click.option(
+    "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Node label that tasks can select. Repeatable."
+)
+@click.option(
+    "--name", default="default", show_default=True, envvar="ZMESH_NODE", metavar="NAME", help="Name of the node."
+)
+@click.option("--num-cpus", type=click.FloatRange(min=0), metavar="N", help="Number of CPUs to offer. Default: all.")
+@click.option("--num-gpus", type=click.IntRange(min=0), metavar="N", help="Number of GPUs to offer. Default: all.")
+@click.option(
+    "--resources", default="{}", metavar="JSON", help="Custom resources to offer, e.g. '{\"disk\": 2}'. Default: none."
+)
+@click.option(
+    "--store-memory",
+    type=Size(),
+    metavar="SIZE",
+    help="Size of the shared-memory object store, e.g. 2G. Default: 30% of memory.",
+)
+@click.option(
+    "--spill-dir", metavar="DIR", help="Directory to spill objects to when the store is full. Default: under ~/.cache."
+)
+@click.option(
+    "--spill-max", type=Size(), metavar="SIZE", help="Maximum total size of spilled objects. 0 disables spilling."
+)
+@click.option(
+    "--spill-compression",
+    type=click.Choice(["none", "lz4"]),
+    default="none",
+    show_default=True,
+    help="Compression of spilled objects.",
+)
+@click.option(
+    "--memory-limit",
+    type=Size(),
+    metavar="SIZE",
+    help="Maximum memory that the node's tasks may use in total. Default: all available memory.",
+)
+@click.option(
+    "--preload",
+    multiple=True,
+    metavar="MODULE",
+    help="Import MODULE once, and share it between all workers. Repeatable.",
+)
+@click.option(
+    "--dashboard",
+    "dashboard_port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Also serve the dashboard, on PORT.",
+)
+@click.option(
+    "--leave-when",
+    metavar="CMD",
+    help="Run the shell command CMD every 5 s, and leave the mesh gracefully once it succeeds.",
+)
+@click.option(
+    "--leave-within",
+    type=Duration(),
+    metavar="TIME",
+    help="Time allowed for leaving the mesh after --leave-when or SIGTERM. Default: 62s.",
+)
+@click.option(
+    "--give-up",
+    type=Duration(),
+    metavar="TIME",
+    help="Stop trying to reach the --join members after TIME. Default: 10s.",
+)
+@click.option("--foreground", is_flag=True, help="Run in the foreground until Ctrl-C.")
+def up(name: str, join: tuple[str, ...], hosts: str | None, foreground: bool, **options: Any) -> None:
+    """Start a node on this host.
+
+    The node forms a new mesh, or joins an existing one with --join. With --hosts, a node is started on each of the
+    given hosts over SSH instead, all in one mesh.
+    """
+    from zmesh import lifecycle
+
+    if hosts is not None:
+        from .hosts import up_on
+
+        up_on(hosts, name, join, foreground=foreground)
+        return
+    settings = _settings(join=[lifecycle.parse_address(seed, name) for seed in join], **options)
+
+    def announce(node: lifecycle.RunningNode) -> None:
+        named = "" if name == "default" else f" --node {name}"
+        how = "is up" if node.new else "is already running"
+        click.echo(f"node {name} {how}: id {node.id}, pid {node.pid}, address {node.address}.")
+        if join:
+            click.echo(f"It is a member of the mesh of {', '.join(join)}.")
+        if node.dashboard:
+            click.echo(f"Dashboard: {node.dashboard}")
+        click.echo(f"Stop it with: zmesh down{named}")
+        if node.warning:
+            click.echo(f"zmesh: {node.warning}", err=True)
+
+    if foreground:
+        _report_stopped(lifecycle.run(name, settings, announce))
+    else:
+        announce(lifecycle.start(name, settings))
+
+
+def _settings(
+    *,
+    labels: tuple[str, ...],
+    resources: str,
+    store_memory: int | None,
+    spill_dir: str | None,
+    spill_max: int | None,
+    memory_limit: int | None,
+    dashboard_port: int | None,
+    **others: Any,
+) -> dict[str, Any]:
+    """Convert the options of `zmesh up` to node settings. Those in `others` already have their settings' names."""
+    try:
+        custom = json.loads(resources)
+    except ValueError as error:
+        raise ConfigError(f"--resources is not valid JSON: {error}") from None
+    if not isinstance(custom, dict):
+        raise ConfigError('--resources must be a JSON object, e.g. {"disk": 2}')
+    if dashboard_port is not None:
+        from zmesh._dashboard import check_installed
+
+        check_installed()
+    return others | {
+        "labels": dict(_label(text) for text in labels),
+        "resources": custom,
+        "store_bytes": store_memory,
+        "spill_directory": spill_dir,
+        "spill_bytes_max": spill_max,
+        "memory_limit": memory_limit,
+        "dashboard": dashboard_port,
+    }
+
+
+def _report_stopped(node: "StoppedNode") -> None:
+    """Report that a node has stopped and what happened to its objects. Losses are reported on stderr."""
+    click.echo(f"node {node.name} is down")
+    if node.moved:
+        click.echo(f"{node.moved} object(s) stored only on this node were copied to other hosts")
+    if node.lost:
+        click.echo(f"zmesh: {node.lost} object(s) were lost", err=True)
+    for note in node.notes:
+        click.echo(f"zmesh: {note}", err=True)
+
+
+@click.command()
+@NODE
+@click.option("--hosts", metavar="A,B|FILE", help="Stop the nodes on these hosts over SSH, instead of on this host.")
+@click.option("--all", "everything", is_flag=True, help="Stop all of your nodes on this host.")
+@click.option(
+    "--now", is_flag=True, help="Stop without waiting for other hosts. Objects stored only on this node are lost."
+)
+@click.option("--within", type=Duration(), metavar="TIME", help="Finish stopping within TIME, e.g. 25s. Default: 65s.")
+def down(name: str, hosts: str | None, everything: bool, now: bool, within: float | None) -> None:
+    """Stop a node that you started, and everything that runs on it."""
+    from zmesh import lifecycle
+
+    if hosts is not None:
+        from .hosts import down_on
+
+        down_on(hosts)
+        return
+
+    def tell(text: str) -> None:
+        click.echo(f"zmesh: {text}", err=True)
+
+    how: dict[str, Any] = {"now": now, "within_s": within, "tell": tell}
+    stopped = lifecycle.stop_all(**how) if everything else [lifecycle.stop(name, **how)]
+    for one in stopped:
+        _report_stopped(one)
+    if everything and not stopped:
+        click.echo("you have no running nodes on this host")

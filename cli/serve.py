@@ -1,0 +1,242 @@
+"""`zmesh serve`: run, deploy, inspect and delete `zmesh.serve` applications."""
+
+import dataclasses
+import json
+import os
+import sys
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zmesh._base.extras import missing_package
+from zmesh._base.text import read_settings
+from zmesh.exceptions import ConfigError, NotRunningError
+
+if TYPE_CHECKING:
+    from zmesh.serve.schema import RunTarget
+
+_FILES = (".yaml", ".yml", ".json")
+_ADDRESS = "Address to listen on. Default: 127.0.0.1. Other addresses can be reached from other hosts."
+_NAME = click.option(
+    "--name", default="default", show_default=True, metavar="NAME", help="Name of the application given as MODULE:APP."
+)
+_PREFIX = click.option(
+    "--route-prefix",
+    default="/",
+    show_default=True,
+    metavar="PATH",
+    help="URL path prefix that the application serves.",
+)
+
+
+@click.group(name="serve", short_help="Serve models and web applications.")
+def serve() -> None:
+    """Serve models and web applications from several processes.
+
+    See docs/serve.md for an introduction.
+    """
+
+
+@serve.command(short_help="Run an application until Ctrl-C.")
+@click.argument("target", metavar="MODULE:APP|FILE.yaml")
+@click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
+@click.option("--host", default=None, metavar="ADDR", help=_ADDRESS)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=None,
+    metavar="PORT",
+    help="Port to listen on, or 0 for any free port. Default: 8000.",
+)
+@_NAME
+@_PREFIX
+@click.option(
+    "--num-replicas",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Number of replicas, if MODULE:APP is not the result of .bind().",
+)
+def run(
+    target: str,
+    arguments: tuple[str, ...],
+    host: str | None,
+    port: int | None,
+    name: str,
+    route_prefix: str,
+    num_replicas: int | None,
+) -> None:
+    """Run an ASGI app, a deployment, or the applications of a config file until Ctrl-C.
+
+    NAME=VALUE pairs are passed as arguments to a function that builds the application.
+    """
+    import zmesh.serve
+
+    http = {key: value for key, value in (("host", host), ("port", port)) if value is not None}
+    names = _start(target, arguments, http, name=name, prefix=route_prefix, replicas=num_replicas)
+    click.echo(f"{', '.join(names)} at {zmesh.serve.address()}. Press Ctrl-C to stop.")
+    try:
+        zmesh.serve.wait()
+    finally:
+        for one in names:
+            zmesh.serve.delete(one)
+
+
+@serve.command(short_help="Deploy applications to the running node and exit.")
+@click.argument("target", metavar="FILE.yaml|MODULE:APP")
+@click.argument("arguments", nargs=-1, metavar="[NAME=VALUE]...")
+@_NAME
+@_PREFIX
+def deploy(target: str, arguments: tuple[str, ...], name: str, route_prefix: str) -> None:
+    """Deploy applications to the node started by `zmesh up`, and exit.
+
+    Unchanged applications keep running. Deploying a config file deletes the applications that were deployed earlier
+    from a file or command and are not in this file. Deploying MODULE:APP deletes no other application.
+    """
+    import zmesh.serve
+    from zmesh._api import functions as api
+    from zmesh.serve.run import run_only
+
+    try:
+        api.init("auto")
+    except NotRunningError as error:
+        raise ConfigError(f"deploying requires a running node: start one with `zmesh up` ({error})") from None
+    ended: list[str] = []
+    if target.lower().endswith(_FILES):
+        applications = _load_config(target, {})
+        ended, names = run_only(applications), [one.name for one in applications]
+    else:
+        names = _start(target, arguments, {}, name=name, prefix=route_prefix, replicas=None)
+    click.echo(f"{', '.join(names)} at {zmesh.serve.address()}. Stop with: zmesh serve shutdown")
+    for one in ended:
+        click.echo(f"{one} was deleted because it is not in {target}")
+
+
+def _start(
+    target: str, arguments: tuple[str, ...], http: dict[str, Any], *, name: str, prefix: str, replicas: int | None
+) -> list[str]:
+    """Start the applications of a target, and return their names."""
+    import zmesh.serve
+    from zmesh.serve import schema
+
+    if target.lower().endswith(_FILES):
+        applications = _load_config(target, http)
+        zmesh.serve.run_many(applications)
+        return [one.name for one in applications]
+    sys.path.insert(0, os.getcwd())
+    app = schema.load(target, dict(_pair(one) for one in arguments))
+    if replicas is not None:
+        app.deployment = app.deployment.options(num_replicas=replicas)
+    zmesh.serve.start(http or None)
+    zmesh.serve.run(app, name=name, route_prefix=prefix)
+    return [name]
+
+
+def _load_config(path: str, http: dict[str, Any]) -> list["RunTarget"]:
+    """Start the HTTP server and return the applications of a config file. `http` overrides the file's options."""
+    import zmesh.serve
+    from zmesh.serve import schema
+
+    sys.path.insert(0, os.getcwd())
+    options, applications = schema.read(_parsed(path))
+    zmesh.serve.start({**(options or {}), **http} or None)
+    return applications
+
+
+def _pair(text: str) -> tuple[str, Any]:
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise ConfigError(f"application arguments must have the form NAME=VALUE; got {text!r}")
+    return name, value
+
+
+def _parsed(path: str) -> Any:
+    try:
+        text = read_settings(path)
+        if path.lower().endswith(".json"):
+            return json.loads(text)
+    except json.JSONDecodeError as error:
+        raise ConfigError(f"{path} is not valid JSON: {error}") from None
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read {path}: {error}") from None
+    yaml = _yaml()
+    try:
+        return yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise ConfigError(f"{path} is not valid YAML: {error}") from None
+
+
+def _yaml() -> Any:
+    try:
+        import yaml
+    except ImportError:
+        raise missing_package("YAML", "PyYAML", alternative="write the file as .json") from None
+    return yaml
+
+
+@serve.command(short_help="Show the status of all applications as JSON.")
+def status() -> None:
+    """Show the node's applications, their deployments and their replica counts as JSON."""
+    import zmesh.serve
+    from zmesh._api import functions as api
+
+    api.init("auto")
+    click.echo(json.dumps(dataclasses.asdict(zmesh.serve.status()), indent=2))
+
+
+@serve.command(short_help="Print the running configuration as a config file.")
+def config() -> None:
+    """Print the running applications and their deployment options as a config file for `deploy`."""
+    from zmesh._api import functions as api
+    from zmesh.serve.run import config as running
+
+    api.init("auto")
+    click.echo(_yaml().safe_dump(running(), sort_keys=False), nl=False)
+
+
+@serve.command(short_help="Generate a config file for `deploy`.")
+@click.argument("targets", nargs=-1, required=True, metavar="MODULE:APP...")
+@click.option(
+    "-o", "--output-path", type=click.Path(), metavar="FILE", help="Write the config to FILE. Default: standard output."
+)
+def build(targets: tuple[str, ...], output_path: str | None) -> None:
+    """Generate a config file for the given applications, to edit and pass to `deploy`."""
+    from zmesh.serve import schema
+
+    sys.path.insert(0, os.getcwd())
+    text = _yaml().safe_dump(schema.describe(targets), sort_keys=False)
+    if output_path is None:
+        click.echo(text, nl=False)
+    else:
+        with open(output_path, "w", encoding="utf-8") as file:
+            file.write(text)
+
+
+@serve.command(short_help="Delete an application.")
+@click.argument("name")
+def delete(name: str) -> None:
+    """Delete the application NAME once it has finished its current requests."""
+    import zmesh.serve
+    from zmesh._api import functions as api
+    from zmesh.serve.exceptions import RayServeException
+
+    api.init("auto")
+    if name not in zmesh.serve.status().applications:
+        raise RayServeException(f"there is no application {name!r}; `zmesh serve status` lists them")
+    zmesh.serve.delete(name)
+
+
+@serve.command(short_help="Delete all applications.")
+@click.option(
+    "-y",
+    "--yes",
+    is_flag=True,
+    expose_value=False,
+    help="Ignored. Accepted for compatibility with Ray; no confirmation is requested.",
+)
+def shutdown() -> None:
+    """Delete all of the node's applications and close the HTTP port."""
+    import zmesh.serve
+    from zmesh._api import functions as api
+
+    api.init("auto")
+    zmesh.serve.shutdown()

@@ -1,0 +1,136 @@
+"""`zmesh status` and `zmesh objects`: summaries of a node and of the objects in its mesh."""
+
+import json
+import sys
+from typing import Any
+
+import click
+
+from zmesh._version import __version__
+
+from .formatting import size
+from .options import JSON, NODE
+
+
+@click.command(short_help="Show a node's resources and the members of its mesh.")
+@NODE
+@JSON
+def status(name: str, as_json: bool) -> None:
+    """Show a node's workers, resources, queue and object store, and the members of its mesh."""
+    from zmesh import lifecycle
+
+    report = lifecycle.status(name)
+    if as_json:
+        json.dump(report, sys.stdout, indent=2)
+        click.echo()
+        return
+    click.echo(describe(name, report))
+
+
+@click.command(short_help="List objects, their sizes and where they were created.")
+@NODE
+@JSON
+def objects(name: str, as_json: bool) -> None:
+    """List the objects in the mesh, with their sizes, owners, readers and the lines that created them."""
+    from zmesh import lifecycle
+
+    rows = lifecycle.objects(name)
+    click.echo(json.dumps(rows, indent=2) if as_json else list_objects(rows))
+
+
+def describe(name: str, report: dict[str, Any]) -> str:
+    """Format a node's status report. `zmesh.status` lists its keys."""
+    total, available = report["resources"]["total"], report["resources"]["available"]
+    members = _current_members(report.get("members") or [])
+    address = next((f"  address {one['address']}" for one in members if one["node"] == report["node"]), "")
+    lines = [f"node {name}  id {report['node']}  pid {report['pid']}{address}"]
+    versions = sorted({one["version"] for one in members if one["state"] != "dead"})
+    if set(versions) - {__version__}:
+        lines.append(f"  {'zmesh':10} {', '.join(versions)} (this command: {__version__})")
+    if pythons := describe_pythons(members):
+        lines.append(f"  {'Python':10} {pythons}: different minor versions share no work")
+    for resource, amount in sorted(total.items()):
+        used = amount - available.get(resource, 0)
+        if resource == "memory":
+            lines.append(f"  {resource:10} {size(used)} of {size(amount)} booked")
+        else:
+            lines.append(f"  {resource:10} {used:g} of {amount:g} booked")
+    store = report.get("store") or {}
+    if store:
+        spilled = f", {size(store['spilled'])} on disk" if store.get("spilled") else ""
+        used = f"{size(store['used'])} of {size(store['capacity'])} used"
+        kept = " by objects, or kept for the next" if store["used"] else ""
+        lines.append(f"  {'store':10} {used}{kept}{spilled}")
+    states: dict[str, int] = {}
+    for worker in report["workers"]:
+        states[worker["state"]] = states.get(worker["state"], 0) + 1
+    busy = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
+    lines.append(f"  {'workers':10} {busy}")
+    lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in report["workers"]]
+    demands = report["demands"]
+    lines.append(f"  {'queue':10} {len(demands)} demand(s)")
+    for demand in demands:
+        shape = ", ".join(f"{resource} {amount:g}" for resource, amount in demand["shape"].items()) or "no resources"
+        why = f": {demand['waits_for']}" if demand.get("waits_for") else ""
+        count = f"{demand['attached']} of {demand['workers']} workers" if demand["workers"] else "workers kept"
+        lines.append(f"    {count} for {shape}{why}")
+    detached = report.get("detached") or []
+    if detached:
+        lines.append(f"  {'detached':10} {len(detached)} actor(s)")
+        lines += [f"    {one['name']}  {one['class_name']}  {one['state']}" for one in detached]
+    groups = [one for one in (report.get("placement_groups") or {}).values() if one["state"] != "REMOVED"]
+    if groups:
+        lines.append(f"  {'groups':10} {len(groups)} placement group(s)")
+        lines += [
+            f"    {one['name'] or one['placement_group_id']}  {one['strategy']}  {one['state']}" for one in groups
+        ]
+    if len(members) > 1:
+        dead = sum(member["state"] == "dead" for member in members)
+        lines.append(f"  {'members':10} {len(members) - dead}{f', and {dead} dead' if dead else ''}")
+        lines += _table([_member(member) for member in members])
+    return "\n".join(lines)
+
+
+def describe_pythons(members: list[dict[str, Any]]) -> str:
+    """Describe which live members use which minor version of Python. Returns "" if all use the same."""
+    addresses: dict[str, list[str]] = {}
+    for member in members:
+        if member["state"] not in ("dead", "left") and member.get("python"):
+            addresses.setdefault(".".join(member["python"].split(".")[:2]), []).append(member["address"])
+    groups = [
+        f"{minor} at {', '.join(some[:3])}{f' and {len(some) - 3} more' if some[3:] else ''}"
+        for minor, some in sorted(addresses.items())
+    ]
+    return "; ".join(groups) if groups[1:] else ""
+
+
+def _current_members(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the members, except for those that left gracefully."""
+    return [member for member in members if member["state"] != "left"]
+
+
+def _table(rows: list[list[str]]) -> list[str]:
+    """Align rows in columns that are as narrow as possible, to fit an 80-column terminal."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return [f"    {'  '.join(map(str.ljust, row, widths))}".rstrip() for row in rows]
+
+
+def _member(member: dict[str, Any]) -> list[str]:
+    total, available = member["total"], member["available"]
+    cpus = total.get("CPU", 0)
+    used = f"{cpus - available.get('CPU', 0):g}" if available else "?"  # a new member has not reported yet
+    booked = f"CPU {used} of {cpus:g}"
+    store = f"store {size(member['store'][0])}" if member["store"] else ""
+    return [member["name"] or "-", member["state"], member["address"], member["node"], booked, store]
+
+
+def list_objects(rows: list[dict[str, Any]]) -> str:
+    """Format the output of `zmesh objects`: one line per object, then the total."""
+    lines = [f"{'size':>9} {'state':9} {'copies':>6} {'holders':>7} {'readers':>7} {'owner':>8}  made by"]
+    for row in rows:
+        made = f"{row['function']} at {row['made_at']}" if row["made_at"] else row["function"] or "-"
+        lines.append(
+            f"{size(row['size']):>9} {row['state']:9} {row['copies']:>6} {row['holders']:>7} {row['readers']:>7} "
+            f"{row['owner_pid'] or '-':>8}  {made}"
+        )
+    return "\n".join([*lines, f"{len(rows)} object(s), {size(sum(row['size'] for row in rows))}"])

@@ -1,0 +1,23 @@
+"""Monitors of ZeroMQ sockets."""
+
+import subprocess
+import sys
+
+UNDER_SIGNALS = """
+import signal, zmq
+from zmesh._runtime.network.monitors import open_monitor
+
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)
+with zmq.Context() as context:
+    context.max_sockets = 4000
+    for _ in range(1000):
+        with context.socket(zmq.DEALER) as socket, open_monitor(socket, zmq.EVENT_CLOSED):
+            socket.disable_monitor()
+    signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+
+
+def test_a_signal_does_not_stop_a_monitor_from_opening():
+    done = subprocess.run([sys.executable, "-c", UNDER_SIGNALS], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")

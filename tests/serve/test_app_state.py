@@ -1,0 +1,190 @@
+"""Hosts that serve an application together, simulated: they come, die, are cut off and meet again, by a seed."""
+
+import copy
+import heapq
+import itertools
+import random
+from collections.abc import Callable
+
+import pytest
+
+from zmesh.serve._controller.app_state import AppState, DeploymentReport, HostReport
+from zmesh.serve._controller.placement import HostCapacity, shares
+
+WANTED = 4
+
+
+class Host:
+    """A controller without processes: it starts and ends replicas as the book says."""
+
+    def __init__(self, world: "World", name: str) -> None:
+        self.world = world
+        self.name = name
+        self.here = DeploymentReport()
+        self.state = AppState("app", name, "h0", HostReport((0, None), deployments={"d": self.here}))
+        self.starting = 0
+        self.told: HostReport | None = None
+
+    def act(self) -> None:
+        while self.name in self.world.hosts:
+            self.state.decide({"d": WANTED})
+            share = self.state.share("d")
+            if share is not None:
+                while len(self.here.replicas) + self.starting < share:
+                    self.starting += 1
+                    self.world.later(self.world.rng.uniform(0, 2), self.started)
+                while len(self.here.replicas) > share:
+                    self.here.replicas.popitem()
+                    self.world.ended_one(self)
+            if not self.state.acknowledge():
+                break
+        if self.told != self.state.own:
+            self.told = copy.deepcopy(self.state.own)
+            for other in self.world.hosts.values():
+                self.world.tell(self, other)
+
+    def started(self) -> None:
+        self.starting -= 1
+        if self.name in self.world.hosts:
+            self.here.replicas[f"{self.name}-{next(self.world.numbers)}"] = None
+            self.act()
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.now = 0.0
+        self.numbers = itertools.count()
+        self.events: list[tuple[float, int, Callable[[], None]]] = []
+        self.hosts: dict[str, Host] = {}
+        self.sides: dict[str, int] = {}  # {host: its side of the cut}
+        self.calm_since = 5.0  # all replicas run since
+
+    def later(self, seconds: float, action: Callable[[], None]) -> None:
+        heapq.heappush(self.events, (self.now + seconds, next(self.numbers), action))
+
+    def run(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self.events and self.events[0][0] <= end:
+            self.now, _, action = heapq.heappop(self.events)
+            action()
+        self.now = end
+
+    def reach(self, one: Host, other: Host) -> bool:
+        both = one.name in self.hosts and other.name in self.hosts
+        return both and one is not other and self.sides[one.name] == self.sides[other.name]
+
+    def tell(self, one: Host, other: Host) -> None:
+        """Deliver what a host tells at that time, so that the latest word comes last."""
+
+        def deliver() -> None:
+            if self.reach(one, other) and one.told is not None:
+                other.state.merge_report(one.name, copy.deepcopy(one.told))
+                other.act()
+
+        if self.reach(one, other):
+            self.later(self.rng.uniform(0, 0.1), deliver)
+
+    def meet(self) -> None:
+        """Hosts that reach each other again, or for the first time, tell each other all."""
+        for one, other in itertools.permutations(self.hosts.values(), 2):
+            self.tell(one, other)
+
+    def join(self) -> None:
+        name = f"h{next(self.numbers)}" if self.hosts else "h0"
+        self.sides[name] = self.sides[self.rng.choice(list(self.hosts))] if self.hosts else 0
+        self.hosts[name] = Host(self, name)
+        self.hosts[name].told = copy.deepcopy(self.hosts[name].state.own)
+        self.meet()
+        if len(self.hosts) == 1:
+            self.hosts[name].act()
+
+    def die(self) -> None:
+        if len(self.hosts) > 1:
+            gone = self.hosts.pop(self.rng.choice(list(self.hosts)))
+            self.missed(gone)
+
+    def missed(self, gone: Host) -> None:
+        self.calm_since = self.now + 5.0
+        for other in self.hosts.values():
+
+            def miss(other: Host = other) -> None:
+                if other is not gone and not self.reach(gone, other):
+                    other.state.remove_host(gone.name)
+                    other.act()
+
+            self.later(self.rng.uniform(1, 2), miss)
+
+    def cut(self) -> None:
+        for name in self.hosts:
+            self.sides[name] = self.rng.randrange(2)
+        for host in list(self.hosts.values()):
+            self.missed(host)
+        self.meet()  # some may be on one side now that were not
+
+    def heal(self) -> None:
+        self.sides = dict.fromkeys(self.sides, 0)
+        self.meet()
+
+    def sides_now(self) -> list[list[Host]]:
+        found = [[host for host in self.hosts.values() if self.sides[host.name] == side] for side in (0, 1)]
+        return [side for side in found if side]
+
+    def ended_one(self, host: Host) -> None:
+        """No host ends a replica that is needed, whatever moves."""
+        side = next(side for side in self.sides_now() if host in side)
+        if self.now > self.calm_since:
+            assert sum(len(one.here.replicas) for one in side) >= WANTED
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_whatever_happens_each_side_has_all_replicas_evenly_spread_and_ends_none_too_early(seed: int) -> None:
+    world = World(seed)
+    world.join()
+    for _ in range(12):
+        world.run(world.rng.choice((0.05, 1.0, 10.0)))
+        world.rng.choice((world.join, world.join, world.die, world.cut, world.heal))()
+    world.run(60)
+    for side in world.sides_now():
+        numbers = [len(host.here.replicas) for host in side]
+        assert sum(numbers) == WANTED
+        assert max(numbers) - min(numbers) <= 1
+        assert len({host.state.leader for host in side}) == 1
+    world.heal()
+    world.run(60)
+    assert sum(len(host.here.replicas) for host in world.hosts.values()) == WANTED
+
+
+def test_a_replica_stays_where_it_is_and_hosts_without_room_get_none() -> None:
+    assert shares(1, {"a": HostCapacity(), "b": HostCapacity(1)}) == {"a": 0, "b": 1}
+    assert shares(4, {"a": HostCapacity(4), "b": HostCapacity()}) == {"a": 4, "b": 2}, "until those of b run"
+    assert shares(4, {"a": HostCapacity(4), "b": HostCapacity(2)}) == {"a": 2, "b": 2}
+    assert shares(3, {"a": HostCapacity(0, 0), "b": HostCapacity(1, 1), "c": HostCapacity()}) == {
+        "a": 0,
+        "b": 1,
+        "c": 2,
+    }
+    assert shares(2, {"a": HostCapacity(0, 0), "b": HostCapacity(0, 0)}) == {"a": 2, "b": 0}, "it waits there for room"
+
+
+def test_the_highest_configuration_wins_and_what_lives_or_is_over_spreads() -> None:
+    one, other = (AppState("app", name, "a", HostReport((number, number))) for name, number in (("a", 1), ("b", 2)))
+    other.own.live = True
+    one.merge_report("b", other.own)
+    assert (one.own.config, one.own.live, one.own.deleted) == ((2, 2), True, False)
+    other.merge_report("a", HostReport((1, 1), deleted=True))
+    assert (other.own.config, other.own.deleted) == ((2, 2), True)
+
+
+def test_a_follower_hears_only_the_first_hosts_and_those_with_replicas():
+    hosts = [f"host-{index}" for index in range(32)]
+    leader = AppState("app", hosts[0], hosts[0], HostReport((0, None)))
+    for host in hosts[1:]:
+        leader.merge_report(host, HostReport((0, None)))
+    leader.decide({"model": 5})
+    assert sorted(leader.hosts_to_watch(hosts)) == sorted(hosts)
+    follower = AppState("app", leader.hosts_to_watch(hosts)[-1], hosts[0], HostReport((0, None)))
+    follower.merge_report(hosts[0], leader.own)
+    assert follower.hosts_to_watch(hosts) == [host for host, number in leader.own.shares["model"].items() if number]
+    follower.remove_host(hosts[0])
+    assert len(follower.hosts_to_watch(hosts[1:])) == 31, "it leads until it hears a better one"

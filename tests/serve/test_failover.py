@@ -1,0 +1,86 @@
+"""What becomes of the connections of replicas that die: the listener's part, with stub replicas."""
+
+import asyncio
+import contextlib
+import os
+import pathlib
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from zmesh.serve._server.failover import HELLO, KEEP, MOVE, FailoverManager
+from zmesh.serve._server.journal import STATE, WAITING, RequestJournal
+
+
+class Replica:
+    """What the listener sees of one: a process, a board, and a socket for connections."""
+
+    def __init__(self, folder: pathlib.Path, name: str, stack: contextlib.ExitStack) -> None:
+        self.path = str(folder / name)
+        self.process = subprocess.Popen([sys.executable, "-c", "import sys; sys.stdin.read()"], stdin=subprocess.PIPE)
+        self._stack = stack
+        self.inbox = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        self.inbox.bind(self.path)
+        self.inbox.setblocking(False)
+        self.journal = RequestJournal(f"{self.path}.board")
+        self.listener = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        self.listener.connect(str(folder / "door"))
+        pidfd = os.pidfd_open(self.process.pid)
+        self.tell(HELLO, 0, pidfd, f"{self.path}\napp")
+        os.close(pidfd)
+
+    def tell(self, kind: bytes, slot: int, descriptor: int, text: str) -> None:
+        socket.send_fds(self.listener, [kind, slot.to_bytes(4, "little"), text.encode()], [descriptor])
+
+    def die(self) -> None:
+        self.process.kill()
+        self.process.communicate()
+
+    async def given(self) -> tuple[bytes, socket.socket]:
+        """Wait for a connection, and return (what was read of its request, the connection)."""
+        there = asyncio.Event()
+        asyncio.get_running_loop().add_reader(self.inbox.fileno(), there.set)
+        await there.wait()
+        asyncio.get_running_loop().remove_reader(self.inbox.fileno())
+        data, (descriptor,), *_ = socket.recv_fds(self.inbox, 4096, 1)
+        return data[1:], self._stack.enter_context(socket.socket(fileno=descriptor))
+
+
+@pytest.mark.parametrize("dies", [True, False])
+def test_a_connection_given_to_a_replica_that_dies_before_it_reads_goes_to_the_next(
+    tmp_path: pathlib.Path, *, dies: bool
+) -> None:
+    """The first replica dies, or is busy and has its connection moved."""
+
+    async def steps(stack: contextlib.ExitStack) -> None:
+        listener = FailoverManager(str(tmp_path / "door"), lambda listening: None)
+        first, second, third = replicas = [Replica(tmp_path, name, stack) for name in ("1", "2", "3")]
+        with socket.create_server(("127.0.0.1", 0)) as listening:
+            client = stack.enter_context(socket.create_connection(listening.getsockname()))
+            connection, _ = listening.accept()
+        slot = first.journal.allocate()
+        first.journal.counters(slot)[STATE] = WAITING
+        first.tell(KEEP, slot, connection.fileno(), first.path)
+        connection.close()
+        listener.set_replicas("app", [second.path, third.path])
+        if dies:
+            first.die()
+        else:
+            text = f"{first.path}\n{second.path}".encode()
+            first.listener.send(b"".join([MOVE, slot.to_bytes(4, "little"), text, b"\0", b"GET /"]))
+        head, _ = await second.given()  # it has the message, but does not say that it keeps the connection
+        assert head == (b"" if dies else b"GET /")
+        second.die()
+        head, found = await third.given()
+        found.send(b"answer")
+        assert client.recv(100) == b"answer"
+        third.tell(KEEP, third.journal.allocate(), found.fileno(), third.path)
+        third.die()
+        first.die()
+        listener.close()
+        assert [one.process.returncode for one in replicas] == [-9, -9, -9]
+
+    with contextlib.ExitStack() as stack:
+        asyncio.run(asyncio.wait_for(steps(stack), 60))

@@ -1,0 +1,66 @@
+"""Inspects an actor class for what its handles need to know, so that a caller never has to import the class."""
+
+import inspect
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._options import arguments as signatures
+from zmesh._options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
+from zmesh._options.arguments import CallSignature
+from zmesh.exceptions import ConfigError
+
+OPTIONS_ATTRIBUTE = "__zmesh_method__"  # where `@zmesh.method` stores its options on a function
+BUILT_IN_METHODS = ("__zmesh_ready__", "__zmesh_call__", "__zmesh_terminate__")  # every actor has these
+
+
+@dataclass(slots=True, frozen=True)
+class Description:
+    """What a handle needs to know to call its actor. It is pickled with each handle.
+
+    Attributes:
+        name: The name of the class.
+        methods: Maps each method name to (options, whether it is a generator, signature).
+        ordered: Whether the actor runs one call at a time.
+        max_task_retries: As in the actor's options.
+        max_pending_calls: As in the actor's options.
+        groups: The names of the actor's concurrency groups.
+    """
+
+    name: str
+    methods: dict[str, tuple[MethodOptions, bool, CallSignature]]
+    ordered: bool
+    max_task_retries: int
+    max_pending_calls: int
+    groups: tuple[str, ...]
+
+
+def describe(cls: type[Any], options: ActorOptions) -> tuple[bool, Description]:
+    """Return whether the actor has async methods, and the Description for its handles."""
+    methods = {name: (MethodOptions(), False, signatures.ANY) for name in BUILT_IN_METHODS}
+    is_async = False
+    groups = tuple(options.concurrency_groups or ())
+    for name in dir(cls):
+        function = getattr(cls, name, None)
+        if not callable(function) or (name.startswith("__") and name in vars(object)) or inspect.isclass(function):
+            continue
+        is_async = is_async or inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        streams = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        given: MethodOptions = getattr(function, OPTIONS_ATTRIBUTE, MethodOptions())
+        check_group(given, groups, f"{cls.__name__}.{name}")
+        methods[name] = (given, streams, signatures.of_method(cls, name))
+    concurrency = options.max_concurrency or (ASYNC_CONCURRENCY if is_async else 1)
+    ordered = concurrency == 1 and not groups
+    description = Description(
+        cls.__qualname__, methods, ordered, options.max_task_retries, options.max_pending_calls, groups
+    )
+    return is_async, description
+
+
+def check_group(options: MethodOptions, groups: tuple[str, ...], name: str) -> None:
+    """Raise ConfigError if the method called `name` uses a concurrency group that its class does not define."""
+    if options.concurrency_group and options.concurrency_group not in groups:
+        defined = ", ".join(groups) or "none"
+        raise ConfigError(
+            f"{name}: unknown concurrency group {options.concurrency_group!r}; the class defines: {defined}. "
+            "Define groups with @zmesh.remote(concurrency_groups={...})"
+        )

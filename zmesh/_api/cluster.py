@@ -1,0 +1,208 @@
+"""The public functions that describe the mesh: its nodes, resources and objects. Thread-safe."""
+
+from typing import Any
+
+from zmesh._api import functions as api
+from zmesh._base.tracebacks import shortened
+from zmesh._options.limits import is_address_resource
+from zmesh._runtime.host.machine import python_minor
+from zmesh._runtime.program import ray_mode
+from zmesh._wire.constraints import NODE
+from zmesh.exceptions import TaskUnschedulableError
+
+
+@shortened
+def status() -> dict[str, Any]:
+    """Return the node's view of its resources, workers, object store and members.
+
+    The dict has these keys:
+
+    - `node`: The node's ID, 16 hexadecimal digits.
+    - `pid`: Its process ID.
+    - `labels`: Its labels, as `{label: value}`.
+    - `resources`: `{"total": {name: amount}, "available": {name: amount}}`, with memory in bytes. An available amount
+      may briefly be negative when blocked tasks resume.
+    - `workers`: A list of dicts with the keys `peer`, `pid`, `state`, `job`, `victim` and `executing`. `state` is
+      "starting", "idle", "attached", "blocked", "detaching", "stopping", or "serving" for an actor. `pid` is None until
+      the process exists. `victim` is the client from which the worker takes tasks, and `executing` says whether it is
+      running user code.
+    - `clients`: A list of dicts with the keys `peer`, `kind` and `pid`. `kind` is "driver", "worker", "observer", or
+      "owner" for a worker that owns detached actors.
+    - `demands`: A list of dicts with the keys `client`, `job`, `shape`, `placement_group`, `workers`, `attached`,
+      `depth`, `priority` and `waits_for`. Each says that `client` could keep `workers` workers of `shape` busy and
+      currently has `attached`. `waits_for` says why it has fewer, or is "".
+    - `store`: A dict with the keys `used`, `capacity` and `spilled`: the bytes in shared memory, its size, and the
+      bytes on disk. `used` includes free memory that processes hold for their next objects.
+    - `memory_used`: The fraction of memory in use at the last check, from 0 to 1.
+    - `objects`: The number of objects whose references the node counts.
+    - `names`: A list of `(namespace, name)` for the actors registered at this node.
+    - `detached`: A list of dicts for the detached actors created on this node, with the keys `name`, `namespace`,
+      `class_name`, `actor_id`, `state`, `node` and `owner`. `state` is "pending", "alive", "restarting" or "dead", and
+      `node` is where the actor runs.
+    - `copies`: The number of copies held of other hosts' objects.
+    - `placement_groups`: `{ID: dict}` for the groups created on this node, as in `placement_group_table`.
+    - `tables`: `{name: number of entries}` for each table in the node's process, for finding memory leaks. The names
+      may change.
+    - `members`: A list with a dict for each member, this node first; empty for a private node.
+
+    A member has the keys `node`, `name`, `state`, `address`, `total`, `labels`, `available`, `store`, `workers`,
+    `backlog`, `work`, `groups`, `busy`, `version`, `python`, `numpy`, `pid`, `key` and `link`. `store` is `[used,
+    capacity]` in bytes. `backlog` is the number of workers that its programs lack, and `work` lists what they have
+    queued, as `[shape, tasks, seconds]`. `groups` lists pending placement groups, as `[placement group, strategy,
+    [[bundle, count], ...]]`. `busy` is the number of programs, tasks, actors and bundles on the member, and `link` is
+    the state of the connection to it. Until the member has reported them, `available` and `store` are empty and `pid`
+    is None. A dead member is removed when another one takes its address.
+
+    Raises:
+        GetTimeoutError: The node did not respond within 10 s.
+
+    Example:
+        >>> zmesh.status()["resources"]["total"]["CPU"] > 0
+        True
+    """
+    return api.auto_init().status()
+
+
+@shortened
+def objects() -> list[dict[str, Any]]:
+    """Return a dict for each object that occupies memory, largest first. See `zmesh.util.state.list_objects`."""
+    from zmesh._runtime.session import listing
+
+    return listing.list_objects(api.auto_init())
+
+
+@shortened
+def nodes() -> list[dict[str, Any]]:
+    """Return a dict for each node in the mesh, starting with this process's node.
+
+    The keys are `NodeID`, `NodeName`, `Alive`, `NodeManagerAddress`, `NodeManagerPort` (0 for a private node),
+    `NodePid`, `Resources` (the total, or `{}` for a dead node) and `Labels`. With `init(ray_semantics=True)`, the
+    resources include `node:<address>`.
+
+    Example:
+        >>> [node["Alive"] for node in zmesh.nodes()]
+        [True]
+    """
+    return [
+        {
+            "NodeID": member["node"],
+            "NodeName": member["name"],
+            "Alive": _is_alive(member),
+            "NodeManagerAddress": host_of(member["address"]),
+            "NodeManagerPort": int(member["address"].rpartition(":")[2]),
+            "NodePid": member["pid"],
+            "Resources": member["total"] | _address_resource(member) if _is_alive(member) else {},
+            "Labels": dict(member["labels"]),
+        }
+        for member in _members()
+    ]
+
+
+def _address_resource(member: dict[str, Any]) -> dict[str, float]:
+    return {f"{NODE}{host_of(member['address'])}": 1.0} if ray_mode.has_semantics() else {}
+
+
+def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
+    """Replace each resource "node:<IP address>" by the constraint for the first node with that address.
+
+    Raises:
+        TaskUnschedulableError: No live node has the address.
+    """
+    wanted = [name for shape in shapes for name in shape if is_address_resource(name)]
+    if not wanted:
+        return shapes
+    found = {f"{NODE}{node['NodeManagerAddress']}": node["NodeID"] for node in reversed(nodes()) if node["Alive"]}
+    if missing := [name for name in wanted if name not in found]:
+        raise TaskUnschedulableError(f"no node has the resource {missing[0]!r}; the mesh has {', '.join(found)}")
+    return [
+        dict((f"{NODE}{found[name]}", 1) if name in found else (name, amount) for name, amount in shape.items())
+        for shape in shapes
+    ]
+
+
+def compatible_node_ids() -> list[str]:
+    """Return the IDs of the live nodes that can run this process's tasks and actors, its own node first."""
+    return [member["node"] for member in _members() if _is_alive(member) and not other_python(member)]
+
+
+def python_versions() -> dict[str, str]:
+    """Return {node ID: minor Python version} of the live nodes, those with this process's version first."""
+    members = sorted(filter(_is_alive, _members()), key=lambda member: bool(other_python(member)))
+    return {member["node"]: other_python(member) or python_minor() for member in members}
+
+
+def other_python(member: dict[str, Any]) -> str:
+    """Return a member's Python version, such as "3.12", if it differs from this process's; otherwise ""."""
+    minor = ".".join(member.get("python", "").split(".")[:2])
+    return "" if minor == python_minor() else minor
+
+
+def host_of(address: str) -> str:
+    """Return the host part of "host:port", without the brackets of an IPv6 address."""
+    return address.rpartition(":")[0].strip("[]")
+
+
+def _is_alive(member: dict[str, Any]) -> bool:
+    return member["state"] in ("alive", "suspect", "leaving")
+
+
+def _members() -> list[dict[str, Any]]:
+    """Return the node's information about each member. A private node knows only itself."""
+    report = status()
+    others = [one["node"] for one in report.get("members", ()) if one["total"] and one["state"] == "alive"]
+    if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
+        report = api.auto_init().status(node=others[0])
+    resources, store = report["resources"], report.get("store")
+    alone = {"node": report["node"], "name": "", "state": "alive", "address": "127.0.0.1:0", "pid": report["pid"]}
+    alone |= {"labels": report.get("labels", {}), "store": [store["used"], store["capacity"]] if store else []}
+    members: list[dict[str, Any]] = report.get("members") or []
+    return [member for member in members if member["total"]] or [alone | resources]  # guests have no resources
+
+
+@shortened
+def cluster_resources() -> dict[str, float]:
+    """Return the total resources of all live nodes, such as `{"CPU": 8.0, "object_store_memory": 1e9}`.
+
+    Memory is in bytes, and `object_store_memory` is the shared memory for objects. Resources reserved by placement
+    groups are included.
+
+    Example:
+        >>> zmesh.cluster_resources()["CPU"] > 0
+        True
+    """
+    alive = [member for member in _members() if _is_alive(member)]
+    return _sum([member["total"] | _store(member, 0) | _address_resource(member) for member in alive])
+
+
+@shortened
+def available_resources() -> dict[str, float]:
+    """Return the resources of all live nodes that are not reserved by tasks or placement groups.
+
+    A program keeps its workers for 2 s after their last task, which makes its next call faster. Their resources count
+    as reserved during that time, but are released immediately if another program needs them. Figures from other nodes
+    may be up to 1 s old.
+
+    Example:
+        >>> zmesh.available_resources()["CPU"] <= zmesh.cluster_resources()["CPU"]
+        True
+    """
+    alive = [member for member in _members() if _is_alive(member)]
+    # Blocked tasks that resume may oversubscribe a node until other tasks finish.
+    free = [{name: max(0.0, amount) for name, amount in member["available"].items()} for member in alive]
+    return _sum([one | _store(member, 1) | _address_resource(member) for one, member in zip(free, alive, strict=True)])
+
+
+def _store(member: dict[str, Any], share: int) -> dict[str, float]:
+    """Return a member's shared memory in bytes: the total if `share` is 0, the free part if 1; {} if unknown."""
+    if not member["store"]:
+        return {}
+    used, capacity = member["store"]
+    return {"object_store_memory": float(capacity - share * used)}
+
+
+def _sum(amounts: list[dict[str, float]]) -> dict[str, float]:
+    total: dict[str, float] = {}
+    for one in amounts:
+        for name, amount in one.items():
+            total[name] = total.get(name, 0.0) + amount
+    return total

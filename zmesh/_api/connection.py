@@ -1,0 +1,358 @@
+"""Starts, finds and stops the session that connects this process to a mesh. Thread-safe."""
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from zmesh._base.tracebacks import (
+    call_site,
+    hide_frames_at_prompt,
+    is_called_at_module_level,
+    mark_exiting,
+    preserve_sigint_exit,
+    shortened,
+)
+from zmesh._options import init as init_settings
+from zmesh.exceptions import ConfigError, LocalProtocolError, NotRunningError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+_lock = threading.Lock()
+_session: "Session | None" = None
+_pid = 0
+_init_call: tuple[str, dict[str, Any]] = ("", {})  # (file:line that called `init`, the settings it was given)
+_is_pinned = False  # `init` and `shutdown` do nothing; see `keep`
+
+
+class Context:
+    """The return value of `init`.
+
+    As a context manager it calls `shutdown` on exit, unless the program was already connected before that `init`.
+
+    Attributes:
+        address_info: Details of the connection; `context[key]` reads one of them. The keys are `node` (the node's ID in
+            hexadecimal), `pid` (of the node), `private` (a bool), `run_dir` (a path) and `relay` (the ID of the member
+            reached at "HOST:PORT", otherwise ""). In local mode they are `node`, `pid` and `local`.
+    """
+
+    def __init__(self, info: dict[str, Any], *, connected: bool) -> None:
+        self.address_info = info
+        self._connected = connected
+
+    def __enter__(self) -> "Context":
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        if self._connected:
+            shutdown()
+
+    def __getitem__(self, key: str) -> Any:
+        return self.address_info[key]
+
+    def __repr__(self) -> str:
+        return f"zmesh.Context({self.address_info})"
+
+
+@shortened
+def init(
+    address: str | None = None,
+    *,
+    num_cpus: float | None = None,
+    num_gpus: int | None = None,
+    resources: Mapping[str, float] | None = None,
+    memory: int | None = None,
+    object_store_memory: int | None = None,
+    ignore_reinit_error: bool = False,
+    log_to_driver: bool = True,
+    local: bool = False,
+    key_file: str | os.PathLike[str] | None = None,
+    spill_directory: str | os.PathLike[str] | None = None,
+    spill_bytes_max: int | None = None,
+    spill_compression: str = "none",
+    namespace: str | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+    labels: Mapping[str, str] | None = None,
+    logging_level: int | str | None = None,
+    preload: Sequence[str] = (),
+    memo: str | os.PathLike[str] | None = None,
+    ray_semantics: bool | None = None,
+    **others: Any,
+) -> Context:
+    """Connect this program to a mesh, and wait until its node responds.
+
+    Calling `init` is optional: the first function that needs a connection calls it with the defaults, and tasks are
+    already connected. A second call with the same settings returns the context again, so a notebook cell can be run
+    twice.
+
+    A *private node* is started for this program and stops with it. The settings from `num_cpus` to
+    `object_store_memory`, `labels` and the spill settings configure a private node; they are ignored when the program
+    connects to a running one.
+
+    A forked child joins its parent's node and inherits the parent's namespace and runtime environment, unless it passes
+    a different address or node settings, or calls `shutdown` first.
+
+    Args:
+        address: The node to connect to. None selects the node named by `ZMESH_NODE`, otherwise the running node named
+            "default" (started by `zmesh up`), otherwise a new private node. "auto" does the same, but raises
+            NotRunningError instead of starting a private node. "local" always starts a private node. "HOST:PORT" or an
+            IP address starts a private node that joins a remote mesh through that member. Any other string is the name
+            of a running node on this host.
+        num_cpus: Number of CPUs that tasks can reserve. Default: the CPUs in this process's affinity mask, capped by
+            its cgroups.
+        num_gpus: Number of GPUs that tasks can reserve. Default: all detected GPUs.
+        resources: Custom resources, as `{name: amount}`. By default there is only 1 unit of `accelerator_type:NAME` for
+            each NVIDIA GPU model present, such as A100.
+        memory: Bytes of memory that tasks can reserve. Default: the physical memory, capped by the cgroup's limit.
+        object_store_memory: Bytes of shared memory for objects, at least 1 MiB. Default: 30 % of the physical memory,
+            or of the cgroup's limit if that is lower.
+        ignore_reinit_error: If zmesh is already running in this process with different settings, do nothing instead of
+            raising an error.
+        log_to_driver: Print the output of tasks and actors in this program, with each line prefixed by `(function
+            pid=N)`.
+        local: Run each task inside `.remote()`, in the calling thread, without other processes or sockets, so that
+            breakpoints and profilers work. See docs/testing.md for the differences.
+        key_file: Path of the keyring used with "HOST:PORT". Default: the path that `zmesh key path` prints.
+        spill_directory: Directory to which objects are spilled when the object store is full. Default: a directory in
+            the user's cache.
+        spill_bytes_max: Maximum number of bytes to spill. By default, spilling stops when 5 % of the disk is left.
+        spill_compression: Compression of spilled objects, "none" or "lz4".
+        namespace: The namespace in which this program looks up named actors. Default: "default", which all programs
+            share.
+        runtime_env: Environment variables, files and packages for all tasks of this program. See docs/runtime-env.md.
+        labels: Node labels by which tasks can select the node, as `{label: value}` with string values.
+        logging_level: Level of the `zmesh` logger in this process. None leaves it unchanged.
+        preload: Modules to import once on each host, for all its workers, before tasks need them.
+        memo: The folder or URL in which functions with `memo=True` cache their results. Default: the value of
+            `ZMESH_MEMO`.
+        ray_semantics: Behave as Ray does where zmesh differs on purpose, in this program and its tasks: a cancelled
+            `await` leaves the task running, work that no node can run stays pending, `ObjectRefGenerator.completed()`
+            returns a ref, and a finished training run resumes if its name is used again. Default: True under `zmesh
+            as-ray`, otherwise False.
+        others: Settings of Ray that zmesh does not support. They are accepted only with values that have no effect.
+
+    Returns:
+        A `Context`. As a context manager it calls `shutdown` on exit, unless the program was already connected.
+        `context[key]` reads the dict `context.address_info`, whose keys are `node` (the node's ID in hexadecimal),
+        `pid` (of the node), `private`, `run_dir` and `relay` (the ID of the member reached at "HOST:PORT", otherwise
+        ""). In local mode they are `node`, `pid` and `local`.
+
+    Raises:
+        LocalProtocolError: zmesh is already running in this process with different settings. Call `shutdown` first.
+        NotRunningError: The node does not exist or does not respond.
+        ConfigError: A setting is invalid.
+        MeshError: The node runs an incompatible version of zmesh.
+
+    Example:
+        >>> with zmesh.init(num_cpus=2):
+        ...     zmesh.get(zmesh.put("value"))
+        'value'
+    """
+    given = init_settings.non_default(locals())
+    init_settings.check_others(others)
+    with _lock:
+        if not is_initialized() or (_session is not None and _session.lost):
+            _start_session(given, logging_level, ignore_reinit_error)
+            return Context(_information(), connected=True)
+        imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
+        if not (ignore_reinit_error or _is_pinned or imported):
+            init_settings.check_reinit(given, *(_init_call if _has_own_session() else ("", {})))
+        return Context(_information(), connected=False)
+
+
+def init_for_any_python(address: str) -> None:
+    """Connect as `init(address)` does, for a program whose tasks run only zmesh's own code.
+
+    From a machine without a node, such a program can also use members with another minor version of Python.
+    """
+    with _lock:
+        if not is_initialized():
+            _start_session({"address": address}, None, False, any_python=True)
+
+
+def _start_session(
+    given: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
+) -> None:
+    """Start the session from the non-default arguments of `init`. The caller holds the lock."""
+    global _session, _pid, _init_call
+    if _session is not None and _has_own_session() and _session.lost:  # its node has died
+        _session.shutdown()
+        _session = None
+    init_settings.set_logging_level(logging_level)
+    parent, parent_node = getattr(_session_module(), "inherited", None), None
+    if parent is not None and (ignore_reinit_error or not init_settings.needs_different_node(given, _init_call[1])):
+        inherited = {"namespace": parent.actors.namespace, "runtime_env": parent.environments.here}
+        inherited["ray_semantics"] = parent.has_ray_semantics()
+        given = _init_call[1] | {name: value for name, value in inherited.items() if value} | given
+        parent_node = parent.information.get("run_dir")
+    environment = _environment(given["runtime_env"]) if "runtime_env" in given else None
+    init_settings.set_memo(given.get("memo"))
+    _set_ray_semantics(given.get("ray_semantics"))
+    session = _connect(given, init_settings.node_settings(given) | {"any_python": any_python}, parent_node)
+    if environment:
+        try:
+            session.environments.enter(environment)
+        except BaseException:
+            session.shutdown()
+            raise
+    _session, _pid, _init_call = session, os.getpid(), (call_site(), given)
+
+
+def _set_ray_semantics(value: object) -> None:
+    from zmesh._runtime.program import ray_mode
+
+    if not isinstance(value, bool | None):
+        raise ConfigError(f"ray_semantics must be True, False or None; got {value!r}")
+    ray_mode.set_semantics(value)
+
+
+def _environment(runtime_env: Any) -> dict[str, Any]:
+    from zmesh._options import environments
+
+    return environments.check(runtime_env)
+
+
+def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
+    """Connect to a running node, or start a private one with these settings."""
+    hide_frames_at_prompt()
+    address, namespace = given.get("address"), given.get("namespace")
+    key_file, settings["spill_directory"] = map(
+        init_settings.path_to_str, (given.get("key_file"), settings["spill_directory"])
+    )
+    paths = {"key_file": key_file, "spill_directory": settings["spill_directory"]}
+    init_settings.check_strings(address=address, namespace=namespace, **paths)
+    if given.get("local"):
+        from zmesh._runtime.local.session import LocalSession
+
+        return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
+    from zmesh._runtime.connect import connect
+
+    name = address if address not in (None, "auto") else os.environ.get("ZMESH_NODE") or address
+    log_to_driver = given.get("log_to_driver", True)
+    return connect.connect(
+        name, settings, key_file=key_file, log_to_driver=log_to_driver, namespace=namespace, parent_node=parent_node
+    )
+
+
+def _information() -> dict[str, Any]:
+    return dict(require_running().information)
+
+
+def started_at() -> str:
+    """Return the file:line of the user code that started zmesh in this process, or "" in a task."""
+    return _init_call[0] if _has_own_session() else ""
+
+
+def _has_own_session() -> bool:
+    return _session is not None and _pid == os.getpid()
+
+
+def auto_init() -> "Session":
+    """Return this process's session, starting one with the default settings if necessary."""
+    session = _session
+    if session is not None and _pid == os.getpid():
+        return session
+    if session is None:
+        inside = _worker_session()
+        if inside is not None:
+            return inside
+    with contextlib.suppress(LocalProtocolError):  # another thread was faster
+        init()
+    assert _session is not None
+    return _session
+
+
+def _worker_session() -> "Session | None":
+    """Return the session if this is a worker process, which is connected without calling `init`."""
+    # The function is missing while another thread imports the module, which cannot happen in a worker.
+    get_current = getattr(_session_module(), "get_current", None)
+    return get_current() if get_current is not None else None
+
+
+def _session_module() -> Any:
+    """Return the module that holds the current session, or None if it is not imported, so no session exists."""
+    return sys.modules.get("zmesh._runtime.session.session")
+
+
+def shutdown(*, wait_for_processes: bool = True) -> None:
+    """Stop this program's actors, tasks and private node, and disconnect from the mesh.
+
+    Existing ObjectRefs become invalid. A second call does nothing. It is called automatically when the program exits,
+    and blocks until these steps are complete:
+
+    1. The program's actors get up to 5 s to finish their pending calls, and exit. Those with calls left are killed.
+    2. Unfinished tasks are dropped. If the program never waited for some of them, a line on stderr gives their number
+       and function, unless an exception or Ctrl-C is ending the program.
+    3. Workers get up to 5 s to run `atexit` handlers and flush open files, and are then killed.
+    4. A private node is stopped, and is killed if it has not exited after 5 s.
+
+    After Ctrl-C, actors get only 0.5 s for their calls. KeyboardInterrupt is then raised in running methods
+    (CancelledError in `async` ones), and their `finally` blocks get 5 s. Methods that run in threads are killed rather
+    than interrupted. A second Ctrl-C stops everything immediately. A program ended by Ctrl-C exits with SIGINT, so a
+    shell loop that runs it stops too.
+
+    Args:
+        wait_for_processes: Ignored; `shutdown` always waits.
+
+    Example:
+        >>> zmesh.shutdown()
+    """
+    del wait_for_processes
+    global _session
+    if _is_pinned:
+        return
+    with _lock:
+        session, _session = _session, None
+        if getattr(_session_module(), "inherited", None) is not None:  # a forked child detaches from its parent
+            _session_module().set_current(None)
+        if session is not None and _pid == os.getpid():
+            session.shutdown()
+
+
+@contextlib.contextmanager
+def keep() -> Iterator[None]:
+    """Keep the session alive: inside this block, `init` and `shutdown` do nothing. Used by `zmesh.testing`."""
+    global _is_pinned
+    _is_pinned = True
+    try:
+        yield
+    finally:
+        _is_pinned = False
+
+
+@atexit.register
+def _shutdown_at_exit() -> None:
+    mark_exiting()
+    interrupted = False
+    try:
+        shutdown()
+    except KeyboardInterrupt:  # Ctrl-C during `shutdown`, which then finished without waiting
+        interrupted = True
+    preserve_sigint_exit(interrupted)
+
+
+def is_initialized() -> bool:
+    """Return whether this process is connected to a mesh. Always True in a task.
+
+    Example:
+        >>> ref = zmesh.put(1)  # connects
+        >>> zmesh.is_initialized()
+        True
+    """
+    return _has_own_session() or _worker_session() is not None
+
+
+def require_running() -> "Session":
+    """Return this process's session without starting one.
+
+    Raises:
+        NotRunningError: zmesh is not running in this process.
+    """
+    session = _session if _has_own_session() else _worker_session()
+    if session is None:
+        raise NotRunningError("zmesh is not running in this process: call zmesh.init()")
+    return session

@@ -1,0 +1,145 @@
+"""All that the libraries need from the runtime beyond the public API. They import nothing else from it.
+
+Each function connects to a mesh first if this process has no session yet.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+from zmesh._api.connection import init_for_any_python as init_for_any_python
+from zmesh._api.functions import auto_init
+from zmesh._runtime.host import processes, time_slices
+from zmesh._runtime.program import generators, preload, ray_mode
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import definitions, serialization
+
+if TYPE_CHECKING:
+    import asyncio
+
+T = TypeVar("T")
+
+
+# The node.
+
+
+class NodeInfo(NamedTuple):
+    """The node that this process is connected to.
+
+    Attributes:
+        id: Its ID, in hexadecimal.
+        run_dir: The directory of its sockets and records; "" in an in-process mesh.
+        relay: For a guest, the ID of the member through which it reaches the mesh; otherwise None.
+        is_private: It was started for this program, and stops with it.
+        is_in_process: The mesh runs inside this process, as in `zmesh.testing.mesh()`.
+    """
+
+    id: str
+    run_dir: str
+    relay: str | None
+    is_private: bool
+    is_in_process: bool
+
+
+def node_info() -> NodeInfo:
+    """Return facts about this process's node, without sending a message."""
+    info = auto_init().information
+    is_private, is_in_process = bool(info.get("private")), bool(info.get("local"))
+    return NodeInfo(info["node"], info.get("run_dir", ""), info.get("relay") or None, is_private, is_in_process)
+
+
+def node_status() -> dict[str, Any]:
+    """Ask this process's node for its resources and its view of the members."""
+    return auto_init().status()
+
+
+def before_exit(hook: Callable[[], None]) -> None:
+    """Call a function before this process waits for its pending calls at exit, to end those that never finish."""
+    auto_init().ending.append(hook)
+
+
+# Async actors.
+
+
+class ActorLoop(Protocol):
+    """The event loop of an async actor. Use it only from that loop.
+
+    Attributes:
+        held_up: Called with the duration in seconds of an iteration that blocked the loop for too long.
+        may_wait: Suppresses the warning about a blocking `get` in the loop.
+    """
+
+    held_up: Callable[[float], None] | None
+    may_wait: bool
+
+    def give(self, ref: ObjectRef[Any], future: "asyncio.Future[Any]") -> None:
+        """Complete the future with the value or error of the ref."""
+
+
+def actor_loop() -> ActorLoop | None:
+    """Return the event loop of this process if it is an async actor, or None."""
+    actor = auto_init().in_actor()
+    loop: ActorLoop | None = None if actor is None else actor.loop
+    return loop
+
+
+def stop_busy_polling() -> None:
+    """Make this process sleep at once when it waits for messages. For servers, which compete with their clients."""
+    auto_init().reactor.spinning.stop()
+
+
+def use_default_time_slices() -> None:
+    """Give this thread the kernel's default time slices, which favour throughput over latency."""
+    time_slices.restore()
+
+
+# Ray. These functions need no session.
+
+
+def has_ray_semantics() -> bool:
+    """Return whether this program has asked for Ray's behaviour where zmesh differs on purpose."""
+    return ray_mode.has_semantics()
+
+
+def python_path_here(python_path: str) -> str:
+    """Adapt the PYTHONPATH of a command from another host, which may have been run by `zmesh as-ray`, to this host."""
+    return ray_mode.python_path_here(python_path)
+
+
+# User code. These functions need no session.
+
+
+def serialize(value: object, what: str) -> tuple[bytes, list[Any]]:
+    """Pickle a value as a task argument is pickled. `what` names it in errors.
+
+    Returns:
+        The bytes, and the refs inside the value. Keep the refs for as long as the bytes may be deserialized.
+    """
+    packed = serialization.pack(value, what)
+    return serialization.to_inline(packed), packed.refs
+
+
+def deserialize(data: bytes) -> Any:
+    """Return the value that `serialize` was given."""
+    return serialization.unpack_inline(data)
+
+
+def load_private_copy(read: Callable[[], T]) -> T:
+    """Call a function that unpickles user code, and give that code its own copy of the script's classes."""
+    value, defined = definitions.load(read, is_private=True)
+    definitions.run_with(defined)
+    return value
+
+
+def reseed_generators() -> None:
+    """Seed the global random number generators of this process from the operating system."""
+    generators.reseed()
+
+
+def heavy_modules(values: Iterable[Any]) -> list[str]:
+    """Return the installed packages that the values need and that are slow to import."""
+    return preload.heavy_modules(values)
+
+
+def preload_in_node(modules: Iterable[str]) -> None:
+    """If this program starts a node later, have it import the modules once for all its workers."""
+    processes.libraries.extend(modules)

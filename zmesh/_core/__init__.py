@@ -1,0 +1,1 @@
+"""State machines without I/O. They receive messages and the current time, and return effects."""

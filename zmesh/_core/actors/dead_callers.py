@@ -1,0 +1,25 @@
+"""Takes over the references in a dead caller's calls, once the actor has unpacked their arguments."""
+
+from zmesh._core.actors.server import ActorServer
+from zmesh._core.objects.borrowed_arguments import BorrowedArguments
+from zmesh._wire.ids import PeerID
+
+
+class DeadCallers:
+    """The dead callers of one process."""
+
+    def __init__(self, server: ActorServer, borrowed: BorrowedArguments) -> None:
+        self._server = server
+        self._borrowed = borrowed
+        self.waiting: dict[PeerID, bool] = {}  # {dead caller: True} of which a call still unpacks its arguments
+
+    def add(self, caller: PeerID) -> None:
+        """A caller is dead."""
+        self.waiting[caller] = True
+        self.count()
+
+    def count(self) -> None:
+        """Have this process counted for what came with calls of dead callers, if all of them have unpacked it."""
+        for caller in [caller for caller in self.waiting if not self._server.unpacks(caller)]:
+            del self.waiting[caller]
+            self._borrowed.count_from_dead(caller)

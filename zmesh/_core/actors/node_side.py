@@ -1,0 +1,105 @@
+"""Connects the actor directory, names and death notifications to the node."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.actors.directory import ActorDirectory
+from zmesh._core.actors.names import Names
+from zmesh._core.effects import Effect, Send
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.workers import SERVING
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NodeID, ObjectID, PeerID
+from zmesh._wire.messages import WorkerDied
+from zmesh._wire.messages.actors import (
+    ActorQuery,
+    ActorState,
+    BecomeActor,
+    CallerGone,
+    Follow,
+    KillActor,
+    NameReply,
+    NameRequest,
+)
+from zmesh._wire.messages.nodes import Followed
+
+
+class NodeActors:
+    """What one node knows of actors.
+
+    Args:
+        node: its ID.
+        matchmaking: its workers.
+        alive: whether a client lives, here or elsewhere.
+        members: the other living members.
+        held: whether an object that this node counts has a holder.
+        nameless: called with (namespace, name, actor or group) of one here that lost its name to another.
+        homes: see Names.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        effects: list[Effect],
+        timers: Timers,
+        matchmaking: Matchmaking,
+        *,
+        alive: Callable[[PeerID], bool],
+        members: Callable[[], list[NodeID]],
+        held: Callable[[ObjectID], bool],
+        nameless: Callable[[str, str, ObjectID], None],
+        homes: Callable[[], list[NodeID]] | None = None,
+    ) -> None:
+        self._effects = effects
+        self._matchmaking = matchmaking
+        self._alive = alive
+        self.names = Names(node, effects, timers, members=members, alive=alive, lost=nameless, homes=homes)
+        self.directory = ActorDirectory(effects, gone=self.names.actor_gone, held=held)
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            BecomeActor: self._become_actor,
+            Follow: self._follow,
+            ActorState: lambda peer, m, now: self.directory.tell(peer, m),
+            ActorQuery: lambda peer, m, now: self.directory.ask(peer, m.actor, m.version),
+            KillActor: lambda peer, m, now: self.directory.kill(m),
+            NameRequest: lambda peer, m, now: self.names.ask(peer, m),
+            NameReply: lambda peer, m, now: self.names.answered(m),
+        }
+
+    def _become_actor(self, peer: PeerID, message: BecomeActor, now: float) -> None:
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None:
+            self._matchmaking.became_actor(worker, message.shape, now)
+
+    def _follow(self, peer: PeerID, message: Follow, now: float) -> None:
+        """A caller wants to hear of an actor's death, and the actor of the caller's."""
+        del now
+        worker = self._matchmaking.workers.get(message.worker)
+        if worker is not None and self._alive(peer):
+            worker.victims[peer] = True
+            self._effects.append(Send(peer, Followed(message.worker)))
+        else:
+            self._effects.append(Send(peer, WorkerDied(message.worker, 0, 0, b"", 0, 0, "", "")))
+
+    def freed(self, oid: ObjectID) -> None:
+        """An object has no holder left."""
+        self.directory.freed(oid)
+
+    def client_gone(self, peer: PeerID) -> list[PeerID]:
+        """A client is dead: its actors are, and those it called need not answer. Returns these."""
+        called = []
+        for worker in self._matchmaking.workers.values():
+            if worker.state == SERVING and worker.victim != peer and worker.victims.pop(peer, False):
+                self._effects.append(Send(worker.peer, CallerGone(peer)))
+                called.append(worker.peer)
+        self.directory.client_gone(peer)
+        return called
+
+    def node_gone(self, node: NodeID, now: float) -> None:
+        """A member is gone."""
+        self.directory.node_gone(node)
+        self.names.members_changed(now, node)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        self.directory.check()
+        self.names.check()

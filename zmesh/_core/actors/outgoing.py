@@ -1,0 +1,131 @@
+"""Decides which queued calls are sent to an actor, and when. The queue is in the actor's record.
+
+An actor that runs one call at a time gets few at once: the first go as they are made, the others gather into batches
+while those run. One that runs several gets all of them, since an earlier call may wait for a later one. What an event
+loop calls in one of its rounds leaves at the end of that.
+"""
+
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.references import References
+from zmesh._core.records import LEASED, QUEUED, WAITING, Actor, MethodCall
+from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.actors import Call
+
+SENT_MAX = 512  # to an actor that runs one call at a time: a batch running and a batch waiting
+SENT_SINGLY_MAX = 16  # of those that go as they are made; more wait until results come
+BURST_S = 0.001  # to others so many go as they are made in each such time; more when the timer fires
+
+
+class OutgoingCalls:
+    """The calls of one client that wait to be sent."""
+
+    def __init__(self, effects: list[Effect], timers: Timers, references: References) -> None:
+        self._effects = effects
+        self._timers = timers
+        self._references = references
+        # {worker: how often it gave calls back}, as long as it lives: an actor may be let go of, and found again.
+        self._losses: dict[PeerID, int] = {}
+        self.in_round: list[Actor] = []  # those that were called in this round of the event loop
+        self._round_timer = 0
+
+    def push(self, call: MethodCall, now: float, *, front: bool) -> None:
+        """The arguments of a call are there, or it is to be sent once more."""
+        actor = call.actor
+        call.state = QUEUED
+        if front:
+            if not actor.queue or actor.queue[0] is not call:
+                actor.queue.appendleft(call)
+        elif not actor.ordered:
+            actor.queue.append(call)
+            if not actor.together and self._gathers(actor, now):
+                return
+        if not actor.together:
+            self.send(actor)
+
+    def _gathers(self, actor: Actor, now: float) -> bool:
+        """Whether a call is one of so many made at once that it waits to leave with them; never for another's end."""
+        if now - actor.burst_s >= BURST_S:
+            actor.burst, actor.burst_s = 0, now
+        actor.burst += 1
+        if actor.burst <= SENT_SINGLY_MAX or len(actor.queue) >= BATCH_TASKS_MAX:
+            return False
+        if not actor.gathering:
+            actor.gathering = True
+            self._timers.set(now, lambda _: self._send_gathered(actor))
+        return True
+
+    def put_off(self, actor: Actor, now: float) -> None:
+        """What is called from now on leaves at the end of the round, or when the timers are looked at."""
+        if not actor.together:
+            actor.together = True
+            if not self.in_round:
+                self._round_timer = self._timers.set(now, lambda _: self.end_round())
+            self.in_round.append(actor)
+
+    def end_round(self) -> None:
+        """Send what was put off."""
+        self._timers.cancel(self._round_timer)
+        for actor in self.in_round:
+            actor.together = False
+            self.send(actor)
+        self.in_round.clear()
+
+    def _send_gathered(self, actor: Actor) -> None:
+        actor.gathering = False
+        self.send(actor)
+
+    def send(self, actor: Actor, sent_max: int = SENT_SINGLY_MAX) -> None:
+        """Send what may go, in order. One that waits for its arguments holds up those behind it."""
+        if not actor.peer:
+            return
+        queue, sent = actor.queue, actor.sent
+        while queue and (not actor.ordered or len(sent) < sent_max):
+            room = min(BATCH_TASKS_MAX, sent_max - len(sent)) if actor.ordered else BATCH_TASKS_MAX
+            batch = Batch()
+            while queue and len(batch.tasks) < room and batch.size < BATCH_BYTES_MAX:
+                call = queue[0]
+                if call.state == WAITING:
+                    break
+                queue.popleft()
+                if call.state != QUEUED:
+                    continue  # resolved meanwhile
+                call.state = LEASED
+                call.thief = actor
+                sent[call.seq] = call
+                batch.add(call, actor.specs, self._references)
+            if not batch.tasks:
+                return
+            self._effects.append(Send(actor.peer, Call(batch.specs, batch.tasks, self._losses.get(actor.peer, 0))))
+
+    def forget(self, call: MethodCall) -> None:
+        """The caller resolves a call itself; in the queue it is skipped when it comes up."""
+        call.actor.sent.pop(call.seq, None)
+
+    def given_back(self, actor: Actor, call: MethodCall) -> list[MethodCall]:
+        """The actor started neither this call nor any that was sent after it: queue them again; returns the latter."""
+        behind: list[MethodCall] = []
+        if actor.ordered:
+            self._losses[actor.peer] = self._losses.get(actor.peer, 0) + 1
+            sent = list(actor.sent.values())
+            behind = sent[sent.index(call) + 1 :]
+            actor.queue.extendleft(reversed([call, *behind]))
+        for one in (call, *behind):
+            del actor.sent[one.seq]
+            one.thief = None
+            one.state = QUEUED
+        call.state = WAITING  # in front of the queue: nothing goes before its fate is known
+        return behind
+
+    def worker_gone(self, peer: PeerID) -> None:
+        """The process of an actor has ended."""
+        self._losses.pop(peer, None)
+
+    @staticmethod
+    def waits_for(call: MethodCall) -> str:
+        """Say why a call was not sent yet."""
+        actor = call.actor
+        if not actor.peer:
+            return f"{call.spec.name} waits for its actor to be created{'' if actor.version < 1 else ' again'}"
+        return f"{call.spec.name} is queued behind {len(actor.sent)} calls of the same actor"

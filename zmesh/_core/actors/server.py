@@ -1,0 +1,332 @@
+"""The actor's side of calls: which call runs next in this worker, and when results are sent.
+
+Calls start in the order in which they arrive. Links are FIFO, so that is each caller's own order. A concurrency group
+has a number of calls that it runs at once; the default group, "", runs one unless the actor says otherwise. Results
+leave when there is nothing left to run, or before the oldest of them would become too old.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from zmesh._core.effects import Effect, Interrupt
+from zmesh._core.records import Handles
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
+from zmesh._core.tasks.outbox import FLUSH_AGE_S, STALL_S, Outbox
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.messages import CANCELLED, ERROR, ITEM, LOST, Cancel
+from zmesh._wire.messages.actors import Call, Retire
+
+GONE_MAX = 1024  # dead callers of which calls may still be on their way
+
+
+class Caller:
+    """A process that calls this actor."""
+
+    __slots__ = ("lost", "specs")
+
+    def __init__(self) -> None:
+        self.specs: dict[int, WorkSpec] = {}
+        self.lost = 0  # how often it was told that arguments of a call could not be had
+
+
+class ConcurrencyGroup:
+    """Calls that share a number of places."""
+
+    __slots__ = ("busy", "places", "queue")
+
+    def __init__(self, places: int) -> None:
+        self.places = places
+        self.busy = 0
+        self.queue: deque[tuple[PeerID, Any]] = deque()  # (caller, call as it came), in the order they came
+
+
+class ActorServer:
+    """The calls of one actor; of no use in a worker that is none.
+
+    Args:
+        node: of this host.
+        keeps: returns what Done.kept must list for a caller.
+        pulls: copies of what lies on other hosts.
+    """
+
+    def __init__(
+        self, node: PeerID, effects: list[Effect], *, keeps: Callable[[PeerID], list[Any]], pulls: Pulls
+    ) -> None:
+        self._here = node[:NODE_ID_BYTES]
+        self._effects = effects
+        self._outbox = Outbox(effects, keeps)
+        self._arguments = Arguments(pulls)
+        self.groups: dict[str, ConcurrencyGroup] = {}  # none before the actor is made
+        self.running: dict[tuple[PeerID, int], Running] = {}  # {(caller, seq): call}
+        self.may_have_calls = False  # False: no call is queued
+        self.retired = False  # no handle is left: it ends when nothing is left to do
+        self.failure: Any = None  # (status, value) of every call, once the actor has ended
+        self._callers: dict[PeerID, Caller] = {}
+        self._gone: dict[PeerID, bool] = {}  # {dead caller of this host: True}, the oldest first
+        self._flush_timer = 0
+
+    def open(self, places: dict[str, int]) -> None:
+        """Serve from now on. `places` is {group: calls at once}, with the default group ""."""
+        self.groups = {name: ConcurrencyGroup(count) for name, count in places.items()}
+
+    # From the network.
+
+    def called(self, peer: PeerID, message: Call, now: float) -> None:
+        """Queue the calls of a caller."""
+        if peer in self._gone or not self.groups:
+            return
+        caller = self._callers.get(peer)
+        if caller is None:
+            caller = self._callers[peer] = Caller()
+        for record in message.specs:
+            if len(record) == 1:
+                self._forget(peer, caller, record[0])
+            else:
+                caller.specs[record[0]] = WorkSpec(record)
+        if message.lost < caller.lost:
+            return  # sent before it heard that an earlier one did not start: it sends these again, behind that
+        if self.failure is not None:
+            for record in message.calls:
+                self._add(peer, (record[0], record[1], *self.failure), 0, now)
+            self.flush()
+            return
+        self._arguments.fetch(peer, message.calls)
+        self.may_have_calls = True
+        for record in message.calls:
+            group = self.groups.get(caller.specs[record[2]].options.get("group", ""))
+            if group is None:
+                name = caller.specs[record[2]].options["group"]
+                text = f"the actor has no concurrency group {name!r}; it has: {', '.join(filter(None, self.groups))}"
+                self._add(peer, (record[0], record[1], ERROR, ("ConfigError", text, {})), 0, now)
+            else:
+                group.queue.append((peer, record))
+
+    def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
+        """Forget a method with its options, unless a call is queued here that its caller has given up."""
+        queued = [record for group in self.groups.values() for sender, record in group.queue if sender == peer]
+        if all(record[2] != index for record in queued):
+            caller.specs.pop(index, None)
+
+    def pulled(self, now: float) -> None:
+        """Copies are here, or cannot be had: then the caller hears of it, and what needs them does not start.
+
+        If calls start in their order, nothing that the caller sent after it starts either: it sends all of it again.
+        """
+        told = False
+        for group in self.groups.values():
+            lost = [(entry, gone) for entry in group.queue if (gone := self._arguments.lost(*entry))]
+            for entry, gone in lost:
+                peer, (seq, attempt, *_) = entry
+                if entry not in group.queue:
+                    continue  # behind another that is lost
+                told = True
+                self._add(peer, (seq, attempt, LOST, gone), 64 * len(gone), now)
+                back = [entry]
+                if self._ordered:
+                    self._callers[peer].lost += 1
+                    back = [one for one in list(group.queue)[group.queue.index(entry) :] if one[0] == peer]
+                self._arguments.forget(peer, [record for _, record in back])
+                group.queue = deque(one for one in group.queue if one not in back)
+        if told:
+            self.flush()
+
+    @property
+    def _ordered(self) -> bool:
+        return [group.places for group in self.groups.values()] == [1]
+
+    def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
+        """Drop a call, or have it interrupted if it is one that can be; returns whether it was a call."""
+        running = self.running.get((peer, message.seq))
+        if running is not None:
+            if running.attempt == message.attempt:
+                running.cancelled = True
+                running.stopped = CANCELLED
+                self._effects.append(Interrupt(peer, message.seq, message.attempt))
+            return True
+        for group in self.groups.values():
+            for entry in group.queue:
+                if entry[0] == peer and entry[1][0] == message.seq:
+                    group.queue.remove(entry)
+                    self._arguments.forget(peer, [entry[1]])
+                    self._add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
+                    self.flush()
+                    return True
+        return False
+
+    def caller_gone(self, peer: PeerID) -> None:
+        """A caller is dead: what it called and did not start is dropped, a stream ends, and no result is sent.
+
+        A caller of another host may call again, if it was only cut off. Its messages come through our node, like this
+        one.
+        """
+        if peer[:NODE_ID_BYTES] == self._here:
+            self._gone[peer] = True
+        if len(self._gone) > GONE_MAX:
+            del self._gone[next(iter(self._gone))]
+        self._callers.pop(peer, None)
+        self._outbox.forget(peer)
+        for running in self.running.values():
+            if running.victim == peer:
+                running.stopped = CANCELLED
+        for group in self.groups.values():
+            self._arguments.forget(peer, [record for caller, record in group.queue if caller == peer])
+            group.queue = deque(entry for entry in group.queue if entry[0] != peer)
+
+    def unpacks(self, peer: PeerID) -> bool:
+        """Whether a call of that caller has begun and not yet taken all out of its arguments."""
+        return any(running.victim == peer and not running.unpacked for running in self.running.values())
+
+    def retire(self) -> None:
+        """No call will follow. Calls that were cancelled are interrupted now, as that can harm no other call."""
+        if not self.retired:
+            self.retired = True
+            cancelled = [running for running in self.running.values() if running.cancelled]
+            self._effects += [Interrupt(one.victim, one.seq, one.attempt) for one in cancelled]
+
+    # From the process.
+
+    def next(self, now: float) -> Running | None:
+        """Return a call to start now, or None; results that can wait no longer go out first."""
+        queued = False
+        for group in self.groups.values():
+            if group.queue:
+                queued = True
+                if group.busy < group.places:
+                    entry = self._arguments_here(group) if self._arguments.awaited else group.queue.popleft()
+                    if entry is not None:
+                        return self._start(group, entry, now)
+        self.may_have_calls = queued
+        if self._outbox.due:
+            self._outbox.flush([])
+        return None
+
+    def _arguments_here(self, group: ConcurrencyGroup) -> Any:
+        """Take the first call of a group with all arguments here that no earlier call of its caller must precede."""
+        held: dict[PeerID, bool] = {}
+        for entry in group.queue:
+            peer, record = entry
+            if self._arguments.ready(peer, record) and peer not in held:
+                if entry is group.queue[0]:
+                    return group.queue.popleft()
+                group.queue.remove(entry)
+                return entry
+            if group.places == 1:
+                held[peer] = True
+        return None
+
+    def _start(self, group: ConcurrencyGroup, entry: tuple[PeerID, Any], now: float) -> Running:
+        peer, record = entry
+        spec = self._callers[peer].specs[record[2]]
+        if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
+            self.flush()
+        running = Running(peer, spec, record, now)
+        self.running[peer, running.seq] = running
+        group.busy += 1
+        if self._arguments.awaited:
+            self._arguments.place(running)
+        return running
+
+    def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
+        """A stream yielded: the item goes out at once."""
+        if self.failure is not None:
+            return  # it was told that the stream is over
+        item = (running.items, status, value, inside)
+        running.items += 1
+        self._add(running.victim, (running.seq, running.attempt, ITEM, item), 0, now)
+        self.flush()
+
+    def finished(self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
+        """A call is over. `size` is what its result takes in a message, in bytes."""
+        del self.running[running.victim, running.seq]
+        self.groups[running.spec.options.get("group", "")].busy -= 1
+        if running.copies:
+            self._arguments.drop(running)
+        if self.failure is not None:
+            return  # `end` answered it
+        running.spec.ran(now - running.started)
+        result: Any = (running.seq, running.attempt, status, value)
+        self._add(running.victim, (*result, inside) if inside else result, size, now)
+
+    def _add(self, peer: PeerID, result: Any, size: int, now: float) -> None:
+        if peer in self._callers:  # else it died meanwhile
+            self._outbox.add(peer, result, size, now)
+
+    def flush(self) -> None:
+        """Send the results there are."""
+        if self._outbox.due:
+            self._outbox.flush([])
+
+    def hold_results(self, following: Running, timers: Timers, now: float) -> bool:
+        """In an actor with threads, return whether results may wait for that of the call that starts next.
+
+        They may if such calls were short so far. A timer sends them in case this one is not.
+        """
+        if not self._outbox.due or self._outbox.cannot_wait(following.spec.peak_s, now):
+            return False
+        if not self._flush_timer:
+            self._flush_timer = timers.set(now + FLUSH_AGE_S, self._flush_held)
+        return True
+
+    def _flush_held(self, now: float) -> None:
+        self._flush_timer = 0
+        self.flush()
+
+    def stalled(self, now: float) -> float | None:
+        """A call may be a long one: then results of others go out.
+
+        Returns when to look again, if it may become one.
+        """
+        if not self._outbox.due or not self.running:
+            return None
+        due = min(running.started for running in self.running.values()) + STALL_S
+        if now < due:
+            return due
+        self.flush()
+        return None
+
+    def taken(self, peer: PeerID, seq: int, count: int) -> bool:
+        """The reader of a stream took `count` items; returns whether it is a call's."""
+        running = self.running.get((peer, seq))
+        if running is not None:
+            running.consumed(count)
+        return running is not None
+
+    def waits(self, peer: PeerID, seq: int) -> bool:
+        """Whether a call is here that starts when another ends."""
+        full = [group for group in self.groups.values() if group.busy >= group.places]
+        return any((sender, record[0]) == (peer, seq) for group in full for sender, record in group.queue)
+
+    @property
+    def idle(self) -> bool:
+        """Whether nothing runs and nothing waits."""
+        return not self.running and not any(group.queue for group in self.groups.values())
+
+    @property
+    def over(self) -> bool:
+        """Whether no handle is left, and nothing to do."""
+        return self.retired and self.idle
+
+    def end(self, failure: tuple[int, Any], now: float) -> None:
+        """The actor ends: whatever runs or did not start, and all that still comes, gets this failure."""
+        self.failure = failure
+        for running in self.running.values():
+            running.stopped = CANCELLED
+            self._add(running.victim, (running.seq, running.attempt, *failure), 0, now)
+        for group in self.groups.values():
+            for peer, record in group.queue:
+                self._arguments.forget(peer, [record])
+                self._add(peer, (record[0], record[1], *failure), 0, now)
+            group.queue.clear()
+        self.flush()
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        assert sum(group.busy for group in self.groups.values()) == len(self.running)
+        assert all(group.busy <= group.places for group in self.groups.values())
+        assert all(peer in self._callers for peer in self._outbox.due)
+        assert self.may_have_calls or not any(group.queue for group in self.groups.values())
+
+    handles: ClassVar[Handles] = {Call: called, Retire: lambda self, peer, message, now: self.retire()}

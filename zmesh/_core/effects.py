@@ -1,0 +1,371 @@
+"""Effects: the actions that a core requests. They are plain data, which the runtime carries out in order.
+
+An effect is made per message or per process, never per task: a batch of 256 tasks is one Send.
+"""
+
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._wire.ids import NodeID, ObjectID, PeerID
+
+
+@dataclass(slots=True)
+class Send:
+    """Send `message` to `to`. A peer that is gone is no error: its death is told separately."""
+
+    to: PeerID
+    message: Any
+
+
+@dataclass(slots=True)
+class Connect:
+    """Open a link to the client `peer` (a worker to its victim)."""
+
+    peer: PeerID
+
+
+@dataclass(slots=True)
+class Disconnect:
+    """Close the link to `peer`; what was sent before still goes out."""
+
+    peer: PeerID
+
+
+@dataclass(slots=True)
+class Resolved:
+    """Entries with a waiter have their value or error now."""
+
+    entries: list[Any]
+
+    @staticmethod
+    def add(effects: list[Any], entry: Any) -> None:
+        """Add an entry that is waited for. Those that are resolved one after the other are one effect."""
+        if effects and type(effects[-1]) is Resolved:
+            effects[-1].entries.append(entry)
+        else:
+            effects.append(Resolved([entry]))
+
+
+@dataclass(slots=True)
+class Recycle:
+    """Segments of this process have no reader left: they may be written again."""
+
+    segments: list[int]
+
+
+@dataclass(slots=True)
+class UnmapSegments:
+    """The node wants to write these to disk: unmap those that this process does not use, and say which."""
+
+    segments: list[int]
+
+
+@dataclass(slots=True)
+class Interrupt:
+    """Raise KeyboardInterrupt in the running task, if it is still `(owner, seq, attempt)`."""
+
+    owner: PeerID
+    seq: int
+    attempt: int
+
+
+@dataclass(slots=True)
+class Template:
+    """What workers of a job have from their start: they are forked from a process that has imported `modules`."""
+
+    job: PeerID
+    cpus: int  # of each worker: libraries settle on a number of threads when they are imported
+    modules: list[str]
+    config: dict[str, Any]  # of the job, as in Attach
+
+
+@dataclass(slots=True)
+class Prepare:
+    """Have a template ready before a worker needs it."""
+
+    template: Template
+
+
+@dataclass(slots=True)
+class Spawn:
+    """Fork a worker under this PeerID, with the black box `slot`."""
+
+    peer: PeerID
+    slot: int
+    template: Template | None = None
+    environment: str = ""  # the constraint of the runtime environment that it is for
+
+
+@dataclass(slots=True)
+class KillProcess:
+    """SIGKILL the worker `peer` now."""
+
+    peer: PeerID
+
+
+@dataclass(slots=True)
+class DropSegments:
+    """Close the node's descriptors of these segments; their pages go with the last mapping."""
+
+    segments: list[int]
+
+
+@dataclass(slots=True)
+class DropUnused:
+    """These producers are gone, and the program they worked for: drop their segments that no shared object lies in."""
+
+    producers: list[PeerID]
+
+
+@dataclass(slots=True)
+class Exit:
+    """Leave the loop: this process has nothing left to do."""
+
+
+@dataclass(slots=True)
+class Show:
+    """Print a worker's output for the user, then call OutputInputs.shown with this: `node` waits for that.
+
+    `stream` is 1 (stdout) or 2 (stderr); `texts`: (label, text), see _core/output/screen.py.
+    """
+
+    stream: int
+    texts: list[tuple[str, str]]
+    node: PeerID
+    worker: PeerID
+
+
+@dataclass(slots=True)
+class ReadOutput:
+    """Go on reading what a worker writes: the user has seen what was read of `stream`; 0: no program will see it."""
+
+    worker: PeerID
+    stream: int
+
+
+@dataclass(slots=True)
+class FlushOutput:
+    """Read what these workers have written by now, send it, and then do `then`."""
+
+    workers: list[PeerID]
+    then: Send
+
+
+@dataclass(slots=True)
+class Warn:
+    """Log a line for the user to act on: there is no caller to raise it to."""
+
+    text: str
+
+
+@dataclass(slots=True)
+class UnhandledError:
+    """A task of this process failed, and the program never looked at the error: tell the user."""
+
+    function: str
+    status: int
+    value: Any
+
+
+Address = tuple[str, int]  # (numeric IP or host name, base port P): P control, P + 1 gossip, P + 2 bulk
+
+
+@dataclass(slots=True)
+class Publish:
+    """Publish a gossip message to all subscribers of this node."""
+
+    message: Any
+
+
+@dataclass(slots=True)
+class Subscribe:
+    """Hear what `node` publishes from now on."""
+
+    node: NodeID
+    address: Address
+
+
+@dataclass(slots=True)
+class Unsubscribe:
+    """Do not hear it any longer."""
+
+    node: NodeID
+
+
+@dataclass(slots=True)
+class SendGossip:
+    """Send one gossip message straight to a node's control socket; it may be lost.
+
+    `node` is b"" if only the address is known yet: a seed to join through.
+    """
+
+    node: NodeID
+    address: Address
+    message: Any
+
+
+@dataclass(slots=True)
+class MemberUp:
+    """A member is alive and was not before, or its row changed: `row` says all about it."""
+
+    row: Any
+
+
+@dataclass(slots=True)
+class MemberDown:
+    """A member is dead or has left, for good: `why` in words. Its NodeID never comes back."""
+
+    node: NodeID
+    why: str
+
+
+@dataclass(slots=True)
+class Joined:
+    """The first member answered: this node is part of the mesh. `refused` is "" or why it may not be."""
+
+    refused: str = ""
+
+
+@dataclass(slots=True)
+class Post:
+    """Send one numbered parcel to a node; see _core/links/reliable_link.py. It may be lost."""
+
+    node: NodeID
+    epoch: int
+    seq: int
+    ack: int
+    more: bool
+    source: PeerID
+    to: PeerID
+    frame: bytes
+
+
+@dataclass(slots=True)
+class PostAck:
+    """Tell a node which parcels arrived, and if `missing`, that the next one did not. It may be lost."""
+
+    node: NodeID
+    epoch: int
+    ack: int
+    missing: bool
+
+
+@dataclass(slots=True)
+class Redial:
+    """Connect to a node anew: the connection looks well, but nothing comes through."""
+
+    node: NodeID
+
+
+@dataclass(slots=True)
+class Relay:
+    """A frame from `source` on another node arrived for `to`, this node or a client of it."""
+
+    source: PeerID
+    to: PeerID
+    frame: bytes
+
+
+@dataclass(slots=True)
+class LinkEnded:
+    """The other side ended the link and began a new one. It took this node for dead, so this node does the same."""
+
+    node: NodeID
+
+
+@dataclass(slots=True)
+class DialNode:
+    """Driver: dial a far node's control port under this token; DirectLinks.connected hears of it."""
+
+    node: NodeID
+    address: Address
+    token: bytes
+
+
+@dataclass(slots=True)
+class HangUp:
+    """Driver: close the connection to a far node."""
+
+    node: NodeID
+
+
+@dataclass(slots=True)
+class SendByNode:
+    """Driver: send `message` to a peer on another host by way of our own node, though there is a direct link."""
+
+    to: PeerID
+    message: Any
+
+
+@dataclass(slots=True)
+class FetchCopy:
+    """Copy an object's bytes from another host into a segment of this one; NodeCore.fetched hears of the end."""
+
+    oid: ObjectID
+    segment: int
+    nbytes: int
+    producer: PeerID
+
+
+@dataclass(slots=True)
+class DropCopies:
+    """These copies are not needed any more; if `clean`, their pages may be written again at once."""
+
+    oids: list[ObjectID]
+    clean: bool
+
+
+@dataclass(slots=True)
+class RunCommand:
+    """Run a command of a pool for one of its hosts, and tell `Pools.ran`; `state` is what the host is in meanwhile."""
+
+    pool: str
+    number: int
+    state: str
+    text: str
+
+
+@dataclass(slots=True)
+class LeaveNow:
+    """This node is needed no longer: leave in good order, and end."""
+
+
+Effect = (
+    Send
+    | Connect
+    | Disconnect
+    | Resolved
+    | Recycle
+    | UnmapSegments
+    | Interrupt
+    | Prepare
+    | Spawn
+    | KillProcess
+    | DropSegments
+    | Exit
+    | Show
+    | ReadOutput
+    | FlushOutput
+    | Warn
+    | UnhandledError
+    | Publish
+    | Subscribe
+    | Unsubscribe
+    | SendGossip
+    | MemberUp
+    | MemberDown
+    | Joined
+    | Post
+    | PostAck
+    | Redial
+    | Relay
+    | LinkEnded
+    | DialNode
+    | HangUp
+    | SendByNode
+    | DropUnused
+    | FetchCopy
+    | DropCopies
+    | RunCommand
+    | LeaveNow
+)

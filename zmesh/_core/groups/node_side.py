@@ -1,0 +1,188 @@
+"""Connects a node's placement group coordinator and participant to each other, its resources and its workers.
+
+A message of this node to itself takes the same way as any other, a moment later. When a bundle is removed, the node
+kills workers that run a task in it, and detaches the others.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.effects import Effect, KillProcess, Send
+from zmesh._core.groups.coordinator import GroupCoordinator
+from zmesh._core.groups.participant import GroupParticipant
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.shapes import group_of
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NodeID, PeerID, node_peer
+from zmesh._wire.messages import UNIT, Shape
+from zmesh._wire.messages.actors import GROUPS
+from zmesh._wire.messages.groups import (
+    AskGroup,
+    Commit,
+    CreateGroup,
+    Refused,
+    ReleaseBundles,
+    RemoveGroup,
+    Reserve,
+    Reserved,
+    WatchGroup,
+)
+
+FRESH_S = 0.02  # a worker attached just now has work on its way
+LEAVE_S = 2.0  # one that does not leave its bundle by then, whatever it does, is killed
+EVICT_S = 0.05  # a worker that was only attached may have started something since
+
+
+class NodeGroups:
+    """The groups of one node, as coordinator and as participant.
+
+    Args:
+        resources, matchmaking, remote_nodes: the node's.
+        alive: see GroupCoordinator.
+        draining: whether the node takes on nothing more.
+        take, free: take a name, and give it free; see Names.take and Names.actor_gone.
+        pool_for: see GroupCoordinator.
+
+    Attributes:
+        of_clients, of_nodes: {message: what takes it}.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        rng: random.Random,
+        effects: list[Effect],
+        timers: Timers,
+        resources: Resources,
+        matchmaking: Matchmaking,
+        remote_nodes: RemoteNodes,
+        alive: Callable[[PeerID], bool],
+        draining: Callable[[], bool],
+        take: Callable[..., None],
+        free: Callable[[bytes], None],
+        pool_for: Callable[[str, list[Shape]], str],
+    ) -> None:
+        self._node = node
+        self._effects = effects
+        self._timers = timers
+        self._matchmaking = matchmaking
+        self._timer = 0
+        self._leaving: dict[PeerID, float] = {}  # {worker in a removed bundle: since when; -1: was killed}
+
+        def totals() -> dict[NodeID, Shape]:
+            """What each member has in all on which our tasks can run, this node first."""
+            others = {one: total for one, total in remote_nodes.totals.items() if one not in remote_nodes.foreign}
+            return {node: resources.total, **others}
+
+        def take_name(m: CreateGroup, then: Callable[[bytes], None]) -> None:
+            take(GROUPS, m.name, m.group, m.description, lambda entry: then(entry[2]))
+
+        self.coordinator = GroupCoordinator(
+            node,
+            rng,
+            effects,
+            timers,
+            resources,
+            totals=totals,
+            tell=self._tell,
+            alive=alive,
+            take=take_name,
+            free=free,
+            pool_for=pool_for,
+        )
+        self.participant = GroupParticipant(
+            timers,
+            resources,
+            tell=self._tell,
+            want=matchmaking.reserve,
+            unwant=matchmaking.client_gone,
+            evict=lambda bundles, now: self._evict(now),
+            refuse=draining,
+        )
+        coordinator, bundles = self.coordinator, self.participant
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            CreateGroup: coordinator.create,
+            RemoveGroup: coordinator.remove,
+            WatchGroup: lambda peer, m, now: coordinator.watch(peer, m),
+        }
+        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+            Reserve: bundles.reserve,
+            Reserved: coordinator.reserved,
+            Refused: coordinator.refused,
+            Commit: self._commit,
+            ReleaseBundles: self._release,
+            AskGroup: coordinator.asked,
+        }
+
+    def _tell(self, node: NodeID, message: Any, now: float) -> None:
+        if node == self._node:
+            self._timers.set(now, lambda then: self.of_nodes[type(message)](node, message, then))
+        else:
+            self._effects.append(Send(node_peer(node), message))
+
+    def _commit(self, node: NodeID, m: Commit, now: float) -> None:
+        self.participant.commit(node, m.group, m.epoch)
+        self._matchmaking.match(now)
+
+    def _release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
+        self.participant.release(node, m, now)
+        self._matchmaking.match(now)
+        self.coordinator.retry_waiting(now)
+
+    def client_gone(self, peer: PeerID, now: float) -> None:
+        """A client has ended, here or on another host."""
+        self.coordinator.client_gone(peer, now)
+
+    def node_gone(self, node: NodeID, now: float) -> None:
+        """A member is gone."""
+        self.participant.node_gone(node, now)
+        self.coordinator.node_gone(node, now)
+
+    def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
+        """Gossip says how busy a member is. Loads that are too large come without amounts."""
+        if "available" in load:
+            self.coordinator.load_changed(node, _units(load["available"]), _units(load.get("held", {})), now)
+        for shape, _, _ in load.get("backlog", ()):
+            group = group_of(shape)
+            if group:
+                self._make_way(group, now)
+
+    def _make_way(self, group: bytes, now: float) -> None:
+        """A member has tasks for a group: idle workers in its bundles here leave, as no others may enter."""
+        for worker in list(self._matchmaking.workers.values()):
+            bundle = worker.booking.bundle if worker.booking is not None else None
+            parked = now - worker.attached_s >= FRESH_S and not self._matchmaking.executes(worker)
+            if bundle is not None and bundle.group == group and parked:
+                self._matchmaking.recall(worker)
+
+    def _evict(self, now: float) -> None:
+        """End what runs in removed bundles, until nothing does."""
+        self._timers.cancel(self._timer)
+        self._timer = 0
+        before, self._leaving = self._leaving, {}
+        for worker in list(self._matchmaking.workers.values()):
+            bundle = worker.booking.bundle if worker.booking is not None else None
+            if bundle is None or bundle.open:
+                continue
+            since = self._leaving[worker.peer] = before.get(worker.peer, now)
+            if since >= 0 and (self._matchmaking.executes(worker) or now - since >= LEAVE_S):
+                worker.reason = "group"
+                self._leaving[worker.peer] = -1.0
+                self._effects.append(KillProcess(worker.peer))
+            elif since >= 0:
+                self._matchmaking.recall(worker)
+        if self._leaving:
+            self._timer = self._timers.set(now + EVICT_S, self._evict)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        self.coordinator.check()
+        self.participant.check()
+
+
+def _units(amounts: dict[str, float]) -> Shape:
+    """Return amounts in units of 1/10,000, without what is used up."""
+    return {name: round(amount * UNIT) for name, amount in amounts.items() if amount > 0}

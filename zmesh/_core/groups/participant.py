@@ -1,0 +1,186 @@
+"""The participant's half of placement groups: what this node has reserved for groups, and until when.
+
+    WAITING --room--> HELD --Commit--> COMMITTED
+       |                |                  |
+       '--no room, too long, ReleaseBundles, death of the coordinator--> gone
+
+A node commits its own resources only. If another group has the room, the node refuses at once: so no group keeps one
+reservation while it waits for another group's. If tasks have the room, the node waits until they end or make way.
+_core/groups/coordinator.py decides which node reserves what.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.shapes import is_bundle
+from zmesh._core.timers import Timers
+from zmesh._wire.constraints import is_constraint
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID
+from zmesh._wire.messages import Shape
+from zmesh._wire.messages.groups import AskGroup, Refused, ReleaseBundles, Reserve, Reserved
+
+ASK_S = 5.0  # a reservation that is not committed by then makes its node ask
+
+WAITING, HELD, COMMITTED = "waiting", "held", "committed"
+
+
+@dataclass(slots=True)
+class Reservation:
+    """Bundles of one group that were asked of this node together."""
+
+    group: bytes
+    epoch: int
+    shapes: dict[int, Shape]
+    state: str = WAITING
+    timer: int = 0  # patience while WAITING, then until the coordinator is asked
+
+
+class GroupParticipant:
+    """Parts of groups on one node.
+
+    Args:
+        resources: the node's; see _core/scheduling/resources.py.
+        tell: says something to a node, this one too: (node, message, now).
+        want: has a function called when a shape is free: (group, shape, grant, now).
+        unwant: forgets that: (group).
+        evict: ends what runs in bundles that were dropped: (bundles, now).
+        refuse: whether this node takes on nothing more.
+    """
+
+    def __init__(
+        self,
+        timers: Timers,
+        resources: Resources,
+        *,
+        tell: Callable[[NodeID, Any, float], None],
+        want: Callable[[bytes, Shape, Callable[[float], None], float], None],
+        unwant: Callable[[bytes], object],
+        evict: Callable[[list[Any], float], None],
+        refuse: Callable[[], bool],
+    ) -> None:
+        self._timers = timers
+        self._resources = resources
+        self._tell = tell
+        self._want = want
+        self._unwant = unwant
+        self._evict = evict
+        self._refuse = refuse
+        self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: part}}
+        self._waiting: dict[tuple[bytes, int], Reservation] = {}  # {(group, epoch): part} of those that are WAITING
+
+    # From coordinators.
+
+    def reserve(self, node: NodeID, m: Reserve, now: float) -> None:
+        """Set these bundles aside, now or when tasks have made way; answered by Reserved or Refused."""
+        shapes = _sane(m.bundles)
+        whole = _sum(shapes)
+        if m.group[:NODE_ID_BYTES] != node or m.epoch in self._reservations.get(m.group, ()):
+            return
+        taken = any((m.group, index) in self._resources.bundles for index in shapes)
+        if not shapes or taken or self._refuse() or not self._resources.room(whole):
+            self._tell(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
+            return
+        part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes)
+        self._reservations.setdefault(m.group, {})[m.epoch] = part
+        part.timer = self._timers.set(now + m.patience_s, lambda then: self._give_up(part, then))
+        self._want(m.group, whole, lambda then: self._granted(part, then), now)
+
+    def _granted(self, part: Reservation, now: float) -> None:
+        if not self._resources.hold(part.group, part.shapes):  # halves of two GPUs do not make a whole one
+            self._give_up(part, now)
+            return
+        self._timers.cancel(part.timer)
+        part.state = HELD
+        del self._waiting[part.group, part.epoch]
+        part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
+        self._tell(part.group[:NODE_ID_BYTES], Reserved(part.group, part.epoch), now)
+        for other in list(self._waiting.values()):
+            if not self._resources.room(_sum(other.shapes)):
+                self._give_up(other, now)
+
+    def _give_up(self, part: Reservation, now: float) -> None:
+        """Wait no longer for tasks to make way."""
+        self._unwant(part.group)
+        self._forget(part)
+        self._tell(part.group[:NODE_ID_BYTES], Refused(part.group, part.epoch, self._free()), now)
+
+    def _forget(self, part: Reservation) -> None:
+        self._timers.cancel(part.timer)
+        self._waiting.pop((part.group, part.epoch), None)
+        del self._reservations[part.group][part.epoch]
+        if not self._reservations[part.group]:
+            del self._reservations[part.group]
+
+    def _all(self) -> list[Reservation]:
+        return [part for parts in self._reservations.values() for part in parts.values()]
+
+    def _ask(self, part: Reservation, now: float) -> None:
+        part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
+        self._tell(part.group[:NODE_ID_BYTES], AskGroup(part.group, part.epoch), now)
+
+    def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
+        """Let tasks run in what was reserved under that epoch. A second time it changes nothing."""
+        part = self._reservations.get(group, {}).get(epoch)
+        if part is not None and part.state == HELD and group[:NODE_ID_BYTES] == node:
+            self._timers.cancel(part.timer)
+            part.state = COMMITTED
+            for index in part.shapes:
+                self._resources.open(group, index)
+
+    def release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
+        """Give back what was reserved under an epoch, or, for epoch 0, all of a group. Again it changes nothing."""
+        if m.group[:NODE_ID_BYTES] == node:
+            parts = self._reservations.get(m.group, {}).values()
+            self._drop([part for part in parts if m.epoch in (0, part.epoch)], now)
+
+    def node_gone(self, node: NodeID, now: float) -> None:
+        """A coordinator is gone, and its groups with it."""
+        self._drop([part for part in self._all() if part.group[:NODE_ID_BYTES] == node], now)
+
+    def _drop(self, parts: list[Reservation], now: float) -> None:
+        dropped = []
+        for part in parts:
+            self._forget(part)
+            if part.state == WAITING:
+                self._unwant(part.group)
+            else:
+                dropped += [self._resources.drop(part.group, index) for index in part.shapes]
+        if dropped:
+            self._evict(dropped, now)
+
+    def _free(self) -> Shape:
+        free = self._resources.available
+        return {name: free[name] for name in self._resources.total if free[name] > 0 and not is_constraint(name)}
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        held: dict[tuple[bytes, int], bool] = {}
+        for part in self._all():
+            assert (part.state == WAITING) == ((part.group, part.epoch) in self._waiting)
+            for index in part.shapes if part.state != WAITING else ():
+                assert (part.group, index) not in held, "a bundle is held once"
+                held[part.group, index] = True
+                assert self._resources.bundles[part.group, index].open == (part.state == COMMITTED)
+        assert len(held) == len(self._resources.bundles)
+
+
+def _sane(bundles: list[Any]) -> dict[int, Shape]:
+    """Return {index: shape} of what came over the wire; {} if it makes no sense."""
+    shapes: dict[int, Shape] = {}
+    for bundle in bundles:
+        if not (
+            isinstance(bundle, list | tuple) and len(bundle) == 2 and type(bundle[0]) is int and is_bundle(bundle[1])
+        ):
+            return {}
+        shapes[bundle[0]] = dict(bundle[1])
+    return shapes
+
+
+def _sum(shapes: dict[int, Shape]) -> Shape:
+    whole: Shape = {}
+    for shape in shapes.values():
+        for name, amount in shape.items():
+            whole[name] = whole.get(name, 0) + amount
+    return whole

@@ -1,0 +1,63 @@
+"""The interface through which a node's core queries its process and host."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Address
+from zmesh._core.records import Executing
+from zmesh._wire.ids import NodeID, PeerID
+from zmesh._wire.messages.monitoring import Look
+
+
+@dataclass(slots=True)
+class HostCalls:
+    """The functions that answer. Without arguments: of a host that is alone and runs nothing.
+
+    Args:
+        pid: of the node's process.
+        python: the minor version that workers here run, as "3.11"; code pickled by another is not taken.
+        black_box: reads the black box in a slot; None if no user code ever ran there.
+        label: the name of the function that the worker in a slot runs or ran last.
+        reserve, release: book and free bytes of the store for inline values.
+        segment_state: where the bytes of a segment are; see _core/store/spilling.py.
+        has_segments: whether anything that a process made lies here.
+        address: where drivers elsewhere may dial this node, None if nowhere.
+        announce: has gossip carry a load to all members: (load, now, urgent).
+        members: describes all members for the status.
+        tables: how much is kept in each table of the process, for the status.
+        guests: {node of a program elsewhere for which this node passes messages on: its load}. No other hears it.
+        clock: what must be added to the time that the core is given to have seconds since 1970.
+        stacks: reads the stacks of a process here, or of all for 0, and calls what it was given with rows.
+        is_stopped: whether a process here is suspended, by its pid.
+        recorded: rows of what workers have recorded, and how many were left out: (look, clock, now).
+        keep_metrics: takes the rows of the metrics of a program that ends.
+    """
+
+    pid: int = 0
+    python: str = ""
+    black_box: Callable[[int], Executing | None] = lambda slot: None
+    label: Callable[[int], str] = lambda slot: ""
+    reserve: Callable[[int], bool] = lambda nbytes: True
+    release: Callable[[int], None] = lambda nbytes: None
+    segment_state: Callable[[int], str] = lambda segment: "resident"
+    has_segments: Callable[[PeerID], bool] = lambda peer: True
+    address: Callable[[], Address | None] = lambda: None
+    announce: Callable[[dict[str, Any], float, bool], None] = lambda load, now, urgent: None
+    members: Callable[[], list[Any]] = list
+    tables: Callable[[], dict[str, int]] = dict
+    guests: Callable[[], dict[NodeID, dict[str, Any]]] = dict
+    clock: Callable[[], float] = float
+    stacks: Callable[[int, Callable[[list[Any]], None]], None] = lambda pid, then: then([])
+    is_stopped: Callable[[int], bool] = lambda pid: False
+    recorded: Callable[[Look, float, float], tuple[list[Any], int]] = lambda look, clock, now: ([], 0)
+    keep_metrics: Callable[[list[Any]], None] = lambda rows: None
+
+    def executing(self, slot: int) -> Executing | None:
+        """Return what runs in a slot now."""
+        box = self.black_box(slot)
+        return None if box is None or box.over else box
+
+    def is_foreign(self, python: str) -> bool:
+        """Whether what a Python of that minor version pickles may not load here."""
+        return bool(python and self.python and python != self.python)

@@ -1,0 +1,115 @@
+"""Recovers lost gossip: nodes compare their tables, and contact members that were declared dead.
+
+A digest has a fingerprint for each of 256 buckets of the table. The receiver answers with its rows of the buckets that
+differ, and gets the sender's rows in turn. So any two tables become equal, however they came apart.
+_core/members/membership.py applies the rows.
+
+Source: anti-entropy of Demers et al., PODC 1987; redialling dead members: Serf.
+"""
+
+import random
+from typing import Any
+
+from zmesh._core.effects import Address
+from zmesh._core.members.gossip_sender import GossipSender
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.member_table import Members
+from zmesh._core.timers import Timers
+from zmesh._wire.gossip import DEAD, Digest, Rows, packed_bytes
+from zmesh._wire.ids import NodeID
+
+
+class AntiEntropy:
+    """Digests and rows of one node."""
+
+    def __init__(
+        self,
+        speaker: GossipSender,
+        members: Members,
+        limits: GossipLimits,
+        rng: random.Random,
+        timers: Timers,
+    ) -> None:
+        self._sender = speaker
+        self._members = members
+        self._limits = limits
+        self._rng = rng
+        self._timers = timers
+        self._asked: dict[NodeID, float] = {}  # {publisher: when it last got a digest because of a gap}
+        self._sync_timer = 0
+
+    def digest(self) -> Digest:
+        """Return what another node needs to see how its table differs from this one."""
+        me = self._members.me
+        return Digest(self._sender.cluster, me.node, list(me.packed()), self._members.digest())
+
+    def ask(self, node: NodeID, now: float) -> None:
+        """Compare tables with a node after a gap in what it published, once a second at most."""
+        member = self._members.get(node)
+        if member is not None and now - self._asked.get(node, -1e9) >= self._limits.ask_s:
+            self._asked[node] = now
+            self._sender.say(node, member.row.address, self.digest())
+
+    def forget(self, node: NodeID) -> None:
+        """That node is not heard of any more."""
+        self._asked.pop(node, None)
+
+    def tell_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
+        """Tell all rows of these buckets, in as many messages as it takes; `answer`: theirs are wanted too."""
+        me = self._members.me.node
+        part: list[Any] = []
+        told: list[int] = []
+        size = 0
+        for bucket, rows in self._members.rows_of(buckets).items():
+            told.append(bucket)
+            for row in rows:
+                packed = row.packed()
+                part.append(packed)
+                size += packed_bytes(packed)
+            if size > self._limits.rows_bytes_max:
+                self._sender.say(node, address, Rows(self._sender.cluster, me, part, told, answer, True))
+                part, told, size = [], [], 0
+        self._sender.say(node, address, Rows(self._sender.cluster, me, part, told, answer, False))
+
+    def sync_soon(self, now: float) -> None:
+        """Compare tables with a member shortly: what was published before the subscription was there is lost."""
+        if not self._sync_timer:
+            self._sync_timer = self._timers.set(now + self._rng.uniform(0.3, 0.8), self.compare)
+
+    def compare(self, now: float) -> None:
+        """Compare tables with a living member, by chance."""
+        del now
+        self._timers.cancel(self._sync_timer)
+        self._sync_timer = 0
+        node = self._members.pick(self._rng, lambda node: True)
+        if node is not None:
+            self._sender.say(node, self._members[node].row.address, self.digest())
+
+    def redial(self, now: float) -> None:
+        """See whether a dead member is back: that is how the halves of a partition find each other."""
+        del now
+        rows = [self._members[node].row for node in self._members.dead]
+        dead = [row.node for row in rows if row.state == DEAD and not row.relay]
+        if dead and self._rng.random() < min(1.0, len(dead) / max(1, self._members.living)):
+            node = self._rng.choice(dead)
+            self._sender.say(node, self._members[node].row.address, self.digest())
+
+    def knock(self, seeds: list[Address], now: float) -> None:
+        """Try a seed at which no member is."""
+        del now
+        others = [seed for seed in seeds if self._members.at(seed) is None]
+        if others:
+            self._sender.say(b"", self._rng.choice(others), self.digest())
+
+    def outdated(self, now: float) -> list[NodeID]:
+        """Return the members that may be forgotten: dead or gone for long, or one of too many."""
+        limits = self._limits
+        found: list[NodeID] = []
+        for table, seconds, most in (
+            (self._members.dead, limits.dead_s, limits.dead_max),
+            (self._members.left, limits.tombstone_s, limits.members_max),
+        ):
+            old = {node: True for node, since in table.items() if now - since > seconds}
+            extra = max(0, len(table) - len(old) - most)
+            found += [*old, *[node for node in table if node not in old][:extra]]
+        return found

@@ -1,0 +1,89 @@
+"""What one node sends by gossip: rumours and heartbeats to all its subscribers, and messages to one member."""
+
+from typing import Any
+
+from zmesh._core.effects import Address, Effect, Publish, Redial, SendGossip
+from zmesh._core.members.broadcast_queue import BroadcastQueue
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.member_table import Members
+from zmesh._core.timers import Timers
+from zmesh._wire.gossip import ROW, Heartbeat, News, Row, packed_bytes
+from zmesh._wire.ids import NodeID
+
+
+class GossipSender:
+    """The gossip that one node sends.
+
+    Attributes:
+        seq: of what was published last.
+    """
+
+    def __init__(
+        self, cluster: bytes, members: Members, limits: GossipLimits, effects: list[Effect], timers: Timers
+    ) -> None:
+        self.cluster = cluster
+        self._members = members
+        self._limits = limits
+        self._effects = effects
+        self._timers = timers
+        self._rumours = BroadcastQueue(limits)
+        self._timer = 0
+        self._over = False
+        self.seq = 0
+
+    def say(self, node: NodeID, address: Address, message: Any) -> None:
+        """Send a message to the node at an address, whichever it is."""
+        self._effects.append(SendGossip(node, address, message))
+
+    def say_to(self, node: NodeID, message: Any) -> None:
+        """Send a message to a member, if it is known."""
+        member = self._members.get(node)
+        if member is not None:
+            self.say(node, member.row.address, message)
+
+    def redial(self, node: NodeID) -> None:
+        """Have the connection to a node made anew."""
+        self._effects.append(Redial(node))
+
+    def spread(self, urgency: int, key: Any, rumour: Any, now: float) -> None:
+        """Have a rumour published with others that come in the next moment."""
+        self._rumours.add(urgency, key, rumour, packed_bytes(rumour))
+        if not self._timer:
+            self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
+
+    def spread_row(self, urgency: int, row: Row, now: float) -> None:
+        """Have the row of a member published with others that come in the next moment."""
+        self.spread(urgency, row.node, rumour_of(row), now)
+
+    def flush(self, now: float) -> None:
+        """Publish the rumours there are, as far as the limit for each second allows."""
+        self._timers.cancel(self._timer)
+        self._timer = 0
+        for rumours in self._rumours.take(now):
+            self.publish(rumours)
+        if len(self._rumours) and not self._over:
+            self._timer = self._timers.set(now + self._rumours.wait_s(), self.flush)
+
+    def publish(self, rumours: list[Any]) -> None:
+        """Publish rumours at once."""
+        self.seq += 1
+        self._effects.append(Publish(News(self.cluster, self._members.me.node, self.seq, rumours)))
+
+    def beat(self, rx_age_s: float, load: dict[str, Any]) -> None:
+        """Publish a heartbeat."""
+        self.seq += 1
+        me = self._members.me
+        self._effects.append(Publish(Heartbeat(self.cluster, me.node, self.seq, me.inc, rx_age_s, load)))
+
+    def end(self) -> None:
+        """This node has left: what is not published by now never will be."""
+        self._over = True
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        self._rumours.check()
+
+
+def rumour_of(row: Row) -> list[Any]:
+    """Return a row as a rumour without an accuser."""
+    return [ROW, row.packed(), b"", 0, False]

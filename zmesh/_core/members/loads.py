@@ -1,0 +1,168 @@
+"""The load of each member, which it reports with every heartbeat, and immediately if it is urgent.
+
+A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
+end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
+
+Under a program with nested tasks, most members have a backlog. A node passes on only a few of each program and shape at
+a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.member_table import Members
+from zmesh._core.shapes import shape_key
+from zmesh._core.timers import Timers
+from zmesh._wire.gossip import packed_bytes, parse_load
+from zmesh._wire.ids import NodeID
+
+
+class Loads:
+    """Loads of one node and of those it knows.
+
+    Args:
+        tell: publishes our own load now.
+        pass_on: floods a member's: (node, seq, load, urgent, now).
+        warn: told of what was dropped.
+        heard: called with (node, load, now) when a member told a newer load.
+
+    Attributes:
+        own: the load of this node.
+    """
+
+    def __init__(
+        self,
+        members: Members,
+        limits: GossipLimits,
+        rng: random.Random,
+        timers: Timers,
+        tell: Callable[[float], None],
+        pass_on: Callable[[NodeID, int, dict[str, Any], bool, float], None],
+        warn: Callable[[str], None],
+        heard: Callable[[NodeID, dict[str, Any], float], None],
+    ) -> None:
+        self._members = members
+        self._limits = limits
+        self._rng = rng
+        self._timers = timers
+        self._tell = tell
+        self._pass_on = pass_on
+        self._warn = warn
+        self._heard = heard
+        self.own: dict[str, Any] = {}
+        self._told_s = -1e9
+        self._timer = 0
+        self._seen: dict[NodeID, int] = {}  # {member: seq of its last rumour}
+        # {member whose backlog was passed on: (when, its programs and shapes)}
+        self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
+        self._batch: dict[NodeID, tuple[int, dict[str, Any]]] = {}  # {member: (seq, load)} to pass on with a heartbeat
+        self._floods_due = 0  # of our own load
+        self._next_flood_s: float | None = None
+
+    def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
+        """Take our own load; too large a one is cut down to what others act on."""
+        limits = self._limits
+        backlog = list(load.get("backlog", ()))
+        for dropped in (("kept",), ("work", "groups"), ("stalled",)):
+            if packed_bytes(load) <= limits.load_bytes_max:
+                break
+            load = {name: value for name, value in load.items() if name not in dropped}
+        while backlog and packed_bytes(load) > limits.load_bytes_max:
+            backlog.pop()
+            load = load | {"backlog": list(backlog)}
+        if packed_bytes(load) > limits.load_bytes_max:
+            load = {}
+        if load != self.own:
+            self._floods_due = limits.load_floods
+        self.own = load
+        if urgent and not self._timer:
+            at = max(now + limits.coalesce_s / 2, self._told_s + limits.load_news_s / 5)
+            self._timer = self._timers.set(at, self._fire)
+
+    def _fire(self, now: float) -> None:
+        self._timer = 0
+        self._told_s = now
+        self._tell(now)
+
+    def member_joined(self) -> None:
+        """Flood our own load again, for a member that has not heard it."""
+        if self.own:
+            self._floods_due = self._limits.load_floods
+
+    def flood(self, seq: int, now: float) -> None:
+        """Pass on the batch of loads that are not urgent, and our own as of publication `seq` if it has changed."""
+        limits = self._limits
+        if self.own.get("backlog") and now - self._told_s >= limits.backlog_repeat_s:
+            self._told_s = now
+            self._pass_on(self._members.me.node, seq, self.own, True, now)
+        # Members take turns, as a program changes the loads of all at the same moment.
+        period_s = self._members.living / limits.load_changes_per_s
+        if self._next_flood_s is None:
+            self._next_flood_s = now + self._rng.uniform(0.0, period_s)
+        if now >= self._next_flood_s:
+            self._next_flood_s = now + period_s * self._rng.uniform(0.75, 1.25)
+            if self._floods_due:
+                self._floods_due -= 1
+                self._pass_on(self._members.me.node, seq, self.own, False, now)
+        for node, (their_seq, load) in self._batch.items():
+            self._pass_on(node, their_seq, load, False, now)
+        self._batch.clear()
+
+    def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
+        """Take the load that a member sent in its publication `seq`; returns whether it is new."""
+        member = self._members.get(node)
+        if member is None or not member.alive or member.load_seq >= seq:
+            return False
+        parsed = parse_load(load, self._limits.load_bytes_max)
+        if parsed is None:
+            self._warn("load")
+            return False
+        self._members.set_load(node, parsed, seq, now)
+        self._heard(node, parsed, now)
+        return True
+
+    def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
+        """Take a load that other members passed on, and pass it on once."""
+        if self._seen.get(node, -1) >= seq or node not in self._members:
+            return
+        self._seen[node] = seq
+        if self.take(node, load, seq, now):
+            parsed: dict[str, Any] | None = self._members[node].load
+        else:  # even if a heartbeat has overtaken the rumour, members further on still need it
+            parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
+        if parsed is None or self._pass_backlog_on(node, seq, parsed, now):
+            return
+        if not (urgent or parsed.get("backlog")):
+            self._batch[node] = (seq, load)
+
+    def catch_up(self, node: NodeID, now: float) -> None:
+        """After a heartbeat of a member: pass on the start or the end of its backlog, if that has not happened."""
+        member = self._members[node]
+        behind = bool(member.load.get("backlog")) != (node in self._backlogs)
+        if behind and self._pass_backlog_on(node, member.load_seq, member.load, now):
+            self._seen[node] = member.load_seq
+
+    def _pass_backlog_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
+        """Pass on a backlog unless enough like it were, and the end of one that was. Return whether it happened."""
+        kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
+        if self._backlogs.pop(node, None) is None and not (kinds and self._has_room(kinds, now)):
+            return False
+        if kinds:
+            self._backlogs[node] = (now, kinds)
+        self._batch.pop(node, None)
+        self._pass_on(node, seq, load, True, now)
+        return True
+
+    def _has_room(self, kinds: list[Any], now: float) -> bool:
+        oldest_s = now - 2 * self._limits.backlog_repeat_s
+        self._backlogs = {node: one for node, one in self._backlogs.items() if one[0] >= oldest_s}
+        fewest = min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
+        return fewest < self._limits.backlogs_passed_on
+
+    def forget(self, node: NodeID) -> None:
+        """That node is not heard of any more."""
+        self._seen.pop(node, None)
+        self._backlogs.pop(node, None)
+        self._batch.pop(node, None)

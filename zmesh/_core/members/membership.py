@@ -1,0 +1,499 @@
+"""One node's membership protocol: joining, gossip, suspicion, refutation, anti-entropy and leaving.
+
+A change is flooded: each node publishes once what was new to it. Comparing tables finds what PUB/SUB drops. Join is a
+request, as a publication would reach no member yet. A member is declared dead after silence, an unanswered ping and a
+time. It may refute that with a higher incarnation, even after it was declared dead. Input is checked for its shape
+first, and dropped if it makes no sense. docs/internals/membership.md explains the protocol, with figures.
+
+Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
+"""
+
+import dataclasses
+import random
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.effects import Address, Effect, MemberDown, MemberUp, Warn
+from zmesh._core.members.anti_entropy import AntiEntropy
+from zmesh._core.members.broadcast_queue import DEATH, DETAIL, DOUBT, GONE, LIFE
+from zmesh._core.members.failure_detector import FailureDetector
+from zmesh._core.members.gossip_sender import GossipSender, rumour_of
+from zmesh._core.members.join import Joiner
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.loads import Loads
+from zmesh._core.members.member_table import BaseTable, Members, merge
+from zmesh._core.members.partial_view import PartialView
+from zmesh._core.members.suspicions import Suspicions
+from zmesh._core.timers import Timers
+from zmesh._version import __version__
+from zmesh._wire.gossip import (
+    ALIVE,
+    BUCKETS,
+    DEAD,
+    GOSSIP_MAJOR,
+    GOSSIP_MINOR,
+    GUEST_ADDRESS,
+    INC_MAX,
+    LEAVING,
+    LEFT,
+    LOAD,
+    ROW,
+    SUSPECT,
+    VOUCH,
+    Busy,
+    Digest,
+    Heartbeat,
+    Join,
+    JoinRefused,
+    News,
+    Ping,
+    Pong,
+    Row,
+    Rows,
+    parse_row,
+    row_major,
+    sane_rumour,
+)
+from zmesh._wire.ids import NodeID
+from zmesh._wire.messages.nodes import IT_LEFT
+from zmesh._wire.schema import malformed
+from zmesh._wire.versions import different_release
+
+SYNC_MEMBERS = 3
+
+_VERSION = {"major": GOSSIP_MAJOR, "minor": GOSSIP_MINOR}
+_URGENCY = {ALIVE: LIFE, SUSPECT: DOUBT, DEAD: DEATH, LEAVING: LIFE, LEFT: GONE}
+
+
+class Membership:
+    """One node's part in it.
+
+    Args:
+        me: our own row, ALIVE.
+        cluster: 8 bytes that name the mesh; messages of another mesh are dropped.
+        base: rows that many nodes of one simulation share.
+        heard_load: called with (node, load, now) when a member told a newer load.
+
+    Attributes:
+        members: {node: Member} of all others, also of dead ones that may come back.
+        loads: what members say of their load.
+    """
+
+    def __init__(
+        self,
+        me: Row,
+        rng: random.Random,
+        effects: list[Effect],
+        timers: Timers,
+        limits: GossipLimits | None = None,
+        cluster: bytes = b"",
+        base: BaseTable | None = None,
+        heard_load: Callable[[NodeID, dict[str, Any], float], None] = lambda node, load, now: None,
+    ) -> None:
+        self._rng = rng
+        self._effects = effects
+        self._timers = timers
+        self._limits = limits or GossipLimits()
+        self._cluster = cluster
+        self.members = Members(dataclasses.replace(me, meta=_VERSION | me.meta), base)
+        self.detector = FailureDetector(self._limits)
+        self.view = PartialView(rng, effects, self._limits, self.members, self.detector.watch, self.detector.unwatch)
+        self._sender = GossipSender(cluster, self.members, self._limits, effects, timers)
+        self._accusations = Suspicions(
+            self.members,
+            self.detector,
+            self._limits,
+            timers,
+            self._sender,
+            died=lambda row, now, why: self._take(row.at(row.inc, DEAD), now, why),
+        )
+        self.loads = Loads(
+            self.members, self._limits, rng, timers, self._tell_load, self._pass_load_on, self._warn, heard=heard_load
+        )
+        self._joiner = Joiner(self._sender, self.members, self._limits, rng, effects, timers)
+        self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
+        self._seeds: list[Address] = []
+        self._gone = False
+        self._push_pulls = 0
+        self._warned: dict[str, bool] = {}
+        self._inputs: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+            Heartbeat: self._heartbeat,
+            News: self._news,
+            Join: self._join,
+            JoinRefused: lambda sender, message, now: self._joiner.refused(message),
+            Busy: lambda sender, message, now: self._joiner.busy(message, now),
+            Rows: self._rows,
+            Digest: self._digest,
+            Ping: self._ping,
+            Pong: self._pong,
+        }
+
+    # Outputs.
+
+    @property
+    def me(self) -> Row:
+        """Our own row."""
+        return self.members.me
+
+    def living(self) -> list[Row]:
+        """Return the rows of all living members, this node first."""
+        return [self.me, *(member.row for member in self.members.values() if member.alive)]
+
+    def is_suspect(self, node: NodeID) -> bool:
+        """Whether a member is suspected now."""
+        return node in self.detector.suspicions
+
+    def deaf(self, now: float) -> bool:
+        """Whether this node hears hardly any member."""
+        return bool(self.detector.pulses) and self.detector.deaf(now)
+
+    @property
+    def _size(self) -> int:
+        return self.members.living + 1
+
+    @property
+    def _has_partial_view(self) -> bool:
+        return self.view.size < self.members.living
+
+    # Beginning and end.
+
+    def start(self, now: float, seeds: list[Address]) -> None:
+        """Join the mesh of any of the seeds; without seeds, be a mesh of one."""
+        self._seeds = list(seeds)
+        self.detector.start(now)
+        limits = self._limits
+        self._every(now, limits.heartbeat_s, limits.heartbeat_jitter, self._beat)
+        self._every(now, limits.shuffle_s, limits.shuffle_jitter, self.view.shuffle)
+        self._every(now, limits.anti_entropy_s, limits.anti_entropy_jitter, self._mend)
+        self._every(now, limits.redial_s, limits.anti_entropy_jitter, self._anti_entropy.redial)
+        self._every(now, limits.seed_s, limits.anti_entropy_jitter, self._knock)
+        self.view.fit(now)
+        self._joiner.start(self._seeds, now)
+
+    def _every(self, now: float, seconds: float, jitter: float, action: Callable[[float], None]) -> None:
+        def fire(then: float) -> None:
+            if not self._gone:
+                self._every(then, seconds, jitter, action)
+                action(then)
+
+        self._timers.set(now + seconds * self._rng.uniform(1 - jitter, 1 + jitter), fire)
+
+    def set_relay(self, relay: NodeID, now: float) -> None:
+        """This node is a guest, and reaches all others by way of that member from now on."""
+        if relay != self.me.relay:
+            self.detector.unwatch(self.me.relay)
+            self.set_meta(self.me.meta | {"relay": relay}, now)
+        self.detector.watch(relay, now)
+        self._sender.say(relay, GUEST_ADDRESS, self._anti_entropy.digest())  # what was published meanwhile is lost
+
+    def set_meta(self, meta: dict[str, Any], now: float) -> None:
+        """Change our own row."""
+        self._renew(self.me.inc + 1, self.me.state, now, _VERSION | meta)
+
+    def sync(self, now: float) -> None:
+        """Compare tables with a few members at once: they may have missed what this node published."""
+        for _ in range(SYNC_MEMBERS):
+            self._anti_entropy.compare(now)
+
+    def set_load(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
+        """Say how busy this node is: with the next heartbeat, or, if it is urgent, to all within moments."""
+        self.loads.set(load, now, urgent=urgent and not self._gone)
+
+    def _tell_load(self, now: float) -> None:
+        if not self._gone and self.members.living + self.members.guests:
+            self._sender.beat(self.detector.rx_age(now), self.loads.own)
+            if self._has_partial_view:
+                self._pass_load_on(self.me.node, self._sender.seq, self.loads.own, True, now)
+
+    def _pass_load_on(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
+        self._sender.spread(DETAIL, (LOAD, node), [LOAD, node, seq, load, urgent], now)
+
+    def leave(self, now: float) -> None:
+        """Say goodbye: LEAVING now, LEFT several times in the next second. Nothing else is said after that."""
+        self._renew(self.me.inc + 1, LEAVING, now, self.me.meta)
+        self._sender.flush(now)
+        limits = self._limits
+        for time in range(limits.leave_times):
+            self._timers.set(now + limits.leave_s * (0.2 + 0.8 * time / limits.leave_times), self._say_left)
+        self._timers.set(now + limits.leave_s, self._end)
+
+    def _say_left(self, now: float) -> None:
+        if self.me.state != LEFT:
+            self.members.set_me(self.me.at(self.me.inc + 1, LEFT))
+        self._sender.publish([rumour_of(self.me)])
+        del now
+
+    def _end(self, now: float) -> None:
+        del now
+        self._gone = True
+        self._sender.end()
+        self.view.clear()
+
+    def _beat(self, now: float) -> None:
+        """Once a second: publish a heartbeat, and ping members that are silent."""
+        self.detector.check_hearing(now)
+        if self.members.living + self.members.guests:
+            self._sender.beat(self.detector.rx_age(now), self.loads.own)
+            if self._has_partial_view:
+                self.loads.flood(self._sender.seq, now)
+            for node in self.detector.silent(now):
+                self._accusations.probe(node, now)
+
+    # Suspicion.
+
+    def link_down(self, node: NodeID, refused: bool, now: float) -> None:
+        """Our connection to a member was lost; if `refused`, its port is closed: nothing listens there any more."""
+        if refused:
+            self._accusations.accuse(node, now, refused=True)
+
+    def lagged(self, seconds: float, now: float) -> None:
+        """Our own loop ran late: silence may be our fault."""
+        del now
+        if seconds > self._limits.lag_s:
+            self.detector.change_health(1)
+
+    def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
+        """Become a new incarnation and tell all."""
+        me = self.me
+        self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))
+        self._sender.spread_row(LIFE, self.me, now)
+
+    def _refute(self, accused: int, now: float) -> None:
+        if accused >= self.me.inc and self.me.state in (ALIVE, LEAVING):
+            self.detector.change_health(1)
+            self._renew(accused + 1, self.me.state, now, self.me.meta)
+
+    # Receiving.
+
+    def receive(self, sender: NodeID, message: Any, now: float) -> None:
+        """Take a message of _wire/gossip.py. One that makes no sense, or is of another mesh, is dropped."""
+        if self._gone or type(message) not in self._inputs:
+            return
+        if message.cluster != self._cluster and isinstance(message, Join):
+            self._refuse(message, "it belongs to another mesh: import this mesh's key with `zmesh key import`")
+        elif message.cluster == self._cluster and not malformed(message) and message.node == sender != self.me.node:
+            self._inputs[type(message)](sender, message, now)
+        elif message.node != self.me.node:
+            self._warn(type(message).__name__)
+
+    def _warn(self, what: str) -> None:
+        if what not in self._warned:
+            self._warned[what] = True
+            self._effects.append(Warn(f"gossip: dropped an invalid {what}; others like it are dropped silently"))
+
+    def _heartbeat(self, sender: NodeID, message: Heartbeat, now: float) -> None:
+        self._published(sender, message.seq, now)
+        member = self.members.get(sender)
+        if member is None or not member.alive:
+            return
+        if message.inc > member.row.inc:
+            self._anti_entropy.ask(sender, now)
+        if self.loads.take(sender, message.load, message.seq, now) and self._has_partial_view:
+            self.loads.catch_up(sender, now)
+
+    def _published(self, sender: NodeID, seq: int, now: float) -> None:
+        """A publisher has sent something: it lives."""
+        lost = self.detector.published(sender, seq, now)
+        if lost:
+            self._anti_entropy.ask(sender, now)
+        suspicion = self.detector.suspicions.get(sender)
+        if suspicion is not None and seq > suspicion.seq and sender in self.detector.pulses:
+            self._accusations.vouch(sender, now)
+            self._accusations.acquit(sender, now)
+
+    def _news(self, sender: NodeID, message: News, now: float) -> None:
+        self._published(sender, message.seq, now)
+        for rumour in message.rumours:
+            if not sane_rumour(rumour):
+                self._warn("rumour")
+            elif rumour[0] == ROW:
+                row = parse_row(rumour[1], self._limits.row_bytes_max, self._row_of)
+                if row is None:
+                    self._warn("row")
+                else:
+                    self._rumoured(row, rumour[2], rumour[3], rumour[4], now)
+            elif rumour[0] == VOUCH:
+                self._accusations.vouched_for(list(rumour[:5]), now)
+            else:
+                self.loads.news(rumour[1], rumour[2], rumour[3], len(rumour) > 4 and rumour[4] is True, now)
+
+    def _row_of(self, node: NodeID) -> Row | None:
+        member = self.members.get(node)
+        return None if member is None else member.row
+
+    def _rumoured(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
+        """Take a rumour about a member, which may be this node."""
+        if row.node == self.me.node:
+            if row.state in (SUSPECT, DEAD):
+                self._refute(row.inc, now)
+            return
+        known = self.members.get(row.node)
+        if row.state == SUSPECT:
+            if known is not None and known.alive and known.row.inc <= row.inc and known.row.state != LEAVING:
+                self._accusations.accused(row, accuser or self.me.node, seq, refused, now)
+            elif known is not None and known.alive and known.row.inc > row.inc:
+                self._sender.spread_row(LIFE, known.row, now)
+            return
+        if row.state == DEAD and known is not None and known.alive and self.detector.fresh(row.node, seq, now):
+            self._accusations.vouch(row.node, now)
+            return
+        self._take(row, now, "another member declared it dead")
+
+    def _take(self, row: Row, now: float, why: str = "") -> None:
+        """Take a row into the table if it beats what is there, and pass it on."""
+        known = self.members.get(row.node)
+        if known is None:
+            if not row.alive or row_major(row) != GOSSIP_MAJOR or len(self.members) >= self._limits.members_max:
+                return
+        elif merge(known.row, row) != row or known.row == row:
+            return
+        was_alive = known is not None and known.alive
+        old = known.row if known is not None else None
+        self._replace_at(row, now)
+        self.members.put(row, now)
+        if row.state == ALIVE and self.is_suspect(row.node):
+            self.detector.false_alarm(row.node, now)
+        self._accusations.clear(row.node)
+        self._sender.spread_row(_URGENCY[row.state], row, now)
+        if row.alive:
+            if row.relay:
+                self.detector.watch_guest(row.node, now, ours=row.relay == self.me.node)
+            elif not was_alive:
+                self.view.welcome(row.node, now)
+            if not was_alive:
+                self._anti_entropy.sync_soon(now)
+                self.loads.member_joined()
+            if old is None or not was_alive or (old.meta, old.address, old.state) != (row.meta, row.address, row.state):
+                self._effects.append(MemberUp(row))
+        elif was_alive:
+            self.view.drop(row.node)
+            self.view.fit(now)
+            self.detector.unwatch(row.node)
+            self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
+            for guest in self.members.guests_of(row.node):  # until it says that it has another relay
+                self._accusations.accused(guest, self.me.node, 0, False, now)
+
+    def _replace_at(self, row: Row, now: float) -> None:
+        """A member at the address of a new one is gone: it was restarted."""
+        if row.alive and not row.relay:
+            before = self.members.at(row.address)
+            if before is not None and before != row.node and row.node not in self.members:
+                gone = self.members[before].row
+                self._take(gone.at(gone.inc, DEAD), now, "another node runs at its address")
+
+    # Joining.
+
+    def _join(self, sender: NodeID, message: Join, now: float) -> None:
+        row = parse_row(message.row, self._limits.row_bytes_max)
+        if row is None or row.node != sender:
+            self._warn("Join")
+        elif message.major != GOSSIP_MAJOR:
+            self._refuse(message, different_release(row.meta.get("version", ""), __version__))
+        elif self._push_pulls >= self._limits.push_pulls_max:
+            ask = [list(self.members[node].row.address) for node in self.view._nodes][: self._limits.busy_addresses]
+            self._sender.say(sender, row.address, Busy(self._cluster, self.me.node, self._size, ask))
+        else:
+            self._push_pulls += 1
+            self._timers.set(now + self._limits.push_pull_window_s, self._served)
+            self._take(row, now)
+            self._anti_entropy.tell_rows(sender, row.address, list(range(BUCKETS)), answer=False)
+
+    def _served(self, now: float) -> None:
+        del now
+        self._push_pulls -= 1
+
+    def _refuse(self, message: Join, why: str) -> None:
+        row = parse_row(message.row, self._limits.row_bytes_max) if not malformed(message) else None
+        if row is not None:
+            self._sender.say(
+                row.node, row.address, JoinRefused(message.cluster, self.me.node, row.node, why, __version__)
+            )
+
+    def _rows(self, sender: NodeID, message: Rows, now: float) -> None:
+        address: Address | None = None
+        for raw in message.rows:
+            row = parse_row(raw, self._limits.row_bytes_max, self._row_of)
+            if row is None:
+                self._warn("row")
+                continue
+            if row.node == sender:
+                address = row.address
+            # Another's verdict is old news by now: as a suspicion, the subject can still answer it.
+            known = self.members.get(row.node)
+            if row.state == DEAD and (row.node == self.me.node or (known is not None and known.alive)):
+                row = row.at(row.inc, SUSPECT)
+            self._rumoured(row, sender, 0, False, now)
+        member = self.members.get(sender)
+        if address is None and member is not None:
+            address = member.row.address
+        if message.answer and address is not None:
+            self._anti_entropy.tell_rows(sender, address, list(message.buckets), answer=False)
+        if not message.more and member is not None and self._joiner.answered():  # else it has another protocol
+            self._anti_entropy.sync_soon(now)
+
+    def _digest(self, sender: NodeID, message: Digest, now: float) -> None:
+        row = parse_row(message.row, self._limits.row_bytes_max)
+        if row is None or row.node != sender:
+            self._warn("Digest")
+            return
+        if row_major(row) != GOSSIP_MAJOR:  # a guest would take the reply for a welcome; its Join is refused
+            return
+        known = self.members.get(sender)
+        if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
+            # It lives, and does not know that this node took it for dead: it answers with a higher incarnation.
+            self._sender.say(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
+        self._take(row, now)
+        differing = self.members.differing(message.buckets)
+        if differing:
+            self._anti_entropy.tell_rows(sender, row.address, differing, answer=True)
+
+    def _mend(self, now: float) -> None:
+        """Every 10 s: compare tables with a member, and forget those that have been gone for long."""
+        self._anti_entropy.compare(now)
+        self.detector.change_health(-1)
+        for node in self._anti_entropy.outdated(now):
+            self.members.forget(node)
+            self._anti_entropy.forget(node)
+            self.loads.forget(node)
+            self._accusations.forget(node)
+
+    def _knock(self, now: float) -> None:
+        """Try a seed, in case this node lost all members."""
+        if self._joiner.joined:
+            self._anti_entropy.knock(self._seeds, now)
+
+    def _ping(self, sender: NodeID, message: Ping, now: float) -> None:
+        if message.to != self.me.node:
+            return
+        if message.accused >= 0:
+            self._refute(message.accused, now)
+        member = self.members.get(sender)
+        if member is not None and member.row.state == DEAD:  # it lives: it should know, and say so
+            self._sender.say_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
+        if message.number:
+            pong = Pong(self._cluster, self.me.node, sender, message.number, self._sender.seq, self.me.inc)
+            self._sender.say_to(sender, pong)
+        elif message.accused >= 0:  # it may not hear what this node publishes: answer straight
+            self._sender.say_to(sender, News(self._cluster, self.me.node, 0, [rumour_of(self.me)]))
+
+    def _pong(self, sender: NodeID, message: Pong, now: float) -> None:
+        pulse = self.detector.pulses.get(sender)
+        if message.to != self.me.node or pulse is None or pulse.ping != message.number:
+            return
+        pulse.heard_s, pulse.ping = now, 0
+        self.detector.change_health(-1)
+        if message.seq > pulse.seq + 1:
+            self._anti_entropy.ask(sender, now)
+        if sender in self.detector.suspicions:
+            pulse.seq = max(pulse.seq, message.seq)
+            self._accusations.vouch(sender, now)
+            self._accusations.acquit(sender, now)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        self.members.check()
+        self._sender.check()
+        if not self._gone:
+            self.view.check()
+        for node in self.detector.suspicions:
+            assert self.members[node].row.state in (SUSPECT, LEAVING), "a suspicion without a suspect"

@@ -1,0 +1,162 @@
+"""The members that are suspected of being dead, and the evidence that they are alive.
+
+    alive --silent, ping unanswered, or refused--> suspected --nothing speaks for it in time--> dead
+                       ^----- heard, or vouched for -----'
+
+_core/members/failure_detector.py knows which member was silent for too long, and how long a suspicion lasts.
+_core/members/membership.py decides what a death means for the table.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.members.broadcast_queue import DOUBT, LIFE
+from zmesh._core.members.failure_detector import FailureDetector, Suspicion
+from zmesh._core.members.gossip_sender import GossipSender
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.member_table import Members
+from zmesh._core.timers import Timers
+from zmesh._wire.gossip import ALIVE, LEAVING, ROW, SUSPECT, VOUCH, Ping, Row
+from zmesh._wire.ids import NodeID
+
+
+class Suspicions:
+    """The suspicions of one node.
+
+    Args:
+        died: called with (row, now, why) of a member for which nothing spoke in time.
+    """
+
+    def __init__(
+        self,
+        members: Members,
+        detector: FailureDetector,
+        limits: GossipLimits,
+        timers: Timers,
+        speaker: GossipSender,
+        died: Callable[[Row, float, str], None],
+    ) -> None:
+        self._members = members
+        self._detector = detector
+        self._limits = limits
+        self._timers = timers
+        self._sender = speaker
+        self._died = died
+        self._pings = 0
+        self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
+
+    def probe(self, node: NodeID, now: float) -> None:
+        """Ask a silent member whether it is there."""
+        pulse = self._detector.pulses[node]
+        self._pings += 1
+        number = pulse.ping = self._pings
+        suspicion = self._detector.suspicions.get(node)
+        accused = suspicion.inc if suspicion is not None else -1
+        self._ping(node, number, accused)
+
+        def unanswered(then: float) -> None:
+            current = self._detector.pulses.get(node)
+            if current is not None and current.ping == number:
+                current.ping = 0
+                self._detector.change_health(1)
+                self.accuse(node, then, refused=False)
+
+        self._timers.set(now + self._limits.ping_s * (1 + self._detector.health), unanswered)
+
+    def _ping(self, node: NodeID, number: int, accused: int) -> None:
+        self._sender.say_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
+
+    def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
+        """A member is silent, or, if `refused`, nothing listens at its port any more."""
+        if self._members.me.relay:  # a guest loses only its relay: it may live, but another will do as well
+            self._sender.redial(node)
+            return
+        member = self._members.get(node)
+        if member is None or not member.alive or not (refused or self._detector.may_accuse(now)):
+            return
+        pulse = self._detector.pulses.get(node)
+        seq = pulse.seq if pulse is not None else 0
+        self.accused(member.row, self._members.me.node, seq, refused, now)
+
+    def accused(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
+        """A member, maybe this node, says that another one is dead."""
+        detector = self._detector
+        if accuser != self._members.me.node and not refused and detector.fresh(row.node, seq, now):
+            self.vouch(row.node, now)
+            return
+        suspicion = detector.suspicions.get(row.node)
+        if suspicion is None or suspicion.inc < row.inc:
+            self.clear(row.node)
+            suspicion = detector.suspect(row.node, row.inc, seq, now)
+            if row.state != LEAVING:
+                self._members.put(row.at(row.inc, SUSPECT), now)
+        news = accuser not in suspicion.accusers or (refused and not suspicion.refused)
+        suspicion.refused = suspicion.refused or refused
+        if not news or len(suspicion.accusers) > self._limits.confirmations:
+            return
+        suspicion.accusers[accuser] = True
+        self._await_death(row.node, suspicion, now)
+        rumour = [ROW, row.at(row.inc, SUSPECT).packed(), accuser, seq, refused]
+        self._sender.spread(DOUBT, (row.node, accuser), rumour, now)
+
+    def _await_death(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
+        self._timers.cancel(suspicion.timer)
+        guest = bool(self._members[node].row.relay)
+        due = max(now, self._detector.deadline(suspicion, self._members.living + 1, guest=guest))
+        suspicion.timer = self._timers.set(due, lambda then: self._expired(node, suspicion, then))
+
+    def _expired(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
+        if self._detector.suspicions.get(node) is not suspicion:
+            return
+        if not suspicion.refused and not (self._detector.may_accuse(now) and self._is_due(suspicion, now)):
+            suspicion.timer = self._timers.set(now + 1.0, lambda then: self._expired(node, suspicion, then))
+            return
+        silent_s = now - suspicion.since_s
+        why = "its port is closed" if suspicion.refused else f"silent, for {silent_s:.1f} s after the alarm"
+        self._died(self._members[node].row, now, why)
+
+    def _is_due(self, suspicion: Suspicion, now: float) -> bool:
+        """Whether a suspicion whose time is over has also lasted long enough for an overloaded mesh."""
+        usual_s = self._detector.deadline(suspicion, self._members.living + 1) - suspicion.since_s
+        patience = self._detector.patience(now)
+        return patience == 1 or now - suspicion.since_s >= patience * usual_s
+
+    # What speaks for a member.
+
+    def clear(self, node: NodeID) -> None:
+        """A member is not suspected any more, whatever it is now."""
+        suspicion = self._detector.clear(node)
+        if suspicion is not None:
+            self._timers.cancel(suspicion.timer)
+
+    def acquit(self, node: NodeID, now: float) -> None:
+        """There is evidence that a suspect lives."""
+        self.clear(node)
+        self._detector.false_alarm(node, now)
+        row = self._members[node].row
+        if row.state == SUSPECT:
+            self._members.put(row.at(row.inc, ALIVE), now)
+
+    def vouch(self, node: NodeID, now: float) -> None:
+        """Tell all members, and the suspect, what this node heard of it lately."""
+        pulse = self._detector.pulses[node]
+        if now - self._vouched.get(node, -1e9) < self._limits.vouch_s:
+            return
+        self._vouched[node] = now
+        row = self._members[node].row
+        rumour = [VOUCH, node, row.inc, pulse.seq, now - pulse.heard_s]
+        self._sender.spread(LIFE, (VOUCH, node), rumour, now)
+        self._ping(node, 0, row.inc)
+
+    def vouched_for(self, rumour: list[Any], now: float) -> None:
+        """Another member has heard of a suspect lately."""
+        _, node, inc, seq, age = rumour
+        suspicion = self._detector.suspicions.get(node)
+        if suspicion is None or suspicion.inc > inc or seq <= suspicion.seq or age > self._limits.silence_s:
+            return
+        self.acquit(node, now)
+        self._sender.spread(LIFE, (VOUCH, node), rumour, now)
+
+    def forget(self, node: NodeID) -> None:
+        """That node is not heard of any more."""
+        self._vouched.pop(node, None)

@@ -1,0 +1,188 @@
+"""References and views that came with tasks and calls of other processes, and are still in use here.
+
+The process that sent a task or call, its *sender*, holds what comes with it until that is over. What is in use after
+that is named in Done.kept, and the sender has it counted for this process. If the sender dies first, or its message is
+lost with it, this process has itself counted. The node waits for that before it releases what the sender held
+(_core/objects/dead_holders.py).
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.holds import HoldReporter
+from zmesh._core.records import Copy, Entry, ViewedArgument
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.tickets import Tickets
+from zmesh._wire.ids import ObjectID, PeerID, home_of
+from zmesh._wire.messages import DeathHandled, Release, Unpin
+from zmesh._wire.messages.objects import HoldAtLeast
+
+Key = Any  # of an argument that is read here: an ObjectID its home counts, (sender, seq, index), or a Copy
+OF_TASK: PeerID = b""  # stands for the sender of the running task, or of the last
+
+
+class BorrowedArguments:
+    """The arguments that one process still uses.
+
+    Args:
+        node: PeerID of this host's node.
+    """
+
+    def __init__(
+        self, node: PeerID, effects: list[Effect], tickets: Tickets, hold_reporter: HoldReporter, pulls: Pulls
+    ) -> None:
+        self._node = node
+        self._effects = effects
+        self._tickets = tickets
+        self._hold_reporter = hold_reporter
+        self._pulls = pulls
+        self._views: dict[Key, ViewedArgument] = {}
+        # {object: (entry, {sender: True})} of references that their senders hold for this process
+        self._uncounted: dict[ObjectID, tuple[Entry, dict[PeerID, bool]]] = {}
+        # {object: (entry, sender that was told that it is kept, and was to have this process counted)}
+        self._told: dict[ObjectID, tuple[Entry, PeerID]] = {}
+
+    # References.
+
+    def came(self, oid: ObjectID, entry: Entry, sender: PeerID, *, new: bool) -> None:
+        """A reference came with a task or call. If this process held the object before, it is counted for it."""
+        if new:
+            self._uncounted[oid] = (entry, {sender: True})
+        elif oid in self._uncounted:
+            self._uncounted[oid][1][sender] = True
+
+    def counted(self, oid: ObjectID) -> None:
+        """The home of an object counts this process for it."""
+        self._uncounted.pop(oid, None)
+
+    def freed(self, oid: ObjectID) -> None:
+        """This process does not need a borrowed object any longer."""
+        self._uncounted.pop(oid, None)
+        self._told.pop(oid, None)
+
+    # Views of arguments.
+
+    def view_opened(self, sender: PeerID, key: Any) -> Key:
+        """A view of a dependency was made; returns the key to hand to `view_closed`."""
+        if isinstance(key, Copy):
+            self._pulls.use(key)
+            return key
+        full: Key = key if isinstance(key, bytes) else (sender, *key)
+        view = self._views.get(full)
+        if view is None:
+            view = self._views[full] = ViewedArgument(sender)
+        view.count += 1
+        return full
+
+    def view_closed(self, full: Key) -> None:
+        """The last array of a view is gone: tell the process that counts it, if that was told that it is kept."""
+        if isinstance(full, Copy):
+            self._pulls.drop(full)
+            return
+        view = self._views[full]
+        view.count -= 1
+        if view.count:
+            return
+        del self._views[full]
+        if not view.kept:
+            return
+        if isinstance(full, bytes):
+            self._effects.append(Send(home_of(full), Release([(full, view.kept, True)])))
+        else:
+            self._effects.append(Send(view.victim, Unpin([full[1:]])))
+
+    @property
+    def watched(self) -> list[PeerID]:
+        """Senders to which an Unpin is due: the link to them must stay open."""
+        return list(dict.fromkeys(view.victim for key, view in self._views.items() if not isinstance(key, bytes)))
+
+    # What senders and homes are told.
+
+    @property
+    def nothing(self) -> bool:
+        """Whether `keys_for` would return nothing: asked once per task, so it is cheap."""
+        return not self._views and not self._uncounted
+
+    def keys_for(self, sender: PeerID) -> list[Any]:
+        """Return what Done.kept must list, as a task or call of `sender` ends."""
+        keys: list[Any] = []
+        for full, view in self._views.items():
+            if view.victim != sender:
+                continue  # told to its own, or to be told
+            if isinstance(full, bytes):
+                if not view.kept:
+                    self._hold_reporter.wake()
+                    view.kept = 1
+                    keys.append(full)
+            else:
+                view.kept = 1
+                keys.append(full[1:])
+        for oid, (entry, senders) in list(self._uncounted.items()):
+            if sender in senders or OF_TASK in senders:
+                del self._uncounted[oid]
+                assert entry.share is not None
+                entry.share.holds += 1
+                self._told[oid] = (entry, sender)
+                keys.append(oid)
+        return keys
+
+    def held(self) -> Iterator[tuple[ObjectID, int]]:
+        """Yield (object, number of holds) of the views that homes should count for this process."""
+        for key, view in self._views.items():
+            if view.kept and isinstance(key, bytes):
+                yield key, view.kept
+
+    def uncounted(self, oid: ObjectID) -> None:
+        """The home of an object says that it is gone: the end of its views is not reported."""
+        view = self._views.get(oid)
+        if view is not None:
+            view.kept = 0
+
+    # Senders that die.
+
+    def sender_died(self, sender: PeerID) -> None:
+        """It will hear no Unpin; views stay valid as long as they live."""
+        for full, view in self._views.items():
+            if view.victim == sender and not isinstance(full, bytes):
+                view.kept = 0
+
+    def count_from_dead(self, dead: PeerID, *, of_task: bool = False) -> None:
+        """A sender is dead: have this process counted for what came from it, then tell the node.
+
+        Args:
+            of_task: what came with the running task, or the last, was from it.
+        """
+        by_home: dict[PeerID, list[Any]] = {}
+        for oid, entry in self._left_by(dead, of_task).items():
+            assert entry.share is not None
+            if entry.share.holds:
+                by_home.setdefault(home_of(oid), []).append((oid, entry.share.holds))
+        if not by_home:
+            self._effects.append(Send(self._node, DeathHandled(dead)))
+            return
+        request = self._tickets.number()
+        self._effects += [Send(home, HoldAtLeast(request, objects)) for home, objects in by_home.items()]
+        self._tickets.await_all(request, by_home, lambda: self._effects.append(Send(self._node, DeathHandled(dead))))
+
+    def _left_by(self, dead: PeerID, of_task: bool) -> dict[ObjectID, Entry]:
+        """Return {object: entry} of what the dead sender had not reported to the homes, or may not have."""
+        found: dict[ObjectID, Entry] = {}
+        for oid, (entry, senders) in list(self._uncounted.items()):
+            senders.pop(dead, None)
+            if of_task:
+                senders.pop(OF_TASK, None)
+            if not senders:
+                del self._uncounted[oid]
+                assert entry.share is not None
+                entry.share.holds += 1
+                found[oid] = entry
+        for oid, (entry, told) in list(self._told.items()):
+            if told == dead:
+                del self._told[oid]
+                found[oid] = entry
+        return found
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        assert all(view.count > 0 for view in self._views.values())

@@ -1,0 +1,69 @@
+"""Holds the remote objects that are nested inside values counted on this node, at their home nodes.
+
+The owner of such a value tells the other home to count this node, as the owner's own Release goes the same way
+(_core/objects/nested_references.py). This node reports when that ends.
+"""
+
+from collections.abc import Callable, Iterable
+
+from zmesh._core.effects import Effect, Send
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
+from zmesh._wire.messages import Release
+from zmesh._wire.messages.objects import HoldAtLeast
+
+
+class RemoteReferences:
+    """What the values of one node contain of other homes' objects.
+
+    Args:
+        wake: called when something is held.
+    """
+
+    def __init__(self, node: NodeID, effects: list[Effect], wake: Callable[[], None] = lambda: None) -> None:
+        self._node = node
+        self._effects = effects
+        self._wake = wake
+        self._held: dict[ObjectID, int] = {}  # {object of another home: how often values here contain it}
+
+    def _far(self, inside: list[ObjectID]) -> list[ObjectID]:
+        return [oid for oid in inside if oid[:NODE_ID_BYTES] != self._node]
+
+    def added(self, inside: list[ObjectID]) -> None:
+        """A value that is counted from now on contains these; its owner has this node counted for them."""
+        for oid in self._far(inside):
+            self._held[oid] = self._held.get(oid, 0) + 1
+            self._wake()
+
+    def removed(self, inside: list[ObjectID], *, clean: bool) -> None:
+        """A value that contained these is gone."""
+        for oid in self._far(inside):
+            holds = self._held.pop(oid, 0)
+            if holds:
+                self._release(oid, clean)
+            if holds > 1:
+                self._held[oid] = holds - 1
+
+    def refused(self, inside: list[ObjectID]) -> None:
+        """A value that contains these is not counted here, though its owner had this node counted for them."""
+        for oid in self._far(inside):
+            self._release(oid, clean=True)
+
+    def vouch(self, inside: Iterable[ObjectID]) -> None:
+        """The process that was to have this node counted is dead: have the homes count it if they do not."""
+        by_home: dict[NodeID, dict[ObjectID, int]] = {}
+        for oid in inside:
+            if oid in self._held:
+                by_home.setdefault(oid[:NODE_ID_BYTES], {})[oid] = self._held[oid]
+        self._effects += [Send(node_peer(home), HoldAtLeast(0, list(holds.items()))) for home, holds in by_home.items()]
+
+    def _release(self, oid: ObjectID, clean: bool) -> None:
+        self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Release([(oid, 1, clean)])))
+
+    def held(self) -> Iterable[tuple[ObjectID, int]]:
+        """Return (object, number of holds) of all."""
+        return self._held.items()
+
+    def lost(self, oids: list[ObjectID]) -> None:
+        """Their home says that these are gone."""
+        for oid in oids:
+            self._held.pop(oid, None)

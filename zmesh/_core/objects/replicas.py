@@ -1,0 +1,244 @@
+"""Replicated objects: which nodes keep a copy, and how one is found when the home node is gone.
+
+    home --KeepReplica--> node --Replicated--> home        until DropReplica
+    client --Seek--> its node --AskReplica--> members --ReplicaAt--> its node --Fetched--> client
+
+The home node chooses the members that score highest for the object's ID. So any node can work out later which members
+to ask. A replica whose home node is gone is counted nowhere: when its room is needed it spills like
+any other, and goes ORPHAN_S later, or at once if nothing can spill.
+
+Source: rendezvous hashing, Thaler and Ravishankar 1998.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import field
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.directory import Directory
+from zmesh._core.store.copies import Copies
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.messages import ERROR, STORED, Fetched
+from zmesh._wire.messages.objects import (
+    AskReplica,
+    DropReplica,
+    KeepReplica,
+    ReplicaAt,
+    ReplicaCount,
+    Replicate,
+    Replicated,
+    Seek,
+)
+
+ORPHAN_S = 3600.0  # a run that lost a host needs its replicas soon, and just then its store is full
+ASK_MAX = 8  # members asked for a replica: some may have come after it was made, and score higher
+
+
+@dataclass(slots=True)
+class ReplicatedObject:
+    """One object of which other nodes keep replicas for this one, its home."""
+
+    place: Any
+    wanted: int
+    nodes: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has said that the replica is there}
+    failed: dict[NodeID, str] = field(default_factory=dict)  # {node that could not: why}
+    asker: tuple[PeerID, int] | None = None  # (client, request) that waits
+
+
+@dataclass(slots=True)
+class Search:
+    """One object with a home that is gone, and the clients here that look for it."""
+
+    peers: dict[PeerID, bool] = field(default_factory=dict)
+    asked: dict[NodeID, bool] = field(default_factory=dict)  # those that have not answered
+
+
+class Replicas:
+    """All three roles, for one node.
+
+    Args:
+        copies: those of this host.
+        members: the others.
+        directory: says where a shared object counted here lies.
+    """
+
+    def __init__(
+        self,
+        effects: list[Effect],
+        *,
+        copies: Copies,
+        members: Collection[NodeID],
+        directory: Directory,
+    ) -> None:
+        self._effects = effects
+        self._copies = copies
+        self._members = members
+        self._directory = directory
+        self._replicated: dict[ObjectID, ReplicatedObject] = {}
+        self._kept: dict[ObjectID, bool] = {}  # {replica here: whether its home lives}
+        self._crowded_s: dict[ObjectID, float] = {}  # {replica without a home: when its room was first needed}
+        self._searches: dict[ObjectID, Search] = {}
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            Replicate: lambda peer, m, now: self.replicate(peer, m.request, m.oid, m.copies),
+            Seek: lambda peer, m, now: self.seek(peer, m.objects),
+        }
+        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+            KeepReplica: lambda node, m, now: self.keep(m.oid, m.place),
+            Replicated: lambda node, m, now: self.replicated(node, m.oid, m.why),
+            DropReplica: lambda node, m, now: self.drop(m.oid),
+            AskReplica: lambda node, m, now: self.asked(node, m.oid),
+            ReplicaAt: lambda node, m, now: self.found(node, m.oid, m.place),
+        }
+
+    # The home.
+
+    def replicate(self, peer: PeerID, request: int, oid: ObjectID, copies: int) -> None:
+        """Have so many hosts in all keep an object, this one included; ReplicaCount says how many do."""
+        replicated = self._replicated[oid] = ReplicatedObject(
+            self._directory.place_of(oid), copies - 1, asker=(peer, request)
+        )
+        self._fill(oid, replicated)
+
+    def leave(self, objects: list[ObjectID]) -> None:
+        """This node ends, and others hold these: have a host keep each."""
+        for oid in objects:
+            replicated = self._replicated.setdefault(oid, ReplicatedObject(self._directory.place_of(oid), 1))
+            replicated.wanted = max(1, replicated.wanted)
+            self._fill(oid, replicated)
+
+    @property
+    def complete(self) -> bool:
+        """Whether all replicas that were asked for are there."""
+        return all(all(replicated.nodes.values()) for replicated in self._replicated.values())
+
+    def _fill(self, oid: ObjectID, replicated: ReplicatedObject) -> None:
+        """Ask for as many replicas as are missing; report the count when no answer is due."""
+        free = [node for node in self._members if node not in replicated.nodes and node not in replicated.failed]
+        lacking = replicated.wanted - len(replicated.nodes) if replicated.place is not None else 0
+        for node in _best(oid, free, max(0, lacking)):
+            replicated.nodes[node] = False
+            self._effects.append(Send(node_peer(node), KeepReplica(oid, replicated.place)))
+        if replicated.asker is not None and all(replicated.nodes.values()):
+            (peer, request), replicated.asker = replicated.asker, None
+            why = next(iter(replicated.failed.values()), "the mesh has no more nodes")
+            self._effects.append(Send(peer, ReplicaCount(request, 1 + len(replicated.nodes), why)))
+
+    def replicated(self, node: NodeID, oid: ObjectID, why: str) -> None:
+        """A member has a replica, or `why` says why not; then another may."""
+        replicated = self._replicated.get(oid)
+        if replicated is None or node not in replicated.nodes:
+            return  # freed meanwhile: it was told, or will be
+        if why:
+            del replicated.nodes[node]
+            replicated.failed[node] = why
+        else:
+            replicated.nodes[node] = True
+        self._fill(oid, replicated)
+
+    def freed(self, oid: ObjectID) -> None:
+        """An object is gone."""
+        replicated = self._replicated.pop(oid, None)
+        for node in replicated.nodes if replicated is not None else ():
+            self._effects.append(Send(node_peer(node), DropReplica(oid)))
+
+    # Nodes that keep one.
+
+    def keep(self, oid: ObjectID, place: Any) -> None:
+        """Have a copy of another home's object until it says otherwise."""
+        if oid not in self._kept:
+            self._kept[oid] = True
+            self._copies.keep(oid, *place)
+
+    def copied(self, oid: ObjectID, error: str) -> bool:
+        """A copy that this node asked for is here, or `error` says why not; False if it is no replica."""
+        if oid not in self._kept:
+            return False
+        self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Replicated(oid, error)))
+        if error:
+            self.drop(oid)
+        return True
+
+    def drop(self, oid: ObjectID) -> None:
+        """The home does not need this replica any longer."""
+        self._crowded_s.pop(oid, None)
+        if self._kept.pop(oid, None) is not None:
+            self._copies.drop(oid)
+
+    def make_room(self, now: float, *, can_spill: bool) -> None:
+        """The store is full: drop replicas that are counted nowhere, unless they may still go to disk."""
+        for oid in [oid for oid, counted in self._kept.items() if not counted]:
+            if not can_spill or now - self._crowded_s.setdefault(oid, now) >= ORPHAN_S:
+                self.drop(oid)
+
+    # Nodes that look for one.
+
+    def seek(self, peer: PeerID, oids: list[ObjectID]) -> None:
+        """The home of these is gone: find a copy on any host. Each is answered by Fetched."""
+        for oid in oids:
+            place = self._copies.place_of(oid)
+            if place is not None:
+                self._effects.append(Send(peer, Fetched([(oid, STORED, place)])))
+                continue
+            search = self._searches.get(oid)
+            if search is None:
+                search = self._searches[oid] = Search(asked=dict.fromkeys(_best(oid, self._members, ASK_MAX), True))
+                self._effects += [Send(node_peer(node), AskReplica(oid)) for node in search.asked]
+            search.peers[peer] = True
+            self._give_up(oid, search)
+
+    def asked(self, node: NodeID, oid: ObjectID) -> None:
+        """Another node looks for a copy."""
+        self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.place_of(oid) or ())))
+
+    def found(self, node: NodeID, oid: ObjectID, place: Any) -> None:
+        """A member has a copy there, or, for an empty place, none."""
+        search = self._searches.get(oid)
+        if search is None:
+            return  # another was faster
+        search.asked.pop(node, None)
+        if not place:
+            self._give_up(oid, search)
+            return
+        del self._searches[oid]
+        self._effects += [Send(peer, Fetched([(oid, STORED, tuple(place))])) for peer in search.peers]
+
+    def _give_up(self, oid: ObjectID, search: Search) -> None:
+        if not search.asked:
+            del self._searches[oid]
+            text = (
+                f"the node {oid[:NODE_ID_BYTES].hex()} that knew object {oid.hex()} is gone, and no host has a replica"
+            )
+            lost = Fetched([(oid, ERROR, ("OwnerDiedError", text, {}))])
+            self._effects += [Send(peer, lost) for peer in search.peers]
+
+    # Members.
+
+    def node_gone(self, node: NodeID) -> None:
+        """A member is gone, in whatever role."""
+        for oid, replicated in list(self._replicated.items()):
+            replicated.failed.pop(node, None)
+            if replicated.nodes.pop(node, None) is not None:
+                self._fill(oid, replicated)
+        self._kept |= {oid: False for oid in self._kept if oid[:NODE_ID_BYTES] == node}
+        for oid, search in list(self._searches.items()):
+            if search.asked.pop(node, False):
+                self._give_up(oid, search)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        for replicated in self._replicated.values():
+            assert len(replicated.nodes) <= max(0, replicated.wanted)
+            assert replicated.asker is None or not all(replicated.nodes.values())
+        assert all(search.asked and search.peers for search in self._searches.values())
+
+
+def _best(oid: ObjectID, nodes: Collection[NodeID], count: int) -> list[NodeID]:
+    """Return the nodes that should keep an object, the best first: the same on all nodes with the same members."""
+    return sorted(nodes, key=lambda node: _score(oid, node), reverse=True)[:count]
+
+
+def _score(oid: ObjectID, node: NodeID) -> int:
+    mixed = int.from_bytes(oid + node, "big") % 0xFFFFFFFFFFFFFFC5
+    mixed = (mixed ^ (mixed >> 31)) * 0x9E3779B97F4A7C15 % (1 << 64)
+    return mixed ^ (mixed >> 29)

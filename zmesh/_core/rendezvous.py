@@ -1,0 +1,16 @@
+"""Rendezvous hashing: each key gives its own order of the candidates, and every process computes the same one.
+
+Source: Thaler and Ravishankar, IEEE/ACM ToN 1998. Of n candidates, one that comes or goes moves 1/n of the keys.
+"""
+
+_MASK = (1 << 64) - 1
+
+
+def hash64(data: bytes, start: int = 0xCBF29CE484222325) -> int:
+    """Return 64 bits that depend on all of `data` and on `start`: FNV-1a, then the finalizer of splitmix64."""
+    value = start
+    for byte in data:
+        value = ((value ^ byte) * 0x100000001B3) & _MASK
+    value = ((value ^ (value >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
+    value = ((value ^ (value >> 27)) * 0x94D049BB133111EB) & _MASK
+    return value ^ (value >> 31)

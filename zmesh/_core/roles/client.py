@@ -1,0 +1,405 @@
+"""The core of a client, a process that submits tasks. Connects the components that drivers and workers share.
+
+The runtime calls the inputs under one lock, and carries out the effects before it releases the lock. What concerns one
+part alone the runtime asks of that part. The only rule here is which part hears of which message.
+"""
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from zmesh._core.actors.caller import ActorCalls
+from zmesh._core.effects import Effect, Recycle, Send, UnmapSegments, Warn
+from zmesh._core.groups.client_side import ClientGroups
+from zmesh._core.links.direct_links import DirectLinks
+from zmesh._core.links.reliable_link import Links
+from zmesh._core.monitoring.client_side import ClientMonitoring
+from zmesh._core.monitoring.submission_times import SubmissionTimes
+from zmesh._core.objects.holds import HoldReporter
+from zmesh._core.objects.locations import ClientEvacuation, Locations
+from zmesh._core.objects.nested_references import NestedReferences
+from zmesh._core.objects.references import References
+from zmesh._core.output.reader import OutputReader
+from zmesh._core.output.writers import Writers
+from zmesh._core.records import LEASED, QUEUED, RESOLVED, Creation, Entry, Handles, MethodCall, Spec, Specs, Task, Thief
+from zmesh._core.roles.submission import Submission
+from zmesh._core.roles.task_leases import TaskLeases
+from zmesh._core.roles.unresolved import Unresolved
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.lineage import Lineage
+from zmesh._core.tasks.spreading import Spreading
+from zmesh._core.tasks.unschedulable import Unschedulable
+from zmesh._core.tasks.victim import Victim
+from zmesh._core.tickets import Tickets
+from zmesh._core.timers import Timers
+from zmesh._core.waiting.reasons import Reasons
+from zmesh._core.waiting.stalls import Stalls
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages import ERROR, Fetched, MembersChanged, NodeGone, RecycleSegments, StatusRequest, Trim, Welcome
+from zmesh._wire.messages.nodes import Expelled, HostLeaves
+from zmesh._wire.messages.objects import Uncounted
+from zmesh._wire.messages.store import Unmap
+from zmesh._wire.messages.tasks import CancelObject
+from zmesh._wire.runs import short_name
+
+Input = Callable[[Any, PeerID, Any, float], None]  # (role or part of it, sender, message, now)
+
+
+def routes(**parts: Handles) -> dict[type[Any], tuple[str, Input]]:
+    """Return {message type: (name of the part that it is for, what that does with it)}; "" is the role itself."""
+    return {message: (part, handle) for part, handles in parts.items() for message, handle in handles.items()}
+
+
+class ClientCore:
+    """The state of one client.
+
+    Args:
+        me: PeerID of this process.
+        effects: where effects are appended, in order; the shell empties it.
+        describe_status: turns a waitpid status into (exit code, signal name, text).
+        parent: see Submission.
+    """
+
+    def __init__(
+        self,
+        me: PeerID,
+        effects: list[Effect],
+        timers: Timers,
+        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        *,
+        parent: Callable[[], tuple[PeerID, int] | None] | None = None,
+    ) -> None:
+        self.me = me
+        self.node = node = node_peer(me[:NODE_ID_BYTES])
+        self.effects = effects
+        self.timers = timers
+        self.welcome: Welcome | None = None
+        self.lost: Any = None  # the failure of everything once the node is gone
+        self.leaves_s: float | None = None  # when this host leaves the mesh at the latest
+        self.specs = Specs()
+        self.pulls = Pulls(node, effects)
+        self.writers = Writers(me)
+        self.direct_links = DirectLinks(me, effects, Links(effects, timers))
+        self.tickets = Tickets(effects)
+        self.output = OutputReader(effects, self.tickets, self.writers)
+        self.references = References(
+            me,
+            node,
+            effects,
+            timers,
+            self.tickets,
+            self.pulls,
+            freed=lambda entry, place: self.lineage.freed(entry, place),
+            unheld=lambda oid, own: self.actors.no_handles(oid, own=own),
+            failure_dropped=lambda entry: self.tasks.unseen.dropped(entry),
+        )
+        self.hold_reporter, self.borrowed = self.references.hold_reporter, self.references.borrowed
+        self.nested = NestedReferences(
+            effects, self.tickets, self.references, shared=lambda handle: self.actors.shared(handle)
+        )
+        self.places = Locations(
+            effects,
+            self.tickets,
+            self.references,
+            self.pulls,
+            remake=lambda entry, place, why, then: self.lineage.remake(entry, place, why, then),
+        )
+        self.rescue = ClientEvacuation(effects, self.references, self.places, self.direct_links)
+        self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
+        push = self._push  # one object for all of them
+        self.tasks = OwnedTasks(
+            effects,
+            timers,
+            self.references,
+            self.nested,
+            self.places,
+            push=push,
+            forget=self._forget,
+            ended=lambda task: self.actors.ended(task),
+            note=lambda task, results: self.lineage.note(task, results),
+        )
+        self.lineage = Lineage(
+            effects,
+            timers,
+            references=self.references,
+            places=self.places,
+            tasks=self.tasks,
+            needed=lambda: len(self.victim.totals) > 1,
+        )
+        self.spreading = Spreading(me, timers, self.specs, self.victim, push)
+        self.unschedulable = Unschedulable(effects, timers, self.victim, self.tasks, push)
+        self.groups = ClientGroups(
+            effects,
+            timers,
+            self.victim.groups,
+            self.tickets,
+            resolve=self.tasks.give_value,
+            fail=self.unschedulable.group_changed,
+        )
+        self.actors = ActorCalls(
+            effects,
+            timers,
+            tasks=self.tasks,
+            references=self.references,
+            nested=self.nested,
+            tickets=self.tickets,
+            lineage=self.lineage,
+        )
+        self._make_sides(describe_status, parent)
+
+    def _make_sides(
+        self,
+        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        parent: Callable[[], tuple[PeerID, int] | None] | None,
+    ) -> None:
+        """Make what the user's threads, the workers and those that wait meet."""
+        effects, timers, tasks, victim, actors = self.effects, self.timers, self.tasks, self.victim, self.actors
+        references, unschedulable = self.references, self.unschedulable
+        times = SubmissionTimes()
+        self.submission = Submission(
+            tasks=tasks,
+            victim=victim,
+            unschedulable=unschedulable,
+            actors=actors,
+            references=references,
+            parent=parent,
+            times=times,
+        )
+        self.unresolved = Unresolved(tasks, victim, actors)
+        self.leases = TaskLeases(
+            effects,
+            timers,
+            specs=self.specs,
+            victim=victim,
+            tasks=tasks,
+            actors=actors,
+            references=references,
+            nested=self.nested,
+            lineage=self.lineage,
+            push=self._push,
+            describe_status=describe_status,
+        )
+        self.reasons = Reasons(
+            self.me,
+            effects,
+            timers,
+            tasks=tasks,
+            victim=victim,
+            unschedulable=unschedulable,
+            actors=actors,
+            groups=self.groups,
+            references=references,
+            places=self.places,
+        )
+        self.looks = ClientMonitoring(
+            self.me,
+            effects,
+            timers,
+            tasks=tasks,
+            victim=victim,
+            actors=actors,
+            reasons=self.reasons,
+            times=times,
+            specs=self.specs,
+        )
+        self.stalls = Stalls(
+            effects,
+            timers,
+            self.reasons,
+            self.unresolved.all,
+            lambda: [*references.awaited(), *self.places.coming, *self.groups.awaited()],
+        )
+
+    def rename(self, me: PeerID) -> None:
+        """Give this core to another process: a worker is forked with a core that its forkserver has made."""
+        for part in (self, self.writers, self.direct_links, self.references, self.spreading, self.reasons, self.looks):
+            part.me = me
+
+    # Inputs from the user's threads.
+
+    def new_spec(self, job: PeerID, name: str, shape: dict[str, int], **options: Any) -> Spec:
+        """Register one function with one set of options."""
+        spec = Spec(self.specs.made, job, short_name(name), shape, **options)
+        self.specs.add(spec)
+        failure = self.groups.need(shape, spec.shape_key)
+        if failure is not None:
+            self.unschedulable.add(spec.shape_key, failure)
+        return spec
+
+    def ask_status(self, node: NodeID | None = None) -> Entry:
+        """Ask our node, or another member, what is going on; the entry resolves with a dict."""
+        ticket = self.tickets.ask()
+        self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq)))
+        return ticket
+
+    def fetch(self, entry: Entry) -> None:
+        """A thread waits for an entry: ask for its value if it is borrowed."""
+        self.references.fetch(entry)
+        if self.lost is not None:
+            self._fail_answers(self.lost)
+
+    # Inputs from the network.
+
+    def receive(self, peer: PeerID, message: Any, now: float) -> None:
+        """Take one message from the node or a worker. What makes no sense here is dropped with a warning."""
+        found = self._routes.get(type(message))
+        if found is None:
+            self.effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a client: dropped"))
+            return
+        part, handle = found
+        handle(getattr(self, part) if part else self, peer, message, now)
+
+    def node_lost(self, text: str, now: float) -> None:
+        """The node is gone: everything unresolved fails, as its workers died with it."""
+        if self.lost is not None:
+            return
+        self.lost = ("NodeDiedError", text, {})
+        self.submission.refuse(self.lost)
+        for task in self.unresolved.all():
+            if task.state == QUEUED or type(task) is MethodCall:
+                self._forget(task)
+            elif task.state == LEASED:
+                assert isinstance(task.thief, Thief)
+                self.victim.returned(task.thief, task)
+            if task.state != RESOLVED:
+                self.tasks.resolve(task, ERROR, self.lost)
+            self.tasks.entry_resolved(task, now)
+        for entry in self._fail_answers(self.lost):
+            self.tasks.entry_resolved(entry, now)
+        self.lineage.lose_node(self.lost, now)
+        self.pulls.lose_node(self.lost)
+        self.groups.lose(self.lost, now)
+
+    def _fail_answers(self, failure: Any) -> list[Entry]:
+        """No question will be answered, and no borrowed value will come; returns the entries that failed."""
+        self.nested.lose()
+        return [*self.tickets.lose(failure), *self.references.lose(failure)]
+
+    def _welcome(self, peer: PeerID, message: Welcome, now: float) -> None:
+        del peer
+        self.welcome = message
+        if not self.victim.totals:
+            self.victim.know([message.total])
+        self.victim.serve(now)
+
+    def _mesh(self, peer: PeerID, message: MembersChanged, now: float) -> None:
+        """Members came or went: what was impossible may be possible now, and more workers may be of use."""
+        del peer
+        self.victim.know(message.totals)
+        self.unschedulable.members_changed()
+        self.spreading.members_changed(now)
+        self.actors.members_changed()
+        self.victim.ask_anew(now)
+
+    def _node_gone(self, peer: PeerID, message: NodeGone, now: float) -> None:
+        """A member is gone: what it had of ours runs elsewhere, what it had for us is lost."""
+        del peer
+        self.tasks.streams.node_gone(message.node)
+        self.groups.node_gone(message.node, message.why, now)
+        self.direct_links.node_gone(message.node)
+        self.rescue.node_gone(message.node)
+        self.leases.node_gone(message.node, message.why, now)
+        self.references.node_gone(message.node)
+        self.tickets.node_gone(message.node)
+        self.nested.node_gone(message.node)
+        self.lineage.home_gone(message.node)
+        self.actors.node_gone(message.node, message.why, now)
+        self.victim.serve(now)
+
+    def _host_leaves(self, peer: PeerID, message: HostLeaves, now: float) -> None:
+        del peer
+        self.leaves_s = now + message.seconds
+
+    def _fetched(self, peer: PeerID, message: Fetched, now: float) -> None:
+        del peer
+        for entry in self.references.fetched(message.objects):
+            self.tasks.entry_resolved(entry, now)
+        self.lineage.fetched(message.objects, now)
+
+    def _uncounted(self, peer: PeerID, message: Uncounted, now: float) -> None:
+        del peer
+        for entry in self.references.uncounted(message.objects):
+            self.tasks.entry_resolved(entry, now)
+
+    def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
+        """Another process cancels a task or call of ours. `force` never kills an actor."""
+        del peer
+        entry = self.references.find(message.object)
+        task = None if entry is None else self.tasks.maker_of(entry)
+        if task is not None and type(task) is not Creation:
+            self.unresolved.cancel(task, now, force=message.force and type(task) is Task, recursive=message.recursive)
+
+    def _trim(self, peer: PeerID, message: Trim, now: float) -> None:
+        del peer, message, now
+        self.lineage.make_room()
+        self.effects.append(Recycle([]))
+
+    # How the parts meet.
+
+    def _push(self, task: Task, now: float, front: bool) -> None:
+        """Queue a task or call whose inputs are there."""
+        if type(task) is MethodCall:
+            self.actors.outgoing.push(task, now, front=front)
+            return
+        if type(task) is Creation:
+            self.actors.starting(task, now)
+        if task.spec.turns is not None:
+            self.spreading.place(task, now)
+        self.victim.push(task, now, front=front)
+        if self.unschedulable.shapes:
+            self.unschedulable.queued(task, now)
+
+    def _forget(self, task: Task) -> None:
+        """A queued task or call was cancelled."""
+        if type(task) is MethodCall:
+            self.actors.outgoing.forget(task)
+        else:
+            self.victim.forget(task)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        for part in (
+            self.victim,
+            self.references,
+            self.tickets,
+            self.nested,
+            self.pulls,
+            self.lineage,
+            self.direct_links,
+            self.actors,
+        ):
+            part.check()
+        unresolved = self.unresolved.all()
+        assert len(unresolved) == self.tasks.open, (len(unresolved), self.tasks.open)
+
+    # Of the class, as tables of bound methods would be private memory of each worker.
+    _routes: ClassVar[dict[type[Any], tuple[str, Input]]] = routes(
+        actors=ActorCalls.handles,
+        nested=NestedReferences.handles,
+        groups=ClientGroups.handles,
+        hold_reporter=HoldReporter.handles,
+        leases=TaskLeases.handles,
+        lineage=Lineage.handles,
+        looks=ClientMonitoring.handles,
+        output=OutputReader.handles,
+        pulls=Pulls.handles,
+        reasons=Reasons.handles,
+        references=References.handles,
+        rescue=ClientEvacuation.handles,
+        direct_links=DirectLinks.handles,
+        spreading=Spreading.handles,
+        tickets=Tickets.handles,
+        unschedulable=Unschedulable.handles,
+    ) | {
+        Welcome: ("", _welcome),
+        MembersChanged: ("", _mesh),
+        NodeGone: ("", _node_gone),
+        HostLeaves: ("", _host_leaves),
+        Fetched: ("", _fetched),
+        Uncounted: ("", _uncounted),
+        CancelObject: ("", _cancel_object),
+        Trim: ("", _trim),
+        RecycleSegments: ("", lambda self, _, message, now: self.effects.append(Recycle(list(message.segments)))),
+        Unmap: ("", lambda self, _, message, now: self.effects.append(UnmapSegments(list(message.segments)))),
+        Expelled: ("", lambda self, _, m, now: self.node_lost(f"the node dropped this process: {m.why}", now)),
+    }

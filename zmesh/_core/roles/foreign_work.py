@@ -1,0 +1,143 @@
+"""The work that a node exchanges with others after each scheduling round, and what it announces to them."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.effects import Effect, Send
+from zmesh._core.groups.node_side import NodeGroups
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.links.direct_links import OfferedLinks
+from zmesh._core.roles.clients import Clients
+from zmesh._core.roles.status import NodeStatus
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
+from zmesh._core.scheduling.offers import Offers
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
+from zmesh._core.scheduling.workers import SERVING
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages import FreeResources, LeasePending, NodeLease, ReduceNodeLease
+from zmesh._wire.messages.nodes import StateSaved
+
+
+class ForeignWork:
+    """What one node does for others, and they for it.
+
+    Attributes:
+        draining: this node is about to leave, and takes on nothing more.
+    """
+
+    def __init__(
+        self,
+        host: HostCalls,
+        effects: list[Effect],
+        *,
+        clients: Clients,
+        matchmaking: Matchmaking,
+        memory_monitor: MemoryMonitor,
+        remote_nodes: RemoteNodes,
+        node_leases: NodeLeases,
+        offers: Offers,
+        offered_links: OfferedLinks,
+        groups: NodeGroups,
+        status: NodeStatus,
+    ) -> None:
+        self._host = host
+        self._effects = effects
+        self._clients = clients
+        self._matchmaking = matchmaking
+        self._memory_monitor = memory_monitor
+        self._remote_nodes = remote_nodes
+        self._node_leases = node_leases
+        self._offers = offers
+        self._offered_links = offered_links
+        self._groups = groups
+        self._status = status
+        self._announced: dict[Any, bool] = {}  # {(job, shape): True} of the backlog that was announced last
+        self.draining = False
+        self._saving: dict[PeerID, bool] = {}  # {actor here that has not said yet that its state is saved: True}
+        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+            FreeResources: self._free_resources,
+            NodeLease: self._lease,
+            ReduceNodeLease: self._reduce_lease,
+            LeasePending: self._lease_pending,
+        }
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            StateSaved: self._state_saved,
+        }
+
+    def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
+        """Gossip says how busy a member is."""
+        if node in self._remote_nodes.totals and node not in self._remote_nodes.foreign:
+            self._groups.load_changed(node, load, now)
+            if self._offers.backlog(node, load.get("backlog", ()), now):
+                self._offer(now)
+
+    def _state_saved(self, peer: PeerID, message: StateSaved, now: float) -> None:
+        del message, now
+        self._saving.pop(peer, None)
+
+    def _free_resources(self, node: NodeID, message: FreeResources, now: float) -> None:
+        del now
+        if node not in self._remote_nodes.foreign:
+            self._node_leases.offered(node, message)
+
+    def _lease(self, node: NodeID, m: NodeLease, now: float) -> None:
+        self._offers.leased(node)
+        if m.client[:NODE_ID_BYTES] != node or not (self._clients.alive(m.client) and self._clients.alive(m.job)):
+            return
+        if m.workers:
+            self._clients.set_config(m.job, dict(m.config))
+            if m.client == m.job:
+                self._offered_links.offer(m.client)
+        if m.workers and self.draining:
+            self._effects.append(Send(node_peer(node), ReduceNodeLease(m.client, dict(m.shape), 0, m.number)))
+            return
+        self._matchmaking.demand(m.client, m.job, dict(m.shape), m.workers, m.depth, m.priority, now, lease=m.number)
+
+    def _reduce_lease(self, node: NodeID, m: ReduceNodeLease, now: float) -> None:
+        demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))
+        if demand is not None:
+            self._node_leases.came_back(node, demand, m.workers, m.number)
+        self._matchmaking.match(now)
+
+    def _lease_pending(self, node: NodeID, m: LeasePending, now: float) -> None:
+        demand = self._matchmaking.demands.get(lease_key(m.client, m.shape))
+        if demand is not None:
+            self._node_leases.delayed(node, demand, m.workers)
+            self._matchmaking.match(now)
+
+    def matched(self, now: float) -> None:
+        """Workers and demands were matched: what is left over on either side concerns other nodes."""
+        if not self._remote_nodes.totals:
+            return
+        self._node_leases.lend()
+        for demand in self._matchmaking.demands.values():
+            if demand.far:
+                self._offers.answer(demand)
+        self._offer(now)
+        backlog = {(demand.job, demand.key): True for demand in self._matchmaking.own() if demand.overflow > 0}
+        # The end of a backlog is as urgent as its start: until others hear of it, it takes up one of their offers.
+        if not backlog.keys() <= self._announced.keys() or (self._announced and not backlog):
+            self._announced = backlog
+            self._host.announce(self._status.load(), now, True)
+
+    def _offer(self, now: float) -> None:
+        if self.draining or self._memory_monitor.short:
+            self._offers.withdraw()
+        else:
+            self._offers.update(now)
+
+    def drain(self, now: float) -> None:
+        """Take no further work of other hosts, and give back what has not started."""
+        self.draining = True
+        self._saving = {one.peer: True for one in self._matchmaking.workers.values() if one.state == SERVING}
+        self._offers.withdraw()
+        self._matchmaking.drain()
+        self.matched(now)
+
+    @property
+    def drained(self) -> bool:
+        """Whether nothing of other hosts runs here any more, and actors have saved what they can."""
+        saving = any(peer in self._matchmaking.workers for peer in self._saving)
+        return not saving and not any(demand.far and demand.attached for demand in self._matchmaking.demands.values())

@@ -1,0 +1,169 @@
+"""A node's control of worker processes: which are killed, and how they exit with their program."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.effects import DropUnused, Effect, KillProcess, ReadOutput, Send, Warn
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import END_S, TASKS_END_S
+from zmesh._core.roles.clients import Clients
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import Ack, Blocked, EndJob, Kill, Stop, Unblocked, WorkerFree
+
+
+class JobWorkers:
+    """The workers of one node."""
+
+    def __init__(
+        self,
+        host: HostCalls,
+        effects: list[Effect],
+        timers: Timers,
+        *,
+        clients: Clients,
+        matchmaking: Matchmaking,
+        memory_monitor: MemoryMonitor,
+    ) -> None:
+        self._host = host
+        self._effects = effects
+        self._timers = timers
+        self._clients = clients
+        self._matchmaking = matchmaking
+        self._memory_monitor = memory_monitor
+        self._ended: dict[PeerID, list[PeerID]] = {}  # {living job: its workers that ended: they may have made objects}
+        self._ending: dict[PeerID, int] = {}  # {job that is over, and waits for its workers to end: its request}
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            WorkerFree: self._free,
+            Blocked: self._blocked,
+            Unblocked: self._unblocked,
+            Kill: self._kill,
+            EndJob: self._end_job,
+        }
+
+    # What workers and their victims say.
+
+    def _free(self, peer: PeerID, message: WorkerFree, now: float) -> None:
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None:
+            self._matchmaking.free(worker, message.epoch, now)
+            over = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
+            if worker.state == IDLE and over:  # it may have come to a program's worker as the program ended
+                self._matchmaking.stop(worker, over=True)  # what it shared lives on here
+
+    def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
+        del message
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None:
+            self._matchmaking.blocked(worker, now)
+
+    def _unblocked(self, peer: PeerID, message: Unblocked, now: float) -> None:
+        del message
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None:
+            self._matchmaking.unblocked(worker, now)
+
+    def _kill(self, peer: PeerID, message: Kill, now: float) -> None:
+        """Kill a worker that still executes that very attempt; else its result or its death is on the way."""
+        del now
+        worker = self._matchmaking.workers.get(message.worker)
+        box = self._host.executing(worker.slot) if worker is not None else None
+        if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
+            return
+        if worker.victim == peer:  # else it outlives the program that made it
+            worker.reason = message.reason
+            self._effects.append(KillProcess(worker.peer))
+
+    # What the host says.
+
+    def started(self, peer: PeerID, pid: int) -> None:
+        """The forkserver forked a worker; it will say Hello itself."""
+        worker = self._matchmaking.workers.get(peer)
+        if worker is not None:
+            worker.pid = pid
+
+    def short_of_files(self, why: str, now: float) -> None:
+        """This process should open only the files that it must, and `why`; or "", if it may open others again."""
+        before = self._memory_monitor.limit_files(why)
+        if why and not before:
+            self._effects.append(Warn(f"no more workers are started, as {why}"))
+        elif before and not why:
+            self._matchmaking.match(now)
+
+    def memory(self, used: float, told: Callable[[int, int], tuple[int, str, bool]], now: float) -> None:
+        """So much of the memory is in use, 0 to 1. `told`: see MemoryMonitor.victim."""
+        if self._memory_monitor.sample(used):
+            self._matchmaking.match(now)
+        workers = list(self._matchmaking.workers.values())
+        victim = self._memory_monitor.victim(workers, self._host.executing, told, now)
+        if victim is not None:
+            self._effects.append(KillProcess(victim))
+
+    # The end of a program.
+
+    def _end_job(self, peer: PeerID, message: EndJob, now: float) -> None:
+        """A program is over, and lives on until its workers have ended."""
+        self._ending[peer] = message.request
+        workers = self._workers_of(peer)
+        for client in (peer, *(worker.peer for worker in workers if worker.state != SERVING)):
+            self._matchmaking.client_gone(client)  # it gets no further workers
+        self._effects += [Send(worker.peer, Stop(over=True)) for worker in workers]
+        self._timers.set(now + TASKS_END_S, lambda then: self._kill_late(peer, actors=False))
+        self._timers.set(now + END_S, lambda then: self._kill_late(peer, actors=True))
+        self._answer(peer)
+
+    def _kill_late(self, job: PeerID, *, actors: bool) -> None:
+        """Kill what still runs for a program that is over: tasks that cannot be interrupted, later also actors."""
+        if job in self._ending:
+            late = [worker for worker in self._workers_of(job) if actors or self._runs_task(worker)]
+            for worker in late:
+                self._kill_for_end(worker)
+
+    def _kill_for_end(self, worker: Worker) -> None:
+        worker.reason = "over"
+        self._effects.append(KillProcess(worker.peer))
+
+    def _runs_task(self, worker: Worker) -> bool:
+        return worker.state != SERVING and self._host.executing(worker.slot) is not None
+
+    def _workers_of(self, job: PeerID) -> list[Worker]:
+        """Return the workers that have run something for a program."""
+        return [worker for worker in self._matchmaking.workers.values() if worker.job == job and worker.epoch]
+
+    def _answer(self, job: PeerID) -> None:
+        """Answer a program that is over once its workers have ended."""
+        if job in self._ending and not self._workers_of(job):
+            self._effects.append(Send(job, Ack(self._ending.pop(job))))
+
+    def is_ending(self, job: PeerID) -> bool:
+        """Whether a program is over, and waits for its workers."""
+        return job in self._ending
+
+    def worker_ended(self, worker: Worker) -> None:
+        """A worker is gone. What it made stays as long as its program lives."""
+        if worker.job and self._clients.alive(worker.job):
+            ended = self._ended.setdefault(worker.job, [])
+            ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
+        else:
+            self._effects.append(DropUnused([worker.peer]))
+        self._answer(worker.job)
+
+    def job_ended(self, job: PeerID) -> None:
+        """A program of any host is gone: its workers stop, and what they made goes unless it is shared."""
+        self._clients.job_ended(job)
+        self._ending.pop(job, None)
+        ended = self._ended.pop(job, [])
+        if ended:
+            self._effects.append(DropUnused(ended))
+        for worker in list(self._matchmaking.workers.values()):
+            if worker.job != job:
+                continue
+            self._effects.append(ReadOutput(worker.peer, 0))
+            box = self._host.executing(worker.slot)
+            if worker.state == IDLE:
+                self._matchmaking.stop(worker, over=True)
+            elif box is not None and box.job == job:
+                self._kill_for_end(worker)

@@ -1,0 +1,630 @@
+"""The core of a node. Connects resources, scheduling, objects, copies and leases, and notifies them of deaths.
+
+Every input carries the time. Effects say what to send, fork, kill or forget. What concerns one part alone the runtime
+asks of that part.
+"""
+
+import random
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.actors.node_side import NodeActors
+from zmesh._core.autoscaling.autoscaler import Autoscaler
+from zmesh._core.effects import DropUnused, Effect, KillProcess, Send, Warn
+from zmesh._core.groups.node_side import NodeGroups
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.links.direct_links import OfferedLinks
+from zmesh._core.links.reliable_link import Links
+from zmesh._core.links.unknown_nodes import UnknownNodes
+from zmesh._core.monitoring.node_side import NodeMonitoring
+from zmesh._core.objects.dead_holders import DeadHolders, lends
+from zmesh._core.objects.directory import Directory
+from zmesh._core.objects.holds import HoldReporter
+from zmesh._core.objects.listing import Listing
+from zmesh._core.objects.reconciliation import Reconciliation
+from zmesh._core.objects.remote_references import RemoteReferences
+from zmesh._core.objects.replicas import Replicas
+from zmesh._core.output.flow import OutputFlow
+from zmesh._core.records import Limits
+from zmesh._core.roles.clients import Clients
+from zmesh._core.roles.foreign_work import ForeignWork
+from zmesh._core.roles.job_workers import JobWorkers
+from zmesh._core.roles.status import NodeStatus
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.scheduling.node_leases import NodeLeases
+from zmesh._core.scheduling.offers import Offers
+from zmesh._core.scheduling.remote_nodes import RemoteNodes
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.workers import ATTACHED, DETACHING, SERVING
+from zmesh._core.store.copies import Copies
+from zmesh._core.store.evacuation import Evacuation
+from zmesh._core.store.kept_segments import KeptSegments
+from zmesh._core.timers import Timers
+from zmesh._wire.constraints import CONSTRAINT_PLENTY, NODE, SPREAD
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
+from zmesh._wire.messages import (
+    CancelObject,
+    DeathHandled,
+    Demand,
+    Detach,
+    Evacuated,
+    Fetch,
+    FreeSegments,
+    Goodbye,
+    Hello,
+    Hold,
+    Leaving,
+    NodeGone,
+    PeersGone,
+    Promote,
+    Pull,
+    Release,
+    ReleaseCopies,
+    Resolve,
+    Shape,
+    Stop,
+    WatchPeers,
+    WorkerDied,
+)
+from zmesh._wire.messages.actors import GROUPS, KillActor, Outlive
+from zmesh._wire.messages.links import Carry, Switch
+from zmesh._wire.messages.monitoring import Look, Seen
+from zmesh._wire.messages.nodes import Expelled, PeersDied
+from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
+
+
+class NodeCore:
+    """The state of one node.
+
+    Args:
+        node: its ID.
+        total: what it has, in units of 1/10,000. A guest has nothing: it runs nothing, and keeps nothing for others.
+        rng: the only source of chance.
+        host: answers what the core asks of its process.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        total: Shape,
+        rng: random.Random,
+        effects: list[Effect],
+        timers: Timers,
+        limits: Limits,
+        host: HostCalls,
+        *,
+        memory_monitor: MemoryMonitor | None = None,
+    ) -> None:
+        self.node = node
+        self.host = host
+        self._effects = effects
+        self._timers = timers
+        self.memory_monitor = memory_monitor or MemoryMonitor()
+        self.resources = Resources(
+            total and total | {SPREAD: CONSTRAINT_PLENTY, f"{NODE}{node.hex()}": CONSTRAINT_PLENTY}
+        )
+        self.remote_nodes = RemoteNodes(node, effects)
+        self.clients = Clients(node, host, effects, timers, self.resources, self.remote_nodes)
+        self.links = Links(effects, timers, known=self.remote_nodes.hears)
+        self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
+        self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
+        self._make_scheduling(rng, limits)
+        self._make_objects()
+        self._make_actors()
+        self.status = NodeStatus(
+            node,
+            host,
+            effects,
+            clients=self.clients,
+            resources=self.resources,
+            matchmaking=self.matchmaking,
+            memory_monitor=self.memory_monitor,
+            actors=self.actors,
+            groups=self.groups,
+            directory=self.directory,
+            copies=self.copies,
+        )
+        self.foreign_work = ForeignWork(
+            host,
+            effects,
+            clients=self.clients,
+            matchmaking=self.matchmaking,
+            memory_monitor=self.memory_monitor,
+            remote_nodes=self.remote_nodes,
+            node_leases=self.node_leases,
+            offered_links=self.offered_links,
+            groups=self.groups,
+            status=self.status,
+            offers=self.offers,
+        )
+        self.looks = NodeMonitoring(node, host, effects, timers, clients=self._watched)
+        self.pools = Autoscaler(
+            node,
+            effects,
+            timers,
+            members=host.members,
+            others=lambda: self.remote_nodes.totals,
+            clock=host.clock,
+            guest=not total,
+        )
+        self._of_clients = self._handlers_of_clients()
+        self._of_nodes = self._handlers_of_nodes()
+
+    def _make_scheduling(self, rng: random.Random, limits: Limits) -> None:
+        effects, clients, remote_nodes = self._effects, self.clients, self.remote_nodes
+        self.matchmaking = Matchmaking(
+            self.node,
+            rng,
+            effects,
+            self._timers,
+            limits,
+            resources=self.resources,
+            executing=self.host.executing,
+            config_of=clients.config_of,
+            elsewhere=remote_nodes.elsewhere,
+            explain=remote_nodes.explain,
+            pool_for=lambda shape: "" if remote_nodes.elsewhere(shape) else self.pools.could_serve(shape),
+            matched=lambda now: self.foreign_work.matched(now),
+            short=lambda: self.memory_monitor.short,
+        )
+        self.job_workers = JobWorkers(
+            self.host,
+            effects,
+            self._timers,
+            clients=clients,
+            matchmaking=self.matchmaking,
+            memory_monitor=self.memory_monitor,
+        )
+        self.outputs = OutputFlow(effects, self.matchmaking, alive=clients.alive, watchers=remote_nodes.watchers)
+        self.node_leases = NodeLeases(
+            rng,
+            effects,
+            demands=self.matchmaking.own,
+            congested=self.links.congested,
+            config_of=clients.config_of,
+            members=remote_nodes.totals,
+        )
+        self.offers = Offers(rng, effects, self.matchmaking)
+        self.groups = NodeGroups(
+            self.node,
+            rng,
+            effects,
+            self._timers,
+            self.resources,
+            self.matchmaking,
+            remote_nodes,
+            clients.alive,
+            draining=lambda: self.foreign_work.draining,
+            take=lambda *name: self.actors.names.take(*name),
+            free=lambda group: self.actors.names.actor_gone(group),
+            pool_for=lambda strategy, bundles: self.pools.could_hold(strategy, bundles),
+        )
+
+    def _make_objects(self) -> None:
+        node, effects, timers, clients, members = (
+            self.node,
+            self._effects,
+            self._timers,
+            self.clients,
+            self.remote_nodes.totals,
+        )
+        self.copies = Copies(node_peer(node), effects, timers, reachable=members.__contains__, copied=self._copied)
+        self.kept_segments = KeptSegments(effects)
+        self.evacuation = Evacuation(
+            node, effects, copies=self.copies, members=members, clients=clients.here, directly=self.offered_links.names
+        )
+        self.dead_holders = DeadHolders(node, effects, timers, members=members, release=self._release_dead_holder)
+        self.remote_references = RemoteReferences(node, effects, wake=lambda: self.hold_reporter.wake())
+        self.hold_reporter = HoldReporter(effects, timers, self.remote_references.held)
+        self.reconciliation = Reconciliation(
+            effects,
+            timers,
+            alive=clients.alive,
+            counts=lambda holder: self.directory.counts_of(holder),
+            recount=lambda oid, holder, holds: self.directory.recount(oid, holder, holds),
+        )
+        self.directory = Directory(
+            node,
+            effects,
+            self.evacuation,
+            reconciliation=self.reconciliation,
+            remote_references=self.remote_references,
+            alive=clients.alive,
+            reserve=self.host.reserve,
+            release=self.host.release,
+            freed=self._freed,
+        )
+        hosts = self.remote_nodes.hosts
+        self.replicas = Replicas(effects, copies=self.copies, members=hosts, directory=self.directory)
+        self.listing = Listing(
+            node,
+            effects,
+            timers,
+            shared=self.directory.counted,
+            copies=self.copies.here,
+            clients=lambda: {peer: one.pid for peer, one in clients.here.items() if one.kind != "observer"},
+            state=self.host.segment_state,
+        )
+
+    def _make_actors(self) -> None:
+        others, hosts, own = self.remote_nodes.totals, self.remote_nodes.hosts, [self.node] * bool(self.resources.total)
+        self.actors = NodeActors(
+            self.node,
+            self._effects,
+            self._timers,
+            self.matchmaking,
+            alive=self.clients.alive,
+            members=lambda: list(others),
+            held=lambda oid: oid in self.directory,
+            nameless=self._nameless,
+            homes=lambda: [*own, *hosts],
+        )
+
+    def _handlers_of_nodes(self) -> dict[type[Any], Callable[[NodeID, Any, float], None]]:
+        return {
+            WatchPeers: lambda node, m, now: self.remote_nodes.watch(node, m.peers, self._counts),
+            PeersGone: self._peers_gone,
+            PeersDied: self._peers_died,
+            Leaving: lambda node, m, now: self.evacuation.leaving(node, self.directory.lying_on(node)),
+            Evacuated: lambda node, m, now: self.evacuation.member_evacuated(node, m),
+            Recount: lambda node, m, now: self.hold_reporter.recount(node_peer(node)),
+            Uncounted: lambda node, m, now: self.remote_references.lost(m.objects),
+            **self.foreign_work.of_nodes,
+            **self.groups.of_nodes,
+            **self.kept_segments.of_nodes,
+            **self.pools.of_nodes,
+            **self.replicas.of_nodes,
+        }
+
+    def _handlers_of_clients(self) -> dict[type[Any], Callable[[PeerID, Any, float], None]]:
+        directory = self.directory
+        return {
+            Hello: self._hello,
+            Goodbye: self._goodbye,
+            Demand: self._demand,
+            Outlive: self._outlive,
+            CancelObject: self._cancel_object,
+            ListObjects: self.listing.request,
+            Objects: self.listing.answered,
+            Look: self.looks.request,
+            Seen: self.looks.answered,
+            Promote: lambda peer, m, now: directory.promote(peer, m.request, m.objects),
+            Resolve: lambda peer, m, now: directory.resolve(m.objects),
+            Hold: lambda peer, m, now: directory.hold(peer, m.request, m.holders),
+            HoldAtLeast: lambda peer, m, now: directory.vouch(peer, m.request, m.objects),
+            Release: lambda peer, m, now: directory.release(peer, m.objects),
+            Fetch: lambda peer, m, now: directory.fetch(peer, m.objects),
+            DeathHandled: lambda peer, m, now: self.dead_holders.handled(peer, m.worker),
+            FreeSegments: self._free_segments,
+            Pull: lambda peer, m, now: self.copies.pull(peer, m.objects, now),
+            ReleaseCopies: lambda peer, m, now: self.copies.let_go(peer, m.objects, now),
+            Switch: self.offered_links.switch,
+            Carry: self.offered_links.carried,
+            Evacuated: lambda peer, m, now: self.evacuation.evacuated(peer, m),
+            **self.actors.of_clients,
+            **self.directory.of_clients,
+            **self.foreign_work.of_clients,
+            **self.groups.of_clients,
+            **self.job_workers.of_clients,
+            **self.outputs.of_clients,
+            **self.pools.of_clients,
+            **self.reconciliation.of_clients,
+            **self.replicas.of_clients,
+            **self.status.of_clients,
+        }
+
+    # Messages.
+
+    def receive(self, peer: PeerID, message: Any, now: float) -> None:
+        """Take one message. What makes no sense is dropped with a warning."""
+        node = peer[:NODE_ID_BYTES]
+        far = node != self.node
+        if far and node not in self.remote_nodes.totals:
+            return  # the last messages of a member that is gone
+        handle = self._of_clients.get(type(message))
+        between = self._of_nodes.get(type(message)) if far and peer == node_peer(node) else None
+        if between is not None:
+            between(node, message, now)
+        elif handle is None or (far and type(message) in (Hello, Demand)):
+            self._effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a node: dropped"))
+        elif not far and peer not in self.clients.here and type(message) is not Hello:
+            return  # the last messages of a process whose death is known already
+        else:
+            handle(peer, message, now)
+
+    def forward(self, source: PeerID, to: PeerID, frame: bytes, now: float) -> None:
+        """Pass a frame on to a peer on another host."""
+        node = to[:NODE_ID_BYTES]
+        if node in self.remote_nodes.totals:
+            if source in self.clients.here:
+                self.dead_holders.sent_to(source, node)
+            elif source != node_peer(self.node) and lends(frame):
+                return
+            self.links.send(self.offered_links.names.get(to, node), source, to, frame, now)
+        elif source in self.clients.here:
+            self.unknown_nodes.keep(node, source, to, frame, now)
+
+    def _hello(self, peer: PeerID, message: Hello, now: float) -> None:
+        worker = self.matchmaking.workers.get(peer)
+        if self.clients.greet(peer, message, worker, now) and worker is not None:
+            worker.pid = message.pid
+            self.matchmaking.said_hello(worker, now)
+
+    def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
+        self.matchmaking.demand(
+            peer,
+            m.job,
+            dict(m.shape),
+            m.workers,
+            m.depth,
+            m.priority,
+            now,
+            modules=m.modules,
+            work=(m.tasks, m.seconds),
+            stall=(m.stalled_s, m.actors),
+        )
+
+    def _outlive(self, peer: PeerID, message: Outlive, now: float) -> None:
+        del message, now
+        worker = self.matchmaking.workers.get(peer)
+        if worker is not None and worker.state == SERVING:
+            self.clients.become_owner(worker)
+
+    def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
+        """Pass a cancellation on to the owner, with which the sender may have no link."""
+        del peer, now
+        owner = message.object[:PEER_ID_BYTES]
+        if owner in self.clients.here:
+            self._effects.append(Send(owner, message))
+
+    def _free_segments(self, peer: PeerID, message: FreeSegments, now: float) -> None:
+        del peer, now
+        for _, segment, _ in message.segments:
+            self.kept_segments.free(segment)
+        self.directory.free_segments(message.segments)
+
+    # Clients that end.
+
+    def worker_ended(self, peer: PeerID, status: int, now: float, tail: str, reason: str) -> None:
+        """A worker was reaped. Its black box must still be as it left it.
+
+        Args:
+            status: what waitpid gave.
+            tail: the last of its stderr.
+            reason: "oom" if the kernel killed it for want of memory; else ours counts.
+        """
+        worker = self.matchmaking.workers.get(peer)
+        if worker is None:
+            return
+        box = self.host.black_box(worker.slot)
+        owner, seq, attempt = (box.owner, box.seq, box.attempt) if box is not None else (b"", 0, 0)
+        self.matchmaking.worker_gone(worker, now)
+        self.clients.here.pop(peer, None)
+        self.copies.client_gone(peer, now)
+        borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
+        notice = WorkerDied(peer, worker.pid, status, owner, seq, attempt, worker.reason or reason, tail)
+        notice.over = box is not None and box.over
+        notice.detail = worker.detail
+        if box is not None:
+            notice.caller, notice.call = box.caller, box.call
+        self._effects += [Send(victim, notice) for victim in borrowers]
+        self.dead_holders.client_died(peer, self._client_died(peer, borrowers), self.remote_nodes.watchers(peer))
+        if worker.job == peer:
+            self.job_workers.job_ended(peer)
+        self.groups.client_gone(peer, now)
+        self.matchmaking.match(now)
+        self.job_workers.worker_ended(worker)
+
+    def _goodbye(self, peer: PeerID, message: Goodbye, now: float) -> None:
+        if message.metrics:
+            self.host.keep_metrics(message.metrics)
+        self.client_ended(peer, now)
+
+    def client_ended(self, peer: PeerID, now: float) -> None:
+        """A driver or observer is gone, or said goodbye."""
+        if self.clients.here.pop(peer, None) is None:
+            return
+        self.dead_holders.client_died(peer, self._client_died(peer, {}), self.remote_nodes.watchers(peer))
+        self.copies.client_gone(peer, now)
+        self.job_workers.job_ended(peer)
+        self.groups.client_gone(peer, now)
+        self._effects.append(DropUnused([peer]))
+        self.matchmaking.match(now)
+
+    def _far_client_gone(self, peer: PeerID, now: float) -> dict[PeerID, int]:
+        """A client of another member is dead; returns those of ours that may have borrowed from it."""
+        borrowers = self._client_died(peer, {})
+        self.job_workers.job_ended(peer)
+        self.groups.client_gone(peer, now)
+        return borrowers
+
+    def _client_died(self, peer: PeerID, borrowers: dict[PeerID, int]) -> dict[PeerID, int]:
+        """Tell all that the death of a client concerns; returns how often each of ours will say DeathHandled."""
+        self.evacuation.client_gone(peer)
+        self.node_leases.client_gone(peer)
+        self.offered_links.client_gone(peer)
+        lent: list[PeerID] = []
+        for worker in self.matchmaking.client_gone(peer):
+            box = self.host.executing(worker.slot)
+            if worker.state == SERVING and (box is None or self.job_workers.is_ending(worker.job)):
+                self._effects.append(Send(worker.peer, Stop(over=True)))  # an actor that ends in good order
+            elif (box is not None and box.owner == peer) or worker.state == SERVING:
+                self._effects.append(KillProcess(worker.peer))
+            if worker.state in (ATTACHED, DETACHING):
+                self.matchmaking.leave(worker)
+            lent.append(worker.peer)
+        for worker in self.matchmaking.workers.values():
+            if worker.state != SERVING and worker.victim != peer and worker.victims.pop(peer, False):
+                # It served that client before, and may hold what it gave it until that says Taken.
+                self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
+                lent.append(worker.peer)
+        self.directory.owner_died(peer)
+        lent += self.actors.client_gone(peer)
+        for borrower in lent:
+            borrowers[borrower] = borrowers.get(borrower, 0) + 1
+        return borrowers
+
+    def _release_dead_holder(self, peer: PeerID) -> None:
+        """What a dead client held may go. First this node holds what its values contain, whatever it could say of that.
+
+        Its own messages may be lost with it, but the homes hear of its end from us, and after this.
+        """
+        if peer[:NODE_ID_BYTES] == self.node:
+            self.remote_references.vouch(self.directory.contained_in(peer))
+        self.directory.holder_died(peer)
+        self.remote_nodes.client_ended(peer)
+
+    def expel(self, peer: PeerID, why: str, now: float) -> None:
+        """A process of this host broke the rules of the protocol: it is told so, and is a client no longer.
+
+        What it said before counts, as if it had died then. A worker is killed.
+        """
+        self._effects.append(Warn(f"{peer.hex()} is dropped: {why}"))
+        if peer in self.matchmaking.workers:
+            self._effects += [Send(peer, Expelled(why)), KillProcess(peer)]
+        elif peer in self.clients.here:
+            self._effects.append(Send(peer, Expelled(why)))
+            self.client_ended(peer, now)
+
+    # Members that come and go.
+
+    def leave(self, seconds: float, now: float) -> None:
+        """This node is about to leave: tasks of other hosts have so long to end, and nothing new is taken on."""
+        self.clients.host_leaves(seconds, now)
+        self.foreign_work.drain(now)
+        self.pools.leave()
+
+    def member_up(self, node: NodeID, total: Shape, now: float, python: str = "") -> None:
+        """A member is there, or says that it has other resources than before."""
+        foreign = python if self.host.is_foreign(python) else ""
+        if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
+            if self.links.came_back(node):
+                # It may not know that we took it for dead: the first message on the new link says so.
+                self._effects.append(Send(node_peer(node), WatchPeers([])))
+                self.actors.names.met(now)
+            self.dead_holders.node_came_back(node)
+            self.unknown_nodes.met(node, now)
+            self.actors.names.members_changed(now)
+            self.clients.members_changed(now)
+            self.groups.coordinator.retry_waiting(now)
+            self.pools.tell_others()  # at once: else its tasks could fail for want of a host that a pool can start
+
+    def member_down(self, node: NodeID, why: str, now: float) -> None:
+        """A member is dead or has left: so are its clients, and our link to it."""
+        if node in self.remote_nodes.totals:
+            self.links.died(node)
+            self._forget_member(node, why, now)
+
+    def link_ended(self, node: NodeID, why: str, now: float) -> None:
+        """That member took us for dead: nothing agreed with it counts any more, but it is there."""
+        total, foreign = self.remote_nodes.totals.get(node), self.remote_nodes.foreign.get(node, "")
+        if total is not None:
+            self._forget_member(node, why, now)
+            self.remote_nodes.up(node, total, foreign=foreign)
+            self.dead_holders.node_came_back(node)
+            self.actors.names.taken_for_dead(now)
+            self.actors.names.members_changed(now)
+
+    def _forget_member(self, node: NodeID, why: str, now: float) -> None:
+        borrowers = {}
+        for peer in self.remote_nodes.down(node):
+            known = self.clients.dead_elsewhere.pop(peer, False)
+            borrowers[peer] = {} if known else self._far_client_gone(peer, now)
+        self.groups.node_gone(node, now)
+        self.directory.node_died(node)
+        holders = self.directory.holders_on(node)
+        if node_peer(node) in holders:  # for values that are gone
+            holders.remove(node_peer(node))
+            self.directory.holder_died(node_peer(node))
+        self.dead_holders.node_died(node, borrowers, holders)
+        self.evacuation.node_gone(node)
+        self.actors.node_gone(node, now)
+        self.replicas.node_gone(node)
+        self.hold_reporter.home_gone(node)
+        self.node_leases.node_gone(node, self.matchmaking.demands.get)
+        self.offers.node_gone(node)
+        self.copies.node_gone(node, now)
+        self.kept_segments.node_gone(node)
+        self._effects += [Send(peer, NodeGone(node, why)) for peer in self.clients.here]
+        self.clients.members_changed(now)
+        self.matchmaking.match(now)
+
+    def _peers_died(self, node: NodeID, message: PeersDied, now: float) -> None:
+        """Clients of that member are dead, or it has missed another with all its clients."""
+        for peer in message.peers:
+            if peer[:NODE_ID_BYTES] != node:
+                self.dead_holders.request(peer, node, back=message.back)
+            elif peer not in self.clients.dead_elsewhere and not message.back:
+                if self.remote_nodes.known(peer):  # its node will say PeersGone of it
+                    self.clients.dead_elsewhere[peer] = True
+                self.dead_holders.far_client_died(peer, self._far_client_gone(peer, now))
+        self.matchmaking.match(now)
+
+    def _peers_gone(self, node: NodeID, message: PeersGone, now: float) -> None:
+        """Clients of that member are dead, and every process that borrowed from them has handled that."""
+        del node
+        for peer in self.remote_nodes.forget(message.peers):
+            if not self.clients.dead_elsewhere.pop(peer, False):
+                self._far_client_gone(peer, now)
+            self.dead_holders.released(peer)
+            self.directory.holder_died(peer)
+        self.matchmaking.match(now)
+
+    # How the parts meet.
+
+    def _counts(self, peer: PeerID) -> bool:
+        """Whether a client of this host lives, or what it held is still counted; or it is this node itself."""
+        return peer in self.clients.here or peer in self.dead_holders or peer == node_peer(self.node)
+
+    def _nameless(self, namespace: str, name: str, what: ObjectID) -> None:
+        """One of ours has lost its name while members took us for dead; what is detached can never be found again."""
+        if namespace == GROUPS:
+            self._timers.set(0.0, lambda now: self.groups.coordinator.nameless(what, now))
+        elif self.clients.is_owner(what[:PEER_ID_BYTES]):
+            self.actors.directory.kill(KillActor(what, no_restart=True))
+        text = f"{name!r} was assigned to another owner while this node was considered dead"
+        self._effects.append(Warn(f"{text}: {what.hex()} loses the name, and is stopped if it is detached"))
+
+    def _freed(self, oid: ObjectID) -> None:
+        self.actors.freed(oid)
+        self.replicas.freed(oid)
+
+    def _copied(self, oid: ObjectID, error: str) -> None:
+        if not self.replicas.copied(oid, error):
+            self.evacuation.copied(oid, error)
+
+    def _watched(self) -> dict[PeerID, int]:
+        """Return the clients that may have tasks or calls, with their pids. Idle workers are not woken for it."""
+        workers, executes = self.matchmaking.workers, self.matchmaking.executes
+        return {
+            peer: one.pid
+            for peer, one in self.clients.here.items()
+            if one.kind != "observer" and (peer not in workers or executes(workers[peer]))
+        }
+
+    def segments_in_use(self) -> list[int]:
+        """Return the segments that shared objects lie in."""
+        return [*self.directory.segments_in_use(), *self.kept_segments]
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        for part in (
+            self.resources,
+            self.matchmaking,
+            self.groups,
+            self.directory,
+            self.reconciliation,
+            self.actors,
+            self.copies,
+            self.evacuation,
+            self.replicas,
+            self.dead_holders,
+            self.links,
+            self.offered_links,
+            self.remote_nodes,
+            self.unknown_nodes,
+            self.pools,
+        ):
+            part.check()
+        self.node_leases.check(self.matchmaking.own())

@@ -1,0 +1,248 @@
+"""A node's reports: its load, which is gossiped, and its status on request. Amounts are in natural units."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.actors.node_side import NodeActors
+from zmesh._core.effects import Effect, Send
+from zmesh._core.groups.node_side import NodeGroups
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.objects.directory import Directory
+from zmesh._core.roles.clients import Clients
+from zmesh._core.scheduling.matchmaking import IN_USE, Matchmaking
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.scheduling.resource_users import rows
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.workers import SERVING, ClientDemand, Worker
+from zmesh._core.shapes import (
+    BUNDLE,
+    ShapeKey,
+    add_to,
+    group_of,
+    in_group,
+    outside_group,
+    shape_key,
+    without_environment,
+)
+from zmesh._core.store.copies import Copies
+from zmesh._wire.constraints import LABEL, is_constraint
+from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID
+from zmesh._wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
+from zmesh._wire.messages.waiting import AskBooked, Booked
+
+BACKLOG_SHAPES_MAX = 16  # announced by gossip
+WORK_MAX_S = 1e8  # of one shape
+WORK_SHAPES_MAX = 4  # the same, for which hosts may be started
+REPLACED = "_"  # begins the namespaces of actors whose work goes on elsewhere without them
+NAMES_MAX = 8  # named of what ends with a node
+
+
+class NodeStatus:
+    """What one node tells of itself, and of those that use it."""
+
+    def __init__(
+        self,
+        node: NodeID,
+        host: HostCalls,
+        effects: list[Effect],
+        *,
+        clients: Clients,
+        resources: Resources,
+        matchmaking: Matchmaking,
+        memory_monitor: MemoryMonitor,
+        actors: NodeActors,
+        groups: NodeGroups,
+        directory: Directory,
+        copies: Copies,
+    ) -> None:
+        self._node = node
+        self._host = host
+        self._effects = effects
+        self._clients = clients
+        self._resources = resources
+        self._matchmaking = matchmaking
+        self._memory_monitor = memory_monitor
+        self._actors = actors
+        self._groups = groups
+        self._directory = directory
+        self._copies = copies
+        self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
+        self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
+            StatusRequest: lambda peer, m, now: effects.append(Send(peer, StatusReply(m.request, self.all()))),
+            AskBooked: self._ask_booked,
+        }
+
+    def store_changed(self, used: int, capacity: int, spilled: int) -> None:
+        """Note how full the store is and how much lies on disk, in bytes."""
+        self._store = (used, capacity, spilled)
+
+    def load(self) -> dict[str, Any]:
+        """Return what gossip tells: overflows of groups first, as few nodes can serve them, then the largest."""
+        groups: dict[bytes, int] = {}
+        others: dict[tuple[ShapeKey, PeerID], int] = {}
+        for demand in self._matchmaking.own():
+            group = group_of(demand.shape)
+            if demand.overflow > 0 and group:
+                groups[group] = groups.get(group, 0) + demand.overflow
+            elif demand.overflow > 0:
+                key = (shape_key(demand.needs), demand.job)
+                others[key] = others.get(key, 0) + demand.overflow
+        backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
+        largest_first = sorted(others.items(), key=lambda item: -item[1])
+        backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
+        guests = list(self._host.guests().values())  # for their work, too, hosts of pools are started
+        stalled = self._stalled([one for load in guests for one in load.get("stalled", ())])
+        rare = {"stalled": stalled, "kept": natural(self._kept())}
+        return {name: value for name, value in rare.items() if value} | {
+            "backlog": backlog[:BACKLOG_SHAPES_MAX],
+            "available": natural(self._resources.available),
+            "held": natural(self._resources.held),
+            "workers": len(self._matchmaking.workers),
+            "store": list(self._store[:2]),
+            "objects": len(self._directory),
+            "work": self._work([one for load in guests for one in load.get("work", ())]),
+            "groups": [
+                *self._groups.coordinator.waiting(),
+                *(one for load in guests for one in load.get("groups", ())),
+            ],
+            "busy": self._in_use(),
+        }
+
+    def _work(self, others: list[list[Any]]) -> list[list[Any]]:
+        """Return [needs, tasks, seconds of work] for the shapes of which most is queued here, or is in `others`."""
+        own = [one for one in self._matchmaking.own() if one.tasks and not group_of(one.shape)]
+        sums: dict[Any, list[Any]] = {}
+        for needs, tasks, seconds in (*((one.needs, one.tasks, one.seconds) for one in own), *others):
+            one = sums.setdefault(shape_key(needs), [dict(needs), 0, 0.0])
+            one[1] += tasks
+            one[2] = min(one[2] + seconds, WORK_MAX_S)
+        return sorted(sums.values(), key=lambda one: -one[2])[:WORK_SHAPES_MAX]
+
+    def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
+        """Return [needs, seconds, actors] for the queues that have been stalled longest, here or in `others`."""
+        own = [one for one in self._matchmaking.own() if one.stalled_s and one.workers and not group_of(one.shape)]
+        found = [[dict(one.needs), int(min(one.stalled_s, WORK_MAX_S)), one.actors] for one in own]
+        return sorted([*found, *others], key=lambda one: -one[1])[:WORK_SHAPES_MAX]
+
+    def _kept(self) -> Shape:
+        """Return the resources that actors and bundles hold: queued tasks cannot count on these."""
+        kept = dict(self._resources.held)
+        for worker in self._matchmaking.workers.values():
+            if worker.state == SERVING and not worker.booking.blocked:
+                add_to(kept, worker.booking.shape)
+        return {name: amount for name, amount in kept.items() if amount}
+
+    def _in_use(self) -> int:
+        """Return how many programs, tasks, actors and bundles there are here: a host with none may go."""
+        spared = self._spared()
+        programs = sum(
+            one.kind in ("driver", "owner") and peer not in spared for peer, one in self._clients.here.items()
+        )
+        workers = sum(
+            one.booking is not None and one.victim not in spared for one in self._matchmaking.workers.values()
+        )
+        return programs + workers + len(self._resources.bundles)
+
+    def _spared(self) -> dict[PeerID, bool]:
+        """Return the owners here that have no actors, or only such that others replace when this node leaves."""
+        spared = {peer: True for peer, one in self._clients.here.items() if one.kind == "owner"}
+        for namespace, _, actor, _ in self._actors.names.of_actors():
+            if not namespace.startswith(REPLACED):
+                spared.pop(actor[:PEER_ID_BYTES], None)
+        return spared
+
+    def all(self) -> dict[str, Any]:
+        """Return what StatusReply carries."""
+        resources, matchmaking = self._resources, self._matchmaking
+        return {
+            "node": self._node.hex(),
+            "pid": self._host.pid,
+            "clients": [
+                {"peer": peer.hex(), "kind": one.kind, "pid": one.pid} for peer, one in self._clients.here.items()
+            ],
+            "store": dict(zip(("used", "capacity", "spilled"), self._store, strict=True)),
+            "resources": {"total": natural(resources.total), "available": natural(resources.available)},
+            "labels": labels(resources.total),
+            "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
+            "demands": [_demand(demand) for demand in matchmaking.demands.values()],
+            "memory_used": round(self._memory_monitor.used, 3),
+            "objects": len(self._directory),
+            "names": self._actors.names.listed(),
+            "detached": self.detached(),
+            "copies": len(self._copies),
+            "placement_groups": self._groups.coordinator.describe(),
+            "members": self._host.members(),
+            "tables": self._host.tables(),
+        }
+
+    def detached(self) -> list[dict[str, Any]]:
+        """Return rows about detached actors whose names are of this node."""
+        told = []
+        for namespace, name, actor, description in self._actors.names.of_actors():
+            owner, class_name = actor[:PEER_ID_BYTES], description.partition(b"\0")[0].decode(errors="replace")
+            if self._clients.is_owner(owner):
+                state, node = self._actors.directory.describe(actor)
+                row = {"name": name, "namespace": namespace, "class_name": class_name, "actor_id": actor.hex()}
+                told.append(row | {"state": state, "node": node.hex(), "owner": owner.hex()})
+        return told
+
+    def ending(self) -> list[str]:
+        """Return sentences about what outlives its program and ends with this node."""
+        actors = [one for one in self.detached() if not one["namespace"].startswith(REPLACED)]
+        return ending(actors, self._groups.coordinator.detached())
+
+    def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
+        """Tasks of a client wait: say which others have what they need, and what else keeps them."""
+        workers, bundles = self._matchmaking.workers.values(), self._resources.bundles.values()
+        host, shape = self._host, without_environment(m.shape)
+        found = rows(shape, workers, bundles, host.executing, host.label, self._clients.here, now)
+        demand = self._matchmaking.demands.get((peer, shape_key(m.shape)))
+        why = demand.waits_for if demand is not None and demand.waits_for != IN_USE else ""
+        self._effects.append(Send(peer, Booked(m.request, found, why)))
+
+
+def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
+    blocked = worker.booking is not None and worker.booking.blocked
+    return {
+        "peer": worker.peer.hex(),
+        "pid": worker.pid or None,  # not 0: to `os.kill` that is the process group of the caller
+        "state": "blocked" if blocked else worker.state,
+        "job": worker.job.hex(),
+        "victim": worker.victim.hex(),
+        "executing": executing,
+    }
+
+
+def _demand(demand: ClientDemand) -> dict[str, Any]:
+    return {
+        "client": demand.client.hex(),
+        "job": demand.job.hex(),
+        "shape": natural(outside_group(demand.shape)),
+        "placement_group": group_of(demand.shape).hex(),
+        "workers": demand.workers,
+        "attached": len(demand.attached),
+        "depth": demand.depth,
+        "priority": demand.priority,
+        "waits_for": demand.waits_for if demand.lacks > 0 or not demand.workers else "",
+    }
+
+
+def ending(actors: list[dict[str, Any]], groups: list[str]) -> list[str]:
+    """Return sentences about what outlives its program and ends with this node: detached actors, and groups by name."""
+    told = []
+    for kind, names in (("actor(s)", [one["name"] for one in actors]), ("placement group(s)", groups)):
+        if names:
+            some = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
+            told.append(f"{len(names)} detached {kind} will stop with this node: {some}")
+    return told
+
+
+def natural(shape: Shape) -> dict[str, float]:
+    """Return amounts as users give them, without constraints and what bundles have."""
+    return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name) and not in_group(name)}
+
+
+def labels(shape: Shape) -> dict[str, str]:
+    """Return the labels of a node, {key: value}, whose constraints are among its resources."""
+    pairs = [name.removeprefix(LABEL).partition("=") for name in shape if name.startswith(LABEL)]
+    return {key: value for key, equals, value in pairs if equals}

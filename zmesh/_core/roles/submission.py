@@ -1,0 +1,117 @@
+"""Creates or rejects the tasks, actors and actor calls that a client submits."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.actors.caller import ActorCalls
+from zmesh._core.monitoring.submission_times import SubmissionTimes
+from zmesh._core.objects.references import References
+from zmesh._core.records import Actor, Creation, Entry, Handle, Inputs, MethodCall, Spec, Task
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.unschedulable import Unschedulable
+from zmesh._core.tasks.victim import Victim
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import ERROR
+
+
+class Submission:
+    """The submissions of one client.
+
+    Args:
+        parent: in a worker, returns (owner, seq) of the task or call that submits something now.
+        times: notes when what was submitted.
+    """
+
+    def __init__(
+        self,
+        *,
+        tasks: OwnedTasks,
+        victim: Victim,
+        unschedulable: Unschedulable,
+        actors: ActorCalls,
+        references: References,
+        parent: Callable[[], tuple[PeerID, int] | None] | None,
+        times: SubmissionTimes,
+    ) -> None:
+        self._tasks = tasks
+        self._victim = victim
+        self._unschedulable = unschedulable
+        self._actors = actors
+        self._references = references
+        self._seqs = references.seqs
+        self._parent = parent
+        self._times = times
+        self._refusal: Any = None  # the failure of every new task and call
+        self._plain = parent is None  # a task without inputs is queued, and that is all
+
+    def submit(self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, now: float) -> Task:
+        """Make a task of a call; returns it with one reference counted for each of its results."""
+        task = Task(next(self._seqs), spec, args, depth)
+        if now >= self._times.due_s:
+            self._times.note(task.seq, now)
+        if inputs is None and self._plain and spec.plain and not self._unschedulable.shapes:
+            self._tasks.add()
+            self._victim.push(task, now)
+            return task
+        task.inputs = inputs
+        task.parent = None if self._parent is None else self._parent()
+        if self._refusal is not None:
+            self._refuse(task, (ERROR, self._refusal))
+        else:
+            self._tasks.submit(task, now)
+        return task
+
+    def refuse(self, failure: Any) -> None:
+        """From now on all fails at once: our node is gone, or the actor that this process was has ended."""
+        self._refusal = failure
+        self._plain = False
+
+    def _refuse(self, task: Task, failure: tuple[int, Any]) -> None:
+        """Fail a task before it is submitted."""
+        task.inputs = None
+        task.parent = None
+        self._tasks.add()
+        if task.spec.num_returns != 1:
+            task.outputs = [Entry(task.seq, index) for index in range(max(task.spec.num_returns, 0))]
+        self._tasks.resolve(task, *failure)
+
+    def new_actor(
+        self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, *, name: str, ordered: bool
+    ) -> Handle:
+        """Prepare an actor for `start_actor`; returns the entry of its first handle."""
+        spec.alone = True
+        creation = Creation(next(self._seqs), spec, args, depth)
+        creation.inputs = inputs
+        creation.refs = 0  # handles are counted, and nothing reads what it yields
+        return self._actors.create(creation, self._references.me, name, ordered=ordered)
+
+    def start_actor(self, handle: Handle, now: float) -> None:
+        """Make the actor, unless it was killed already."""
+        creation = handle.actor.creation
+        assert creation is not None
+        self._times.note(creation.seq, now)
+        if handle.actor.failure is not None:
+            self._actors.abandon(handle, "")
+        elif self._refusal is not None:
+            self._refuse(creation, (ERROR, self._refusal))
+        else:
+            self._tasks.submit(creation, now)
+
+    def call(
+        self, actor: Actor, handle: Entry, spec: Spec, args: Any, inputs: Inputs | None, depth: int, now: float
+    ) -> Task:
+        """Call a method of an actor; returns the call with one reference counted for each of its results."""
+        failure = (ERROR, self._refusal) if self._refusal is not None else actor.failure
+        if failure is not None:
+            refused = Task(next(self._seqs), spec, args, depth)
+            self._refuse(refused, failure)
+            return refused
+        call = MethodCall(next(self._seqs), spec, args, depth)
+        if now >= self._times.due_s:
+            self._times.note(call.seq, now)
+        call.actor = actor
+        call.inputs = inputs
+        call.parent = None if self._parent is None else self._parent()
+        self._actors.opened(call, handle)
+        self._tasks.submit(call, now)
+        return call

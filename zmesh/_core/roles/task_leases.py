@@ -1,0 +1,225 @@
+"""Handles the replies for tasks that were sent to workers, and the death of such a worker or its node."""
+
+from collections.abc import Callable
+from typing import ClassVar
+
+from zmesh._core.actors.caller import ActorCalls
+from zmesh._core.effects import Disconnect, Effect, Send
+from zmesh._core.objects.nested_references import NestedReferences
+from zmesh._core.objects.references import References
+from zmesh._core.records import QUEUED, Creation, Entry, Handles, Specs, Task, TaskQueue, Thief
+from zmesh._core.shapes import shape_key
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.lineage import Lineage
+from zmesh._core.tasks.victim import Victim
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.messages import (
+    ERROR,
+    INLINE,
+    ITEM,
+    LOST,
+    Blocked,
+    Done,
+    GiveBack,
+    Steal,
+    Unblocked,
+    Unsteal,
+    Unstolen,
+    WorkerDied,
+)
+
+DRAIN_S = 0.05  # after a worker's death, what it had sent may still arrive for so long
+
+
+class TaskLeases:
+    """The task leases of one client.
+
+    Args:
+        push: queues a task: (task, now, front).
+        describe_status: turns a waitpid status into (exit code, signal name, text).
+    """
+
+    def __init__(
+        self,
+        effects: list[Effect],
+        timers: Timers,
+        *,
+        specs: Specs,
+        victim: Victim,
+        tasks: OwnedTasks,
+        actors: ActorCalls,
+        references: References,
+        nested: NestedReferences,
+        lineage: Lineage,
+        push: Callable[[Task, float, bool], None],
+        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+    ) -> None:
+        self._effects = effects
+        self._timers = timers
+        self._specs = specs
+        self._victim = victim
+        self._tasks = tasks
+        self._actors = actors
+        self._references = references
+        self._nested = nested
+        self._lineage = lineage
+        self._push = push
+        self._describe_status = describe_status
+
+    # What workers say.
+
+    def steal(self, peer: PeerID, message: Steal, now: float) -> None:
+        """A worker wants tasks of a shape."""
+        key = shape_key(message.shape)
+        queue = self._victim.queues.get(key)
+        if queue is None:
+            queue = self._victim.queues[key] = TaskQueue(key, dict(message.shape))
+        self._victim.steal(peer, message.epoch, queue, message.credit_s, now)
+
+    def done(self, peer: PeerID, message: Done, now: float) -> None:
+        """Take in the results of a worker: the hot path."""
+        if message.kept:
+            self._nested.kept(peer, message.kept, self._needed_by(peer))
+        if peer in self._actors.serving and self._actors.done(peer, message.results, now):
+            return
+        victim, tasks = self._victim, self._tasks
+        thief = victim.thieves.get(peer)
+        if thief is None:
+            for result in message.results:
+                tasks.late(peer, result, now)
+            return
+        leased = thief.leased
+        victim.timed(self._specs, message.timings)
+        victim.answered(thief, message, now)
+        for result in message.results:
+            task = leased.get(result[0])
+            if task is None:
+                tasks.late(peer, result, now)
+            elif result[2] == INLINE and len(result) == 4 and not task.attempt and task.inputs is None:
+                victim.returned(thief, task)
+                tasks.resolve(task, INLINE, result[3])
+                if tasks.dependents:
+                    tasks.entry_resolved(task, now)
+            elif result[2] == ITEM:
+                tasks.streams.item(task, result[3])
+                self._nested.take(peer, result)
+                if type(task) is Creation:
+                    victim.became_actor(thief, now)
+                    self._actors.ready(task, peer, now)
+            elif result[2] == LOST:
+                victim.returned(thief, task)
+                self._lineage.starved(task, result[3], now)
+            else:
+                victim.returned(thief, task)
+                tasks.outcome(task, result, now)
+                self._nested.take(peer, result)
+        victim.refill(thief, now)
+        if thief.closing and not leased:
+            victim.thief_gone(thief, now)
+
+    def _needed_by(self, peer: PeerID) -> list[Entry]:
+        """Return what those tasks and calls of ours need that a process has."""
+        thief, actor = self._victim.thieves.get(peer), self._actors.serving.get(peer)
+        under_way: list[Task] = [*thief.leased.values()] if thief is not None else []
+        under_way += actor.sent.values() if actor is not None else ()
+        inputs = [task.inputs for task in under_way if task.inputs is not None]
+        return [entry for one in inputs for entry in (*one.deps, *one.held)]
+
+    def give_back(self, peer: PeerID, message: GiveBack, now: float) -> None:
+        """A worker returns tasks that it has not started."""
+        thief = self._victim.thieves.get(peer)
+        if thief is None:
+            return
+        thief.paused, thief.sent_s = True, None
+        thief.queue.streak = 0
+        thief.idlers.pop(peer, None)
+        self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
+        if thief.closing and not thief.leased:
+            self._victim.thief_gone(thief, now)  # Work crossed its Unsteal
+        self._victim.serve(now)
+
+    def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
+        """Put tasks that a worker did not start back in front, in their old order."""
+        for task in sorted(tasks, key=lambda task: task.seq, reverse=True):
+            self._victim.returned(thief, task)
+            if task.timer:
+                self._timers.cancel(task.timer)
+                task.timer = 0
+            if task.cancelled:
+                task.state = QUEUED  # never started: nothing to interrupt
+                self._tasks.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {}))
+                self._tasks.entry_resolved(task, now)
+            else:
+                self._push(task, now, True)
+
+    def unsteal(self, peer: PeerID, message: Unsteal, now: float) -> None:
+        """A worker takes no further tasks."""
+        thief = self._victim.thieves.get(peer)
+        if thief is not None and thief.epoch == message.epoch:
+            self._victim.close(thief)
+            if not thief.leased:
+                self._victim.thief_gone(thief, now)
+        self._effects.append(Send(peer, Unstolen(message.epoch)))
+
+    # Deaths.
+
+    def worker_died(self, peer: PeerID, message: WorkerDied, now: float) -> None:
+        """Wait a moment for what the worker sent before it died, then charge one task and requeue the rest."""
+        del peer
+        thief = self._victim.thieves.get(message.worker)
+        if thief is not None:
+            self._victim.close(thief)
+        how = message.detail or self._describe_status(message.status)[2]
+        self._actors.dying(message.worker, how, message.call if message.caller == self._references.me else 0)
+        self._timers.set(now + DRAIN_S, lambda then: self._drained(message, then))
+
+    def _drained(self, message: WorkerDied, now: float) -> None:
+        """Nothing more comes of a dead worker."""
+        self._references.readers_died(message.worker)
+        self._nested.victim_died(message.worker)
+        self._nested.death_handled(message.worker)
+        self._effects.append(Disconnect(message.worker))  # what is known of how to answer it
+        thief = self._victim.thieves.get(message.worker)
+        if thief is None:
+            self._actors.lost(message.worker)
+            return
+        charged = thief.leased.get(message.seq) if message.owner == self._references.me else None
+        if type(charged) is Creation and message.over and charged.outputs:
+            self._victim.returned(thief, charged)  # the actor ended in good order, only its last message is lost
+            self._tasks.resolve(charged, INLINE, None)
+            charged = None
+        elif message.over and charged is not None and charged.spec.max_retries:
+            charged = None  # it did finish, only its result is lost: running it again is not its fault
+        self._requeue(thief, [task for task in thief.leased.values() if task is not charged], now)
+        if charged is not None:
+            self._victim.returned(thief, charged)
+            how = self._describe_status(message.status)
+            self._tasks.worker_died(charged, message.pid, how, message.reason, message.tail, now, detail=message.detail)
+        self._victim.thief_gone(thief, now)
+        self._victim.serve(now)
+
+    def node_gone(self, node: NodeID, why: str, now: float) -> None:
+        """A member is gone, and its workers: nothing will say what they did."""
+        gone = [thief for thief in self._victim.thieves.values() if thief.peer[:NODE_ID_BYTES] == node]
+        for thief in gone:
+            self._victim.close(thief)
+        for thief in gone:
+            self._nested.victim_died(thief.peer)
+            # What it was sent first it most likely ran: that one is charged, as it may be what killed the host.
+            started = next(iter(thief.leased.values()), None)
+            self._requeue(thief, [task for task in thief.leased.values() if task is not started], now)
+            if started is not None:
+                self._victim.returned(thief, started)
+                self._tasks.node_died(started, node, why, now)
+            self._victim.thief_gone(thief, now)
+
+    handles: ClassVar[Handles] = {
+        Done: done,
+        Blocked: lambda self, peer, message, now: self._victim.blocked(peer, True, now),
+        Unblocked: lambda self, peer, message, now: self._victim.blocked(peer, False, now),
+        Steal: steal,
+        GiveBack: give_back,
+        Unsteal: unsteal,
+        WorkerDied: worker_died,
+    }

@@ -1,0 +1,79 @@
+"""Lists and cancels a client's unfinished work, and ends it when the program exits."""
+
+from zmesh._core.actors.caller import ActorCalls
+from zmesh._core.records import QUEUED, RESOLVED, WAITED, Actor, Creation, MethodCall, Task
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.unhandled_errors import held
+from zmesh._core.tasks.victim import Victim
+
+
+class Unresolved:
+    """The unresolved tasks, calls and actors of one client. After each change the node is told what is wanted now."""
+
+    def __init__(self, tasks: OwnedTasks, victim: Victim, actors: ActorCalls) -> None:
+        self._tasks = tasks
+        self._victim = victim
+        self._actors = actors
+
+    def all(self) -> list[Task]:
+        """Return all tasks without an outcome: leased, queued, waiting."""
+        leased = [task for thief in self._victim.thieves.values() for task in thief.leased.values()]
+        levels = [level for queue in self._victim.queues.values() for level in queue.levels.values()]
+        queued = [task for level in levels for task in level if task.state == QUEUED]
+        return leased + queued + self._actors.unresolved() + self._tasks.waiting()
+
+    def calls(self) -> list[Task]:
+        """Return the calls of actors that have no result yet."""
+        return [task for task in self.all() if type(task) is MethodCall]
+
+    def cancel(self, task: Task, now: float, *, force: bool = False, recursive: bool = True) -> None:
+        """Cancel one task; see OwnedTasks.cancel."""
+        self._tasks.cancel(task, now, force=force, recursive=recursive)
+        self._victim.serve(now)
+
+    def kill(self, actor: Actor, now: float, *, no_restart: bool) -> None:
+        """End an actor at once; see ActorCalls.kill."""
+        self._actors.kill(actor, now, no_restart=no_restart)
+        self._victim.serve(now)
+
+    def cancel_all(self, now: float) -> None:
+        """Cancel every task and call: the user pressed Ctrl-C. Actors stay."""
+        self._cancel([task for task in self.all() if type(task) is not Creation], now)
+
+    def drop_tasks(self, now: float) -> list[Task]:
+        """Cancel every task: the program is over. Returns those whose results nothing ever asked for."""
+        tasks = [task for task in self.all() if type(task) is Task]
+        lost = [
+            task
+            for task in tasks
+            if task.waiter is None and task.spec.num_returns >= 0 and not (held(task) or task.cancelled)
+        ]
+        # A thread that waits for one just now hears that the program ended, not that its task was cancelled.
+        self._cancel([task for task in tasks if task.waiter is None or task.waiter is WAITED], now)
+        return lost
+
+    def retire_actors(self, now: float, *, interrupt: bool = False) -> list[Creation]:
+        """The program is over: have its own actors end, unless they have calls. Returns the tasks that those are.
+
+        Args:
+            interrupt: cancel the calls, and have the actors end that run them, too.
+        """
+        if interrupt:
+            self._cancel([call for call in self.calls() if not call.cancelled], now)
+        living: list[Creation] = []
+        for actor in self._actors.known.values():
+            creation = actor.creation
+            if creation is None or creation.seq not in self._tasks.many:
+                continue  # another's, or it has ended, or was never started
+            living.append(creation)
+            if not actor.retiring and (interrupt or not actor.open):
+                actor.retiring = True
+                if actor.peer:
+                    self._actors.retire(actor, now)
+        return living
+
+    def _cancel(self, tasks: list[Task], now: float) -> None:
+        for task in tasks:
+            if task.state != RESOLVED:  # as it waited for one of the others
+                self._tasks.cancel(task, now, force=False, recursive=True)
+        self._victim.serve(now)

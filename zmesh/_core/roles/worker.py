@@ -1,0 +1,265 @@
+"""The core of a worker: a client that also runs tasks, for one victim at a time, and can become an actor."""
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from zmesh._core.actors.dead_callers import DeadCallers
+from zmesh._core.actors.last_state import LastState
+from zmesh._core.actors.server import ActorServer
+from zmesh._core.effects import Effect, Send
+from zmesh._core.records import Entry
+from zmesh._core.roles.blocking import Blocking
+from zmesh._core.roles.client import ClientCore, Input, routes
+from zmesh._core.roles.worker_exit import WorkerExit
+from zmesh._core.tasks.execution import Running
+from zmesh._core.tasks.thief import ThiefHalf
+from zmesh._core.timers import Timers
+from zmesh._core.waiting.running import RunningReasons
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import INLINE, MANY, Attach, Cancel, Consumed, Detach, Pulled, Shape
+from zmesh._wire.messages.actors import CallerGone
+from zmesh._wire.messages.links import OfferDirectLink
+from zmesh._wire.messages.nodes import HostLeaves
+from zmesh._wire.messages.tasks import Wrote
+
+
+def _host_leaves(core: "WorkerCore", peer: PeerID, message: HostLeaves, now: float) -> None:
+    core._host_leaves(peer, message, now)
+    core.last_state.host_leaves()
+
+
+class WorkerCore(ClientCore):
+    """A client that also runs tasks.
+
+    Args:
+        attached: called with each Attach before work comes: resources and settings of the process.
+    """
+
+    def __init__(
+        self,
+        me: PeerID,
+        effects: list[Effect],
+        timers: Timers,
+        describe_status: Callable[[int], tuple[int | None, str | None, str]],
+        attached: Callable[[Attach], None],
+    ) -> None:
+        super().__init__(me, effects, timers, describe_status, parent=self._parent)
+        self._attached = attached
+        self._record: Callable[[Running, int, Any, float], None] = lambda running, status, value, now: None
+        self._current: tuple[PeerID, int] | None = None  # (owner, seq) of the task or call that runs
+        self._current_here: Callable[[], tuple[PeerID, int] | None] | None = None  # see `serve`
+        self.thief = ThiefHalf(
+            self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
+        )
+        self.server = ActorServer(self.node, effects, keeps=self._keeps, pulls=self.pulls)
+        self.last_state = LastState(self.node, effects)
+        self.dead_callers = DeadCallers(self.server, self.borrowed)
+        self.looks.add_calls(lambda: list(self.server.running.values()))
+        self.blocking = Blocking(timers, self.thief, self.server)
+        self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
+        self.end = WorkerExit(
+            self.node,
+            effects,
+            thief=self.thief,
+            server=self.server,
+            tasks=self.tasks,
+            nested=self.nested,
+            actors=self.actors,
+            unresolved=self.unresolved,
+        )
+
+    def record_with(self, record: Callable[[Running, int, Any, float], None]) -> None:
+        """Have each run that is over written down: (run, status and value of its outcome, now)."""
+        self._record = record
+
+    def _parent(self) -> tuple[PeerID, int] | None:
+        """Return (owner, seq) of the task or call that the calling thread runs: the parent of what it submits."""
+        return self._current if self._current_here is None else self._current_here()
+
+    def _keeps(self, victim: PeerID) -> list[Any]:
+        """Results are about to leave: say first which workers wrote something, and return what Done.kept lists."""
+        if self.writers.wrote or self.writers.number:
+            wrote = self.writers.news_for(victim)
+            if wrote:
+                self.effects.append(Send(victim, Wrote(wrote)))
+        return [] if self.borrowed.nothing else self.borrowed.keys_for(victim)
+
+    # From the worker's main thread.
+
+    def next(self, now: float) -> Running | None:
+        """Return the task to run now, or None if there is none yet."""
+        if self.end.begun:
+            self.end.look(now)  # a thread that runs on may have let go of the last thing that others need
+            return None
+        running = self.thief.next(now)
+        if running is not None:
+            self._current = (running.victim, running.seq)
+        return running
+
+    def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
+        """The running task ended; see ThiefHalf.finished."""
+        running = self.thief.running
+        assert running is not None
+        self._current = None
+        if not self.server.groups:  # else it was the actor of this process, which is over
+            self._record(running, status, value, now)
+        self.thief.finished(status, value, inside, size, now)
+        if not self.borrowed.nothing:
+            self.thief.flush()  # what the task keeps must be told before the victim lets go of its arguments
+        calls_max = running.spec.options.get("max_calls", 0)
+        if calls_max and running.spec.calls >= calls_max:
+            self.thief.block()
+            self.end.begin(now)
+
+    def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
+        """A stream, of a task or a call, yielded."""
+        if running is self.thief.running:
+            self.thief.item(status, value, inside, now)
+        else:
+            self.server.item(running, status, value, inside, now)
+            if self.server.failure is not None:
+                self._unsend(running, [inside])
+
+    def give(self, running: Running, entries: list[Entry]) -> None:
+        """A result of this task or call contains these references; see NestedReferences.give."""
+        if (
+            running is not self.thief.running or not self.thief.victim_dead
+        ):  # nothing else would say that they are taken
+            self.nested.give(running.victim, running.seq, entries)
+
+    # From an actor's threads.
+
+    def serve(
+        self,
+        places: dict[str, int],
+        lent: Shape,
+        ready: bytes,
+        now: float,
+        current_here: Callable[[], tuple[PeerID, int] | None] | None = None,
+    ) -> None:
+        """The running task has made an actor, which is called from now on.
+
+        Args:
+            lent: what it needs no longer.
+            current_here: returns (caller, seq) of the call that the calling thread runs, if there are several at once.
+        """
+        self._current, self._current_here = None, current_here
+        running = self.thief.running
+        assert running is not None
+        self._record(running, INLINE, None, now)
+        self.server.open(places)
+        self.thief.item(INLINE, ready, [], now)
+        self.thief.keep_less(lent)
+
+    def next_call(self, now: float) -> Running | None:
+        """Return a call to start now, or None if there is none yet."""
+        running = self.server.next(now)
+        if running is not None:
+            self._current = (running.victim, running.seq)
+        return running
+
+    def call_finished(
+        self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float
+    ) -> None:
+        """A call is over; see ActorServer.finished."""
+        self._current = None
+        self._record(running, status, value, now)
+        self.server.finished(running, status, value, inside, size, now)
+        if self.dead_callers.waiting:
+            self.dead_callers.count()
+        if self.server.failure is not None:
+            self._unsend(running, [one[2] for one in value] if status == MANY else [inside])
+        if not self.borrowed.nothing:
+            self.server.flush()  # what the call keeps must be told before the caller lets go of its arguments
+
+    def _unsend(self, running: Running, given: list[list[bytes]]) -> None:
+        """The actor has ended, which has answered its calls: the references in what this one gives now go nowhere."""
+        for _ in filter(None, given):
+            self.nested.take_back(running.victim, running.seq)
+
+    def actor_ended(self, failure: tuple[int, Any], now: float) -> None:
+        """The actor is over; see ActorServer.end. What its calls that still run have submitted is cancelled.
+
+        What their threads submit from now on fails at once, or this process would never end.
+        """
+        self.submission.refuse(failure[1])
+        for call in self.server.running:
+            self.tasks.cancel_children(call, now)
+        self.server.end(failure, now)
+        self.victim.serve(now)
+
+    # From the network.
+
+    def receive(self, peer: PeerID, message: Any, now: float) -> None:
+        """Take one message; see ClientCore.receive."""
+        super().receive(peer, message, now)
+        if self.end.begun:
+            self.end.look(now)
+
+    def _attach(self, peer: PeerID, message: Attach, now: float) -> None:
+        del peer, now
+        self._attached(message)
+        self.thief.attach(message)
+
+    def _detach(self, peer: PeerID, message: Detach, now: float) -> None:
+        del peer
+        if message.dead:
+            self.nested.victim_died(message.victim)
+            self.borrowed.count_from_dead(message.victim, of_task=message.victim == self.thief.victim)
+        self.thief.detach(message, now)
+
+    def _pulled(self, peer: PeerID, message: Pulled, now: float) -> None:
+        del peer
+        self.pulls.pulled(message.objects)
+        self.thief.pulled(now)
+        self.server.pulled(now)
+
+    def _cancel(self, peer: PeerID, message: Cancel, now: float) -> None:
+        runs = self.server.cancel(peer, message, now) or self.thief.cancel(peer, message, now)
+        if runs and message.recursive:
+            self.tasks.cancel_children((peer, message.seq), now)
+
+    def _consumed(self, peer: PeerID, message: Consumed, now: float) -> None:
+        del now
+        running = self.thief.running
+        if self.server.taken(peer, message.seq, message.count):
+            return
+        if running is not None and running.victim == peer and running.seq == message.seq:
+            running.consumed(message.count)
+
+    def _caller_gone(self, peer: PeerID, message: CallerGone, now: float) -> None:
+        del peer, now
+        self.server.caller_gone(message.peer)
+        if message.peer == self.thief.victim:
+            self.server.retire()  # its program is gone, which this process outlives
+        self.nested.victim_died(message.peer)
+        self.dead_callers.add(message.peer)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        super().check()
+        self.thief.check()
+        self.server.check()
+
+    _routes: ClassVar[dict[type[Any], tuple[str, Input]]] = (
+        ClientCore._routes
+        | routes(
+            end=WorkerExit.handles,
+            running_reasons=RunningReasons.handles,
+            server=ActorServer.handles,
+            thief=ThiefHalf.handles,
+        )
+        | {
+            HostLeaves: ("", _host_leaves),
+            Attach: ("", _attach),
+            Detach: ("", _detach),
+            Pulled: ("", _pulled),
+            Cancel: ("", _cancel),
+            Consumed: ("", _consumed),
+            CallerGone: ("", _caller_gone),
+            OfferDirectLink: (
+                "",
+                lambda self, peer, message, now: None,
+            ),  # for an owner of detached actors, which calls little
+        }
+    )

@@ -1,0 +1,161 @@
+"""Divides a node's resources among programs, and picks the workers to detach for a remote program.
+
+Each resource is shared max-min fairly among the programs that want it. What does not divide evenly goes first to
+programs of this host, then in an order that differs from node to node, so that it evens out over the mesh. Every move
+raises the smaller of two shares, or follows that order, so workers never go back and forth.
+"""
+
+from collections.abc import Callable, Collection
+
+from zmesh._core.records import Limits
+from zmesh._core.rendezvous import hash64
+from zmesh._core.scheduling.labels import amount_of
+from zmesh._core.scheduling.workers import ATTACHED, DETACHING, STOPPING, ClientDemand, Worker
+from zmesh._core.shapes import add_to
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.messages import Shape
+
+RANKS_MAX = 1024  # cached
+
+
+class FairShares:
+    """The shares on one node.
+
+    Args:
+        workers: all workers of the node, now and later.
+        demands: likewise, all demands.
+        executes: whether user code runs in a worker now.
+        match_at: has the demands matched again at a given time.
+    """
+
+    def __init__(
+        self,
+        node: NodeID,
+        limits: Limits,
+        workers: Collection[Worker],
+        demands: Collection[ClientDemand],
+        *,
+        executes: Callable[[Worker], bool],
+        match_at: Callable[[float], None],
+    ) -> None:
+        self._node = node
+        self._limits = limits
+        self._workers = workers
+        self._demands = demands
+        self._executes = executes
+        self._match_at = match_at
+        self._ranks: dict[PeerID, tuple[bool, int]] = {}
+
+    def rank(self, job: PeerID) -> tuple[bool, int]:
+        """Return the position of a program among those with equal shares. The lowest is served first."""
+        if job not in self._ranks:
+            if len(self._ranks) >= RANKS_MAX:
+                self._ranks.clear()
+            self._ranks[job] = (job[:NODE_ID_BYTES] != self._node, hash64(job, hash64(self._node)))
+        return self._ranks[job]
+
+    def usage(self) -> dict[PeerID, Shape]:
+        """Return what each program will use once the workers on their way have arrived or left."""
+        usage: dict[PeerID, Shape] = {}
+        for worker in self._workers:
+            if _uses_resources(worker) and not _is_leaving(worker):
+                add_to(usage.setdefault(worker.job, {}), worker.booking.shape)
+        for demand in self._demands:
+            if demand.promised:
+                add_to(usage.setdefault(demand.job, {}), demand.needs, demand.promised)
+        return usage
+
+    def leaving(self) -> list[Worker]:
+        """Return the workers whose resources are about to become free."""
+        return [worker for worker in self._workers if _is_leaving(worker) and _uses_resources(worker)]
+
+    def surplus(self) -> tuple[list[Worker], bool]:
+        """Return the attached workers that their clients have no work for, and whether more may be after their task."""
+        found: list[Worker] = []
+        more = False
+        for demand in self._demands:
+            if demand.serving > demand.workers:
+                staying = [one for one in demand.attached.values() if one.state == ATTACHED and _uses_resources(one)]
+                excess = max(0, len(staying) - demand.workers)
+                parked = [one for one in staying if not self._executes(one)][:excess]
+                found += parked
+                more = more or len(parked) < excess
+        return found, more
+
+    def claim(
+        self, job: PeerID, needs: Shape, wanted: int, free: Shape, now: float, priority: int | None = None
+    ) -> tuple[list[Worker], int]:
+        """Return the workers to detach so that a program gets further bookings, and how many it gets.
+
+        Args:
+            wanted: the maximum number of bookings.
+            free: what is available and not promised. Amounts may be negative.
+            priority: workers of a higher priority stay. None if it is unknown.
+        """
+        free, usage, (surplus, _) = dict(free), self.usage(), self.surplus()
+        for worker in self.leaving():
+            add_to(free, worker.booking.shape)
+        mine = usage.setdefault(job, {})
+        candidates = self._candidates(job, priority, surplus, now)
+        chosen: list[Worker] = []
+        for count in range(wanted):
+            donors = []
+            while lacking := next((name for name, amount in needs.items() if amount > amount_of(name, free)), ""):
+                donor = _take(surplus, lacking) or self._donor(job, lacking, usage, candidates)
+                if donor is None:
+                    return chosen, count
+                donors.append(donor)
+                add_to(free, donor.booking.shape)
+                add_to(usage[donor.job], donor.booking.shape, -1)
+            chosen += donors
+            add_to(free, needs, -1)
+            add_to(mine, needs)
+        return chosen, wanted
+
+    def _candidates(
+        self, job: PeerID, priority: int | None, surplus: list[Worker], now: float
+    ) -> dict[PeerID, list[Worker]]:
+        """Return the workers of each other program that may be detached, the cheapest to lose first."""
+        found: dict[PeerID, list[Worker]] = {}
+        taken = {worker.peer: True for worker in surplus}
+        for worker in self._workers:
+            if worker.state != ATTACHED or worker.job == job or worker.booking.blocked or worker.peer in taken:
+                continue
+            assert worker.demand is not None
+            due = worker.attached_s + self._limits.slice_s
+            if now < due:
+                self._match_at(due)
+            elif priority is None or worker.demand.priority <= priority:
+                found.setdefault(worker.job, []).append(worker)
+        for workers in found.values():
+            workers.sort(key=lambda one: (bool(one.gpus), -one.attached_s))
+        return found
+
+    def _donor(
+        self, job: PeerID, name: str, usage: dict[PeerID, Shape], candidates: dict[PeerID, list[Worker]]
+    ) -> Worker | None:
+        """Take a worker of the program that has most of a resource, unless that leaves it behind `job`."""
+        mine = (usage[job].get(name, 0), self.rank(job))
+        for other in sorted(candidates, key=lambda one: (usage[one].get(name, 0), self.rank(one)), reverse=True):
+            for worker in candidates[other]:
+                amount = worker.booking.shape.get(name, 0)
+                if amount and (usage[other][name] - amount, self.rank(other)) > mine:
+                    candidates[other].remove(worker)
+                    return worker
+        return None
+
+
+def _uses_resources(worker: Worker) -> bool:
+    return worker.booking is not None and not worker.booking.blocked
+
+
+def _is_leaving(worker: Worker) -> bool:
+    return worker.state in (DETACHING, STOPPING)
+
+
+def _take(workers: list[Worker], name: str) -> Worker | None:
+    """Remove and return the first worker that has booked a resource."""
+    for index, worker in enumerate(workers):
+        if worker.booking.shape.get(name):
+            return workers.pop(index)
+    return None

@@ -1,0 +1,223 @@
+"""Work stealing on the victim's node: which nodes may serve its clients, and with how many workers.
+
+The thief's node parks an offer here (_core/scheduling/offers.py). This node answers with a NodeLease: that many of your
+workers may serve this client. From then on the workers steal from the client as its own do, and the two nodes forward
+their messages. A node books only its own resources, so no two nodes can overbook a third. It hands back what it cannot
+use.
+
+Source: steal-half, Hendler and Shavit, PODC 2002.
+"""
+
+import random
+from collections.abc import Callable, Container
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.workers import ClientDemand, template_of
+from zmesh._core.shapes import ShapeKey, add_to, shape_key
+from zmesh._wire.constraints import SPREAD
+from zmesh._wire.ids import NodeID, PeerID, node_peer
+from zmesh._wire.messages import FreeResources, NodeLease, Shape
+from zmesh._wire.messages.waiting import NoRoom
+
+Key = tuple[PeerID, ShapeKey]  # of a demand: (client, shape)
+
+
+@dataclass(slots=True)
+class Offer:
+    """What a node has offered, without what was leased since."""
+
+    free: Shape
+    claimable: dict[tuple[PeerID, ShapeKey], int]  # {(program, resources of one task): workers}
+
+
+@dataclass(slots=True)
+class Lease:
+    """What one node may do for one demand."""
+
+    workers: int = 0
+    pending: int = 0  # those of them that wait for a task of another program to end
+    number: int = 0
+
+
+class NodeLeases:
+    """The leases that one node has given.
+
+    Args:
+        demands: returns those of our own clients.
+        congested: whether the link to a node has too much waiting already.
+        config_of: the settings of a job.
+        members: those other than this one.
+    """
+
+    def __init__(
+        self,
+        rng: random.Random,
+        effects: list[Effect],
+        *,
+        demands: Callable[[], list[ClientDemand]],
+        congested: Callable[[NodeID], bool],
+        config_of: Callable[[PeerID], dict[str, Any]],
+        members: Container[NodeID],
+    ) -> None:
+        self._rng = rng
+        self._effects = effects
+        self._demands = demands
+        self._congested = congested
+        self._config_of = config_of
+        self._members = members
+        self._offers: dict[NodeID, Offer] = {}
+        self._leases: dict[Key, dict[NodeID, Lease]] = {}  # none is for 0 workers; the youngest last
+        self._number = 0
+
+    def offered(self, thief: NodeID, message: FreeResources) -> None:
+        """Take the offer of a node, which replaces its last one."""
+        self._offers.pop(thief, None)
+        if message.free or message.claimable:
+            claimable = {(job, shape_key(shape)): workers for job, shape, workers in message.claimable}
+            self._offers[thief] = Offer(dict(message.free), claimable)
+            for demand in self._by_need():
+                self._use_offers(demand, [thief])
+
+    def lend(self) -> None:
+        """Lease what our clients lack to nodes that offered, half of it to each; take back what is not lacking."""
+        for demand in self._by_need():
+            if demand.pending > max(0, demand.lacks):
+                self._reduce(demand, demand.pending - max(0, demand.lacks), pending=True)
+            if demand.lent and demand.lacks < 0:
+                self._reduce(demand, -demand.lacks, pending=False)
+            if demand.overflow > 0 and demand.host:
+                self._ask_one(demand)
+            if demand.overflow > 0 and self._offers:
+                self._use_offers(demand, self._rng.sample(list(self._offers), len(self._offers)))
+
+    def _by_need(self) -> list[ClientDemand]:
+        demands = [demand for demand in self._demands() if demand.lent or demand.overflow > 0]
+        return sorted(demands, key=lambda demand: demand.lent)
+
+    def _use_offers(self, demand: ClientDemand, thieves: list[NodeID]) -> None:
+        for thief in thieves:
+            if demand.overflow <= 0:
+                return
+            offer = self._offers[thief]
+            fit = Resources.count(demand.needs, offer.free) if offer.free else 0
+            if fit > 0 and not self._congested(thief):
+                self._lease(demand, thief, min(fit, -(-demand.overflow // 2) if len(self._offers) > 1 else fit))
+        # Only what is not free anywhere is claimed from other programs, and no more than can be used.
+        claim = (demand.job, shape_key(demand.needs))
+        for thief in thieves:
+            claimable = self._offers[thief].claimable
+            workers = min(claimable.get(claim, 0), demand.overflow - demand.pending)
+            if workers > 0 and not self._congested(thief):
+                claimable[claim] -= workers
+                self._lease(demand, thief, workers)
+
+    def _ask_one(self, demand: ClientDemand) -> None:
+        """One node alone can serve this: lease it all, whatever is known of what is free there. It may refuse."""
+        if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
+            self._lease(demand, demand.host, demand.overflow)
+        elif SPREAD in demand.shape and not (demand.attached or demand.lent > demand.pending or demand.no_room_told):
+            if demand.claiming or demand.overflow < demand.lacks:
+                return  # room is being made, or a worker is on its way
+            demand.no_room_told = True
+            self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
+
+    def _lease(self, demand: ClientDemand, thief: NodeID, workers: int) -> None:
+        workers = min(workers, demand.overflow)
+        lease = self._leases.setdefault((demand.client, demand.key), {}).setdefault(thief, Lease())
+        self._resize(demand, thief, lease, lease.workers + workers, lease.pending)
+        demand.overflow -= workers
+        if thief in self._offers:
+            add_to(self._offers[thief].free, demand.needs, -workers)
+        self._tell(demand, thief, lease)
+
+    def _resize(self, demand: ClientDemand, thief: NodeID, lease: Lease, workers: int, pending: int) -> None:
+        """Change a lease together with the sums in its demand."""
+        pending = min(pending, workers)
+        demand.lent += workers - lease.workers
+        demand.pending += pending - lease.pending
+        lease.workers, lease.pending = workers, pending
+        if not workers:
+            self._forget((demand.client, demand.key), thief)
+
+    def _forget(self, key: Key, thief: NodeID) -> None:
+        del self._leases[key][thief]
+        if not self._leases[key]:
+            del self._leases[key]
+
+    def _tell(self, demand: ClientDemand, thief: NodeID, lease: Lease) -> None:
+        self._number += 1
+        lease.number = self._number
+        config = self._config_of(demand.job) if lease.workers else {}
+        template = template_of(demand.job, config, (), demand) if lease.workers else None
+        if template is not None:
+            config = config | {"preload": template.modules}
+        message = NodeLease(
+            demand.client,
+            demand.job,
+            dict(demand.shape),
+            lease.workers,
+            demand.depth,
+            demand.priority,
+            config,
+            lease.number,
+        )
+        self._effects.append(Send(node_peer(thief), message))
+
+    def _reduce(self, demand: ClientDemand, workers: int, *, pending: bool) -> None:
+        """Take back workers, of the youngest leases first. `pending`: only workers that are pending."""
+        cuts = []
+        for thief, lease in reversed(self._leases.get((demand.client, demand.key), {}).items()):
+            less = min(workers, lease.pending if pending else lease.workers)
+            if less:
+                cuts.append((thief, lease, less))
+                workers -= less
+            if not workers:
+                break
+        for thief, lease, less in cuts:
+            self._resize(demand, thief, lease, lease.workers - less, max(0, lease.pending - less))
+            self._tell(demand, thief, lease)
+
+    def came_back(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
+        """A thief keeps so many only of the workers it was leased. An answer to an older lease is ignored."""
+        lease = self._leases.get((demand.client, demand.key), {}).get(thief)
+        if lease is not None and number == lease.number and keeps < lease.workers:
+            demand.refused = thief == demand.host
+            self._resize(demand, thief, lease, keeps, lease.pending)
+
+    def delayed(self, thief: NodeID, demand: ClientDemand, workers: int) -> None:
+        """So many workers of a lease wait for tasks that may be long. Other nodes may serve in their place."""
+        lease = self._leases.get((demand.client, demand.key), {}).get(thief)
+        if lease is not None:
+            demand.refused = demand.refused or (thief == demand.host and workers > 0)
+            self._resize(demand, thief, lease, lease.workers, workers)
+
+    def client_gone(self, client: PeerID) -> None:
+        """A client of this node is gone; the thieves are told, as they watch it."""
+        for key in [key for key in self._leases if key[0] == client]:
+            del self._leases[key]
+
+    def node_gone(self, node: NodeID, demand_of: Callable[[Key], ClientDemand | None]) -> None:
+        """A member is gone: what it was leased others may have."""
+        self._offers.pop(node, None)
+        for key in [key for key, leases in self._leases.items() if node in leases]:
+            demand = demand_of(key)
+            if demand is None:
+                self._forget(key, node)
+            else:
+                self._resize(demand, node, self._leases[key][node], 0, 0)
+
+    def check(self, demands: list[ClientDemand]) -> None:
+        """Verify the tables; for tests and the simulator."""
+        for demand in demands:
+            leases = self._leases.get((demand.client, demand.key), {}).values()
+            assert demand.lent == sum(lease.workers for lease in leases), (demand, leases)
+            assert demand.pending == sum(lease.pending for lease in leases), (demand, leases)
+            assert all(lease.workers > 0 for lease in leases)
+
+
+def lease_key(client: PeerID, shape: Shape) -> Key:
+    """Return the key of the demand that a lease stands for."""
+    return client, shape_key(shape)

@@ -1,0 +1,160 @@
+"""Work stealing on the thief's node: the resources that it offers to nodes with a backlog, and what it returns.
+
+An offer has what is free here, and the workers that a program could claim as its fair share. It stays parked at the
+victim's node, which answers with leases (_core/scheduling/node_leases.py).
+
+Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat, Beranek et al. 2020 (arXiv
+2010.11105).
+"""
+
+import random
+from collections.abc import Sequence
+from itertools import takewhile
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.workers import ClientDemand
+from zmesh._core.shapes import in_group, shape_key
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
+
+PARKED_AT_MAX = 3  # nodes that have an offer of this node at once
+BACKLOG_EXPIRY_S = 10.0  # a node repeats its backlog every 3 s; the message that ends one may be lost
+SURPLUS_POLL_S = 0.1  # a node is not told when a task ends, so it looks this often for workers that have become idle
+
+NOTHING = FreeResources({}, [])
+
+
+@dataclass(slots=True)
+class Backlog:
+    """What another node lacks."""
+
+    entries: list[tuple[PeerID, Shape]]  # (program, resources of one task)
+    needs_bundles: bool
+    expiry_s: float
+    order: float  # random, among the nodes of one program
+
+
+class Offers:
+    """The offers of one node."""
+
+    def __init__(self, rng: random.Random, effects: list[Effect], matchmaking: Matchmaking) -> None:
+        self._rng = rng
+        self._effects = effects
+        self._matchmaking = matchmaking
+        self._backlogs: dict[NodeID, Backlog] = {}  # the first to expire first
+        self._parked: dict[NodeID, FreeResources | None] = {}  # {victim: its offer; None if it must be sent again}
+        self._used: dict[NodeID, bool] = {}  # {victim that has sent a lease since its last offer: True}
+
+    def backlog(self, victim: NodeID, entries: Sequence[Any], now: float) -> bool:
+        """Take from gossip what a node lacks, [(shape, workers, program), ...]. Return whether offers may change.
+
+        Expired backlogs are dropped here. That needs no timer, as any node that they keep waiting repeats its own.
+        """
+        before = self._backlogs.pop(victim, None)
+        expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
+        for node in expired:
+            del self._backlogs[node]
+        if entries:
+            self._backlogs[victim] = Backlog(
+                [(job, shape) for shape, _, job in entries],
+                any(in_group(name) for shape, _, _ in entries for name in shape),
+                now + BACKLOG_EXPIRY_S,
+                before.order if before is not None else self._rng.random(),
+            )
+            if self._used.pop(victim, False):  # its lease came to nothing here, but it has deducted it from the offer
+                self._parked[victim] = None
+        return bool(entries or before or expired)
+
+    def leased(self, victim: NodeID) -> None:
+        """A node has used its offer."""
+        if victim in self._parked:
+            self._used[victim] = True
+
+    def update(self, now: float) -> None:
+        """Park offers at the nodes whose programs have least here. Offers at idle nodes stay while there is room."""
+        if not self._backlogs and not self._parked:
+            return
+        surplus, more = self._matchmaking.fair_shares.surplus()
+        if more and self._backlogs:
+            self._matchmaking.match_at(now + SURPLUS_POLL_S)
+        spare = self._matchmaking.spare(surplus)
+        plain = {name: amount for name, amount in spare.items() if not in_group(name)}
+        offers = self._choose(spare, plain, now) if self._backlogs else {}
+        for victim in list(self._parked):
+            if victim not in offers and len(offers) < PARKED_AT_MAX:
+                offers[victim] = FreeResources(plain, [])
+            elif victim not in offers:
+                self._send(victim, NOTHING)
+                self._unpark(victim)
+        for victim, offer in offers.items():
+            self._send(victim, offer)
+
+    def _choose(self, spare: Shape, plain: Shape, now: float) -> dict[NodeID, FreeResources]:
+        """Return the offers for nodes with a backlog. One that needs a bundle here gets an offer in any case."""
+        shares = self._matchmaking.fair_shares
+        usage = shares.usage()
+        claims: dict[Any, int] = {}  # {(program, shape): workers that it could claim}
+
+        def claimable(job: PeerID, shape: Shape) -> int:
+            if not job or all(other == job for other in usage):
+                return 0
+            key = (job, shape_key(shape))
+            if key not in claims:
+                fit = Resources.count(shape, spare) if spare else 0
+                claims[key] = max(0, self._matchmaking.claimable(job, shape, now) - fit)
+            return claims[key]
+
+        def standing(victim: NodeID) -> tuple[Any, ...]:
+            backlog = self._backlogs[victim]
+            least = min((usage.get(job, {}).get("CPU", 0), shares.rank(job)) for job, _ in backlog.entries)
+            return least, victim not in self._parked, backlog.order
+
+        offers: dict[NodeID, FreeResources] = {}
+        for victim in sorted(self._backlogs, key=standing):
+            backlog = self._backlogs[victim]
+            if len(offers) >= PARKED_AT_MAX and not backlog.needs_bundles:
+                continue
+            free = spare if backlog.needs_bundles else plain
+            fitting = [shape for _, shape in backlog.entries if free and Resources.count(shape, free)]
+            fair = [(job, shape, count) for job, shape in backlog.entries if (count := claimable(job, shape))]
+            bound = any(in_group(name) for shape in fitting for name in shape)
+            if bound or ((fitting or fair) and len(offers) < PARKED_AT_MAX):
+                offers[victim] = FreeResources(free, fair)
+        return offers
+
+    def withdraw(self) -> None:
+        """Take back all offers."""
+        for victim in self._parked:
+            self._send(victim, NOTHING)
+
+    def _send(self, victim: NodeID, offer: FreeResources) -> None:
+        if self._parked.get(victim, NOTHING) != offer:
+            self._parked[victim] = offer
+            self._used.pop(victim, None)
+            self._effects.append(Send(node_peer(victim), offer))
+
+    def _unpark(self, victim: NodeID) -> None:
+        self._parked.pop(victim, None)
+        self._used.pop(victim, None)
+
+    def answer(self, demand: ClientDemand) -> None:
+        """Return the part of a lease that this node cannot serve, and report the part that waits for running tasks."""
+        victim = node_peer(demand.client[:NODE_ID_BYTES])
+        workers = min(demand.overflow, demand.workers)
+        if workers > 0:
+            demand.workers -= workers
+            demand.overflow -= workers
+            back = ReduceNodeLease(demand.client, dict(demand.shape), demand.workers, demand.number)
+            self._effects.append(Send(victim, back))
+        if demand.delayed != demand.delayed_told:
+            demand.delayed_told = demand.delayed
+            self._effects.append(Send(victim, LeasePending(demand.client, dict(demand.shape), demand.delayed)))
+
+    def node_gone(self, node: NodeID) -> None:
+        """A member is gone."""
+        self._backlogs.pop(node, None)
+        self._unpark(node)

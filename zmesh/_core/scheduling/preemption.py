@@ -1,0 +1,145 @@
+"""Picks the workers to detach for a demand that does not fit: those without work, then those of a larger job.
+
+A worker stays with a client for a while in any case. When that time is over, the demands are looked at again.
+"""
+
+from collections.abc import Callable, Collection
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.records import Limits
+from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.workers import ATTACHED, ClientDemand, Worker
+from zmesh._core.shapes import ShapeKey, add_to
+from zmesh._wire.constraints import is_constraint
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import Shape
+
+
+@dataclass(slots=True)
+class Survey:
+    """The workers that use resources, as of the start of a round of matching."""
+
+    groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # by job and shape
+    parked: list[Worker]  # attached and waiting for work
+    fresh: dict[PeerID, float]  # {job with a worker that was attached just now: until when it stays}
+    usage: dict[PeerID, Shape]  # by job
+
+
+class Preemption:
+    """The choice on one node.
+
+    Args:
+        takers: the workers that take tasks, now and later.
+        executes: whether user code runs in a worker now.
+        match_at: has the demands matched again at a given time.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        resources: Resources,
+        takers: Collection[Worker],
+        *,
+        executes: Callable[[Worker], bool],
+        match_at: Callable[[float], None],
+    ) -> None:
+        self._limits = limits
+        self._resources = resources
+        self._takers = takers
+        self._executes = executes
+        self._match_at = match_at
+        self._survey: Survey | None = None
+
+    def end_round(self) -> None:
+        """Forget what is known of the workers. During a round, workers may only be detached."""
+        self._survey = None
+
+    def _surveyed(self, now: float) -> Survey:
+        """Go over the workers once for all demands of a round."""
+        if self._survey is None:
+            self._survey = survey = Survey({}, [], {}, {})
+            for worker in self._takers:
+                if worker.demand is None or worker.booking.blocked:
+                    continue  # to take it would give a demand nothing
+                survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
+                add_to(survey.usage.setdefault(worker.job, {}), worker.booking.shape)
+                if worker.state == ATTACHED:
+                    due = worker.attached_s + self._limits.fresh_s
+                    if now < due:
+                        survey.fresh[worker.job] = due
+                    if not self._executes(worker):
+                        survey.parked.append(worker)
+        return self._survey
+
+    def coming(self, demand: ClientDemand) -> bool:
+        """Whether workers are on their way back for a demand already."""
+        bookings = [worker.booking for worker in demand.incoming.values()]
+        return any(one is not None and not one.blocked and one.shape for one in bookings)
+
+    def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
+        """Return the workers to detach so that a demand will fit; none if it would not fit then either."""
+        coming: Shape = {}
+        chosen: list[Worker] = []
+        for worker in [*self._needless(demand, now), *(() if demand.far else self._unfair(demand, now))]:
+            if self._fits_with(demand.needs, coming):
+                break
+            if worker not in chosen and self._gives(worker, demand.needs, coming):
+                chosen.append(worker)
+                add_to(coming, worker.booking.shape)
+        return chosen if self._fits_with(demand.needs, coming) else []
+
+    def _fits_with(self, shape: Shape, coming: Shape) -> bool:
+        free = self._resources.free
+        return all(amount <= free(name) + coming.get(name, 0) for name, amount in shape.items())
+
+    def _gives(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
+        """Whether a worker has booked something of what a shape still lacks."""
+        free, booked = self._resources.free, worker.booking.shape
+        return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
+
+    def _needless(self, demand: ClientDemand, now: float) -> list[Worker]:
+        """Attached workers that wait for work: surplus ones of any client, and parked ones of the same job."""
+        found, survey = [], self._surveyed(now)
+        if demand.job in survey.fresh:  # nothing else may ever happen: what it waits for may wait for this demand
+            self._match_at(survey.fresh[demand.job])
+        for worker in survey.parked:
+            if worker.state != ATTACHED or worker.demand is None or worker.demand is demand:
+                continue
+            surplus = worker.demand.lacks < 0
+            if surplus or (worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s):
+                found.append((not surplus, worker))
+        return [worker for _, worker in sorted(found, key=lambda pair: pair[0])]
+
+    def _unfair(self, demand: ClientDemand, now: float) -> list[Worker]:
+        """Workers of the group that has too many, compared with this demand's: by job and shape."""
+        survey, own = self._surveyed(now), (demand.job, demand.key)
+        mine = len(survey.groups.get(own, ()))
+        groups = [group for key, group in survey.groups.items() if key != own]
+        if demand.grant is not None:
+            largest = [worker for group in groups for worker in group]  # bundles may need a whole node
+        elif mine:
+            groups = [group for group in groups if len(group) >= mine + 2 and _can_spare(group[0], demand, survey)]
+            largest = max(groups, key=len, default=[])
+        else:
+            largest = max(groups, key=len, default=[])
+        found = []
+        for worker in largest:
+            assert worker.demand is not None
+            if worker.state != ATTACHED or worker.demand.priority > demand.priority:
+                continue
+            due = worker.attached_s + self._limits.slice_s
+            if now < due:
+                self._match_at(due)
+                continue
+            busy = self._executes(worker)
+            found.append(((busy, worker.demand.priority, worker.demand.depth, worker.attached_s), worker))
+        return [worker for _, worker in sorted(found, key=lambda pair: pair[0])]
+
+
+def _can_spare(worker: Worker, demand: ClientDemand, survey: Survey) -> bool:
+    """Whether the job of a worker keeps its fair share if it makes way. Otherwise it would claim that back."""
+    theirs, mine = survey.usage[worker.job], survey.usage[demand.job]
+    return worker.job == demand.job or any(
+        not is_constraint(name) and theirs.get(name, 0) - amount > mine.get(name, 0)
+        for name, amount in demand.needs.items()
+    )

@@ -1,0 +1,37 @@
+"""Local segments that hold other nodes' shared objects. Each is kept until its object or that node is gone."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from zmesh._core.effects import DropSegments, Effect
+from zmesh._wire.ids import NodeID
+from zmesh._wire.messages import KeepSegments
+
+
+class KeptSegments:
+    """Those of one node."""
+
+    def __init__(self, effects: list[Effect]) -> None:
+        self._effects = effects
+        self._keepers: dict[int, NodeID] = {}  # {segment: the node that counts what lies in it}
+        self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
+            KeepSegments: lambda node, m, now: self._keepers.update(dict.fromkeys(m.segments, node))
+        }
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._keepers)
+
+    def __len__(self) -> int:
+        return len(self._keepers)
+
+    def free(self, segment: int) -> None:
+        """The object in a segment is gone."""
+        self._keepers.pop(segment, None)
+
+    def node_gone(self, node: NodeID) -> None:
+        """A member is gone, and with it all references to its objects."""
+        lost = [segment for segment, keeper in self._keepers.items() if keeper == node]
+        for segment in lost:
+            del self._keepers[segment]
+        if lost:
+            self._effects.append(DropSegments(lost))

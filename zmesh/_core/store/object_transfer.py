@@ -1,0 +1,314 @@
+"""Object transfer between hosts: which chunk is requested from which node, and which receivers a node serves.
+
+The receiver asks for a window of chunks at a time, which bounds the flow. It asks again for a chunk that does not come,
+at another node if need be. A chunk is written in place, so a second arrival changes nothing. A node sends an object to
+FANOUT receivers and refers others to those: each receiver serves what it has so far. So a broadcast becomes a tree, in
+which all links are busy at once. While a source delivers fast, the window widens, and chunks are spread over several
+connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets and the memory.
+
+Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import field
+from itertools import cycle
+from math import inf
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID
+
+CHUNK_BYTES = 1024 * 1024  # one frame holds up all behind it: libzmq encrypts a frame at a time
+WINDOW_CHUNKS = 16  # asked for and not here, per transfer
+FAST_WINDOW_CHUNKS = 64  # the same from a fast source: 800 MB/s at a round trip of 80 ms
+FAST_BYTES, FAST_S = 8 * CHUNK_BYTES, 0.25  # a source is fast if so much has come within this time
+ORIGIN_WINDOW_BYTES = 64 * CHUNK_BYTES  # in flight from one origin; further transfers are queued
+TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much, which limits their number to 128
+FANOUT = 2
+GONE = "the node that stores it is gone"
+PATIENCE_S = 5.0  # without any chunk, before a source is given up
+FORGET_S = 60.0  # a served object without requests is forgotten
+
+
+@dataclass(slots=True)
+class Ask:
+    """Ask `node` for a chunk. `insist`: it may not refer to another. `segment` is where the object's maker put it."""
+
+    node: NodeID
+    oid: ObjectID
+    segment: int
+    offset: int
+    length: int
+    insist: bool
+    lane: int = 0  # which of the connections to that node
+
+
+@dataclass(slots=True)
+class Finished:
+    """A transfer is over: all bytes are here, or `error` says why they will never be.
+
+    `full`: they are not lost, but lie on disk, and that host has no room to bring them back.
+    """
+
+    oid: ObjectID
+    error: str
+    full: bool = False
+
+
+@dataclass(slots=True)
+class Transfer:
+    """One object on its way here."""
+
+    oid: ObjectID
+    segment: int
+    nbytes: int
+    origin: NodeID
+    source: NodeID
+    wanted: deque[int]  # offsets not asked for
+    asked: dict[int, float] = field(default_factory=dict)  # {offset: when}
+    heard_s: float = 0.0  # when the last chunk came
+    insist: bool = False
+    full: bool = False  # a node has it, but no room for it
+    here: int = 0  # bytes
+    chunks: dict[int, bool] = field(default_factory=dict)  # {offset: True} that are here
+    why: str = ""  # it could not be had where it was made
+    queued: bool = True  # waiting for room in the window of its origin
+
+    @property
+    def window_bytes(self) -> int:
+        """The share of the origin's window that this transfer occupies while it runs."""
+        return max(TRANSFER_BYTES_MIN, min(self.nbytes, WINDOW_CHUNKS * CHUNK_BYTES))
+
+
+@dataclass(slots=True)
+class Origin:
+    """The transfers of objects that lie on one node."""
+
+    queue: OrderedDict[ObjectID, Transfer] = field(default_factory=OrderedDict)
+    running_bytes: int = 0
+
+
+@dataclass(slots=True)
+class Rate:
+    """What has come from one source lately."""
+
+    since_s: float = -inf
+    nbytes: int = 0
+    fast_until_s: float = -inf
+
+
+class Receiver:
+    """The transfers to this host, over at most `lanes` connections to each source. Effects: Ask and Finished."""
+
+    def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
+        self._lanes = cycle(range(lanes))
+        self._rates: dict[NodeID, Rate] = {}
+        self._effects = effects
+        self._reachable = reachable
+        self.transfers: dict[ObjectID, Transfer] = {}
+        self._origins: dict[NodeID, Origin] = {}  # only those with transfers
+        self._last_chunk: dict[NodeID, tuple[float, float]] = {}  # {source: (when it was requested, when it arrived)}
+
+    def start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, now: float) -> None:
+        """Fetch an object from where it was made."""
+        offsets = deque(range(0, nbytes, CHUNK_BYTES))
+        transfer = Transfer(oid, segment, nbytes, origin, origin, offsets, heard_s=now)
+        self.transfers[oid] = transfer
+        self._enqueue(transfer, now)
+        if not self._reachable(origin):
+            self._give_up(transfer, GONE, now)
+
+    def _enqueue(self, transfer: Transfer, now: float) -> None:
+        self._origins.setdefault(transfer.origin, Origin()).queue[transfer.oid] = transfer
+        self._start_queued(transfer.origin, now)
+
+    def _release(self, transfer: Transfer, now: float) -> None:
+        """Take a transfer out of its origin's queue or window, and start those that then fit."""
+        origin = self._origins[transfer.origin]
+        if transfer.queued:
+            del origin.queue[transfer.oid]
+        else:
+            origin.running_bytes -= transfer.window_bytes
+            transfer.queued = True
+        if origin.queue:
+            self._start_queued(transfer.origin, now)
+        elif not origin.running_bytes:
+            del self._origins[transfer.origin]
+
+    def _start_queued(self, node: NodeID, now: float) -> None:
+        origin = self._origins[node]
+        while origin.queue and origin.running_bytes < ORIGIN_WINDOW_BYTES and self._reachable(node):
+            _, transfer = origin.queue.popitem(last=False)
+            origin.running_bytes += transfer.window_bytes
+            transfer.queued = False
+            transfer.heard_s = now
+            self._ask(transfer, now)
+
+    def _ask(self, transfer: Transfer, now: float) -> None:
+        # The first chunk alone: its answer may refer to another node.
+        fast = transfer.source in self._rates and now < self._rates[transfer.source].fast_until_s
+        window = (FAST_WINDOW_CHUNKS if fast else WINDOW_CHUNKS) if transfer.here or transfer.insist else 1
+        while not transfer.queued and transfer.wanted and len(transfer.asked) < window:
+            offset = transfer.wanted.popleft()
+            transfer.asked[offset] = now
+            length = min(CHUNK_BYTES, transfer.nbytes - offset)
+            lane = next(self._lanes) if fast else 0
+            self._effects.append(
+                Ask(transfer.source, transfer.oid, transfer.segment, offset, length, transfer.insist, lane)
+            )
+
+    def _count(self, source: NodeID, nbytes: int, now: float) -> None:
+        rate = self._rates.setdefault(source, Rate())
+        if now - rate.since_s > FAST_S:
+            rate.since_s, rate.nbytes = now, 0
+        rate.nbytes += nbytes
+        if rate.nbytes >= FAST_BYTES:
+            rate.fast_until_s = now + FAST_S
+
+    def arrived(self, node: NodeID, oid: ObjectID, offset: int, now: float) -> None:
+        """A chunk was written in place."""
+        transfer = self.transfers.get(oid)
+        if transfer is None or offset in transfer.chunks:
+            return
+        if offset in transfer.asked:
+            self._last_chunk[node] = (transfer.asked.pop(offset), now)
+        elif offset in transfer.wanted:
+            transfer.wanted.remove(offset)
+        transfer.chunks[offset] = True
+        length = min(CHUNK_BYTES, transfer.nbytes - offset)
+        transfer.here += length
+        self._count(node, length, now)
+        if node == transfer.source:
+            transfer.heard_s = now
+        if transfer.here == transfer.nbytes:
+            self._finish(transfer, "", now)
+        else:
+            self._ask(transfer, now)
+
+    def referred(self, node: NodeID, oid: ObjectID, to: NodeID, now: float) -> None:
+        """The origin serves enough others already: one of them serves this node."""
+        transfer = self.transfers.get(oid)
+        if transfer is None or node != transfer.source or node != transfer.origin:
+            return
+        if self._reachable(to):
+            self._turn_to(transfer, to, now)
+        else:
+            transfer.insist = True
+            self._turn_to(transfer, node, now)
+
+    def refused(self, node: NodeID, oid: ObjectID, why: str, now: float, *, full: bool = False) -> None:
+        """A node does not have the object, or, if `full`, cannot bring it back from disk."""
+        transfer = self.transfers.get(oid)
+        if transfer is not None and node == transfer.source:
+            transfer.full = transfer.full or full
+            if node == transfer.origin:
+                self._give_up(transfer, why or "its node does not know it", now)
+            else:
+                self._return(transfer, now)
+
+    def _turn_to(self, transfer: Transfer, node: NodeID, now: float) -> None:
+        """Ask another node for what is not here."""
+        transfer.source = node
+        transfer.heard_s = now
+        transfer.wanted.extendleft(sorted(transfer.asked, reverse=True))
+        transfer.asked.clear()
+        self._ask(transfer, now)
+
+    def _return(self, transfer: Transfer, now: float) -> None:
+        """The node that the origin referred to cannot serve: back to the origin."""
+        if self._reachable(transfer.origin):
+            transfer.insist = True
+            self._turn_to(transfer, transfer.origin, now)
+        else:
+            self._give_up(transfer, GONE, now)
+
+    def _give_up(self, transfer: Transfer, why: str, now: float) -> None:
+        """It cannot be had where it was made: its home may have a copy."""
+        home = transfer.oid[:NODE_ID_BYTES]
+        if transfer.origin != home and self._reachable(home):
+            transfer.why = why
+            self._release(transfer, now)
+            transfer.origin = home
+            transfer.insist = True
+            self._turn_to(transfer, home, now)
+            self._enqueue(transfer, now)
+        else:
+            self._finish(transfer, transfer.why or why, now)
+
+    def node_gone(self, node: NodeID, now: float) -> None:
+        """A member is gone; what came from it comes from elsewhere, or not at all."""
+        self._last_chunk.pop(node, None)
+        self._rates.pop(node, None)
+        for transfer in [one for one in self.transfers.values() if one.source == node]:
+            if node == transfer.origin:
+                self._give_up(transfer, GONE, now)
+            else:
+                self._return(transfer, now)
+
+    def reconnected(self, node: NodeID, now: float) -> None:
+        """The connection to a node was made anew: what was under way on the old one is asked for again."""
+        for transfer in self.transfers.values():
+            if transfer.source == node and transfer.asked:
+                self._turn_to(transfer, node, now)
+
+    def look(self, now: float) -> None:
+        """Give up sources that have been silent for long. Called every second while there are transfers."""
+        for transfer in [one for one in self.transfers.values() if self._stalled(one, now)]:
+            if transfer.source == transfer.origin:
+                self._turn_to(transfer, transfer.origin, now)
+            else:
+                self._return(transfer, now)
+
+    def _stalled(self, transfer: Transfer, now: float) -> bool:
+        if not transfer.asked or now - transfer.heard_s <= PATIENCE_S:
+            return False
+        # On a slow link the source may still be sending earlier requests. Repeating this one would only add to them.
+        requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
+        return now - arrived_s > PATIENCE_S or requested_s > min(transfer.asked.values())
+
+    def stop(self, oid: ObjectID, now: float) -> None:
+        """The object is not wanted any longer."""
+        transfer = self.transfers.get(oid)
+        if transfer is not None:
+            self._finish(transfer, "it is no longer needed", now)
+
+    def _finish(self, transfer: Transfer, error: str, now: float) -> None:
+        del self.transfers[transfer.oid]
+        self._effects.append(Finished(transfer.oid, error, full=bool(error) and transfer.full))
+        self._release(transfer, now)
+
+
+@dataclass(slots=True)
+class Served:
+    """One object that other nodes fetch from this one, where it was made."""
+
+    order: list[NodeID] = field(default_factory=list)  # receivers, as they came
+    asked_s: float = 0.0
+
+
+class Server:
+    """Which receivers this node serves, and to which nodes it refers the others."""
+
+    def __init__(self) -> None:
+        self._served: dict[ObjectID, Served] = {}
+
+    def parent(self, receiver: NodeID, oid: ObjectID, now: float) -> NodeID | None:
+        """Return the node that should serve a receiver; None: this one."""
+        served = self._served.setdefault(oid, Served())
+        served.asked_s = now
+        if receiver not in served.order:
+            served.order.append(receiver)
+        place = served.order.index(receiver)
+        return None if place < FANOUT else served.order[place // FANOUT - 1]
+
+    def node_gone(self, node: NodeID) -> None:
+        """A member is gone: no receiver is referred to it."""
+        for served in self._served.values():
+            if node in served.order:
+                served.order.remove(node)
+
+    def look(self, now: float) -> None:
+        """Forget objects that were not asked for for long."""
+        for oid in [oid for oid, served in self._served.items() if now - served.asked_s > FORGET_S]:
+            del self._served[oid]

@@ -1,0 +1,46 @@
+"""Builds one message for a worker: tasks or calls, and the functions that the worker does not have yet."""
+
+from typing import Any
+from weakref import ref
+
+from zmesh._core.objects.references import References
+from zmesh._core.records import Spec, Task
+
+BATCH_TASKS_MAX = 256
+BATCH_BYTES_MAX = 256 * 1024
+
+Known = dict[int, ref[Spec]]  # {spec index: function} that a worker has, as long as this process has it
+
+
+class Batch:
+    """One message in the making. `specs` and `tasks` are as Work and Call carry them, `size` is about their bytes."""
+
+    __slots__ = ("size", "specs", "tasks")
+
+    def __init__(self) -> None:
+        self.specs: list[Any] = []
+        self.tasks: list[Any] = []
+        self.size = 0
+
+    def add(self, task: Task, known: Known, references: References) -> None:
+        """Add a task. Its worker has the functions in `known`."""
+        spec, args = task.spec, task.args
+        if spec.index not in known:
+            self._tell(spec, known)
+        if task.inputs is None and type(args) is bytes:
+            self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args))
+            self.size += len(args) + 16
+        else:
+            args, deps = references.arguments(task)
+            self.tasks.append((task.seq, task.attempt, spec.index, task.depth, args, deps))
+            self.size += sum(len(dep[1]) for dep in deps if type(dep[1]) is bytes) + len(args) + 64
+
+    def _tell(self, spec: Spec, known: Known) -> None:
+        """Add a function. The worker is to forget functions without a task or caller here."""
+        gone = [index for index, one in known.items() if one() is None]
+        for index in gone:
+            del known[index]
+            self.specs.append((index,))
+        known[spec.index] = ref(spec)
+        self.specs.append((spec.index, spec.job, spec.name, spec.num_returns, spec.options, spec.digest, spec.blob))
+        self.size += len(spec.blob)

@@ -1,0 +1,549 @@
+"""Lineage reconstruction: the owner keeps what it needs to rerun the tasks behind lost results.
+
+    bytes lost --Missing--> home --Missing--> owner: runs the task again, and what it needs first
+                <--Fetched--     <--Resolve--
+
+Nothing is made again before a process asks for it, as a copy may be known. A recipe lives as long as the result, or
+what was made from it. It does not hold its inputs: an input that was freed is made again too, under a new ID. An input
+that cannot be made again, as it was put or came out of another process, must still be held by some process. A task may
+run as often as its max_retries allow, whatever the reason. _core/objects/locations.py asks for lost bytes.
+
+Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
+"""
+
+from collections.abc import Callable
+from dataclasses import field
+from itertools import islice
+from typing import Any, ClassVar
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.locations import Locations
+from zmesh._core.objects.references import References
+from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer, split_object_id
+from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, Resolve
+from zmesh._wire.messages.objects import Forget, Missing, Remember, Seek
+
+LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # of one owner
+RECIPE_BYTES = 512  # of a recipe without its arguments
+EVICT_AMONG = 16  # the largest of so many of the oldest goes first
+_GONE_FROM = "its data is no longer on the node that stored it"
+NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream: such objects cannot be recomputed"
+
+Failure = tuple[str, str, dict[str, Any]]  # an ERROR value
+Then = Callable[[Failure | None, float], None]  # called with why it could not be made, and the time
+Source = Entry | tuple[int, int]  # an input: an entry, or (seq, index) of another recipe
+
+
+@dataclass(slots=True)
+class LineageRecord:
+    """One task with stored results. `why` is "" or why it can never run again; then there is nothing else."""
+
+    seq: int
+    spec: Spec
+    depth: int
+    attempt: int
+    why: str = ""
+    args: Any = None
+    deps: list[Source] = field(default_factory=list)
+    nested: list[Entry] = field(default_factory=list)  # refs inside arguments: others must hold them
+    large: Entry | None = None  # of stored arguments, held
+    nbytes: int = 0
+    entries: dict[int, Entry] = field(default_factory=dict)  # {index: stored result that this process needs}
+    remembered: dict[int, NodeID] = field(default_factory=dict)  # {index: where it lies} that only others need now
+    children: int = 0  # inputs of other recipes
+    again: Task | None = None  # its run under way
+    wanted: dict[int, list[Then]] = field(default_factory=dict)  # {index: callbacks that wait for it}
+    gone: dict[NodeID, bool] = field(default_factory=dict)  # {node: True} on which those lay
+
+
+class Lineage:
+    """The recipes of one client, and what is being made again.
+
+    Args:
+        needed: whether results may be lost while this process lives: there are other hosts.
+    """
+
+    def __init__(
+        self,
+        effects: list[Effect],
+        timers: Timers,
+        *,
+        references: References,
+        places: Locations,
+        tasks: OwnedTasks,
+        needed: Callable[[], bool],
+    ) -> None:
+        self._effects = effects
+        self._timers = timers
+        self._references = references
+        self._places = places
+        self._tasks = tasks
+        self._needed = needed
+        self._recipes: dict[int, LineageRecord] = {}  # {seq of the task: recipe}
+        self._whole: dict[int, LineageRecord] = {}  # those that can run, oldest first
+        self._nbytes = 0  # of these
+        self._over: list[tuple[LineageRecord, float]] = []  # runs that ended and were not dealt with
+        self._busy = False  # dealing with them
+        self._sought: dict[ObjectID, tuple[Entry, list[Then]]] = {}  # borrowed ones, asked for at their homes
+
+    def __len__(self) -> int:
+        return len(self._recipes)
+
+    # What is kept.
+
+    def note(self, task: Task, results: list[Entry]) -> None:
+        """A task is about to be resolved, and these results are stored: keep what it takes to make them again.
+
+        What an actor gives is never made again: it comes of the state that the actor had then.
+        """
+        if type(task) is not Task or not self._needed():
+            return
+        recipe = LineageRecord(task.seq, task.spec, task.depth, self._tasks.charged(task))
+        recipe.entries = {entry.index: entry for entry in results}
+        self._recipes[task.seq] = recipe
+        name = task.spec.name
+        if task.spec.num_returns < 0:
+            recipe.why = f"{name} is a stream, and its items cannot be recomputed individually"
+        elif not task.spec.max_retries:
+            recipe.why = f"{name} has max_retries=0"
+        else:
+            self._keep(recipe, task)
+            if recipe.nbytes > LINEAGE_BYTES_MAX:
+                self._evict(recipe)  # alone: it would take all others with it
+            self._trim()
+
+    def _keep(self, recipe: LineageRecord, task: Task) -> None:
+        args, inputs = task.args, task.inputs
+        recipe.args = args
+        recipe.nbytes = RECIPE_BYTES + (len(args) if type(args) is bytes else args[1])
+        for entry in inputs.held if inputs is not None else ():
+            if type(args) is not bytes and entry.seq == args[3] and not _is_borrowed(entry):
+                entry.refs += 1
+                recipe.large = entry
+            else:
+                recipe.nested.append(entry)
+        for entry in inputs.deps if inputs is not None else ():
+            parent = self._recipes.get(entry.seq)
+            if entry.status == INLINE:
+                recipe.deps.append(Entry(0, 0, INLINE, entry.value))
+                recipe.nbytes += len(entry.value)
+                recipe.nested += entry.share.inside if entry.share is not None else []
+            elif parent is not None and parent.entries.get(entry.index) is entry:
+                recipe.deps.append((entry.seq, entry.index))
+                parent.children += 1
+            else:
+                recipe.deps.append(entry)
+        self._whole[recipe.seq] = recipe
+        self._nbytes += recipe.nbytes
+
+    def _trim(self) -> None:
+        while self._nbytes > LINEAGE_BYTES_MAX:
+            oldest = islice(self._whole.values(), EVICT_AMONG)
+            self._evict(max(oldest, key=lambda recipe: recipe.nbytes))
+
+    def _evict(self, recipe: LineageRecord) -> None:
+        recipe.why = (
+            f"the lineage of {recipe.spec.name} was evicted: lineage took more than {LINEAGE_BYTES_MAX:,} bytes, or "
+            "the store needed the space"
+        )
+        self._drop_unused(self._empty(recipe))
+
+    def make_room(self) -> None:
+        """The store is full: what holds arguments there goes."""
+        for recipe in [recipe for recipe in self._whole.values() if recipe.large is not None]:
+            self._evict(recipe)
+
+    def _empty(self, recipe: LineageRecord) -> list[LineageRecord]:
+        """Let go of what a recipe has; returns the recipes it needed."""
+        if self._whole.pop(recipe.seq, None) is None:
+            return []
+        self._nbytes -= recipe.nbytes
+        parents = [self._recipes[source[0]] for source in recipe.deps if isinstance(source, tuple)]
+        for parent in parents:
+            parent.children -= 1
+        large, recipe.large = recipe.large, None
+        recipe.args, recipe.deps, recipe.nested, recipe.nbytes = None, [], [], 0
+        if large is not None:
+            self._references.drop(large)
+        return parents
+
+    def _drop_unused(self, todo: list[LineageRecord]) -> None:
+        while todo:
+            recipe = todo.pop()
+            used = recipe.entries or recipe.remembered or recipe.children or recipe.again is not None
+            if not used and self._recipes.get(recipe.seq) is recipe:
+                todo += self._empty(recipe)
+                del self._recipes[recipe.seq]
+
+    def freed(self, entry: Entry, place: Any) -> None:
+        """This process does not need a stored result any longer. If its home counts it, ask when that ends."""
+        recipe = self._recipes.get(entry.seq)
+        if recipe is None or recipe.entries.get(entry.index) is not entry:
+            return
+        del recipe.entries[entry.index]
+        if entry.share is not None and entry.share.promoted:
+            recipe.remembered[entry.index] = _node(place) if entry.status == STORED else b""
+            self._effects.append(Send(self._references.node, Remember([self._references.oid(entry)])))
+        self._drop_unused([recipe])
+
+    def forget(self, oids: list[ObjectID]) -> None:
+        """The homes count no holder of these results any longer."""
+        for oid in oids:
+            _, seq, index = split_object_id(oid)
+            recipe = self._recipes.get(seq)
+            if recipe is not None and recipe.remembered.pop(index, None) is not None:
+                self._drop_unused([recipe])
+
+    # What is lost.
+
+    def remake(self, entry: Entry, place: Any, why: str, then: Then) -> None:
+        """Have the bytes of a stored entry made again, which cannot be had at that place; `then` hears of the end.
+
+        The entry has its new place, or value, by then. Nothing happens before the next tick.
+        """
+        entry.refs += 1
+
+        def over(failure: Failure | None, now: float) -> None:
+            then(failure, now)
+            self._references.drop(entry)
+
+        if _is_borrowed(entry):
+            self._seek(entry, place, over)
+        else:
+            self._timers.set(0.0, lambda now: self._remake(entry, place, why, over, now))
+
+    def _remake(self, entry: Entry, place: Any, why: str, then: Then, now: float) -> None:
+        recipe = self._recipes.get(entry.seq)
+        if entry.status != STORED or _spot(entry.value) != _spot(place):
+            then(None, now)  # it was made again already
+        elif recipe is None or recipe.entries.get(entry.index) is not entry:
+            failure = self._lost(self._references.oid(entry), why, self._maker_unknown(entry))
+            streams = self._tasks.streams
+            if not streams.await_item(entry, place, now, lambda made, at: then(None if made else failure, at)):
+                then(failure, now)
+        else:
+            self._want(recipe, entry.index, _node(place), why, then, now)
+
+    @staticmethod
+    def _maker_unknown(entry: Entry) -> str:
+        if type(entry) is Task:
+            return f"{entry.spec.name} created it when the mesh had one host, so no lineage was kept"
+        return NOT_MADE_BY_A_TASK
+
+    def recover(self, entry: Entry, then: Then) -> None:
+        """As `remake`, of an entry that another process could not get: a copy that this host can have will do."""
+        place = entry.value
+        if _is_borrowed(entry) or not self._places.is_away(entry):
+            self.remake(entry, place, _GONE_FROM, then)
+            return
+        entry.refs += 1
+
+        def looked() -> None:
+            status, value = self._places.location(entry)
+            if status == ERROR and value[0] == "ObjectLostError":
+                self.remake(entry, place, value[1], then)
+            else:
+                self._timers.set(0.0, lambda now: then(value if status == ERROR else None, now))
+            self._references.drop(entry)
+
+        self._places.when_local([entry], looked)
+
+    def _want(self, recipe: LineageRecord, index: int, lay_on: NodeID, why: str, then: Then, now: float) -> None:
+        """Run the task of a recipe for one of its results, and for all results that were lost with it."""
+        if recipe.again is None:
+            chain = self._why_never(recipe)
+            if chain:
+                then(self._lost(self._references.own_id(recipe.seq, index), why, chain), now)
+                return
+        recipe.wanted.setdefault(index, []).append(then)
+        recipe.gone[lay_on] = True
+        if recipe.again is None:
+            self._start(recipe, now)
+
+    @staticmethod
+    def _lost(oid: ObjectID, why: str, chain: str) -> Failure:
+        return "ObjectLostError", f"object {oid.hex()} is lost ({why}): {chain}", {}
+
+    # Running tasks again.
+
+    def _freed_inputs(self, recipe: LineageRecord) -> list[tuple[LineageRecord, int]]:
+        """Return what must run first: (recipe, index) of inputs that were freed."""
+        found = []
+        for source in recipe.deps:
+            if isinstance(source, tuple):
+                parent, index = self._recipes[source[0]], source[1]
+                if index not in parent.entries and index not in parent.remembered:
+                    found.append((parent, index))
+        return found
+
+    def _why_never(self, recipe: LineageRecord) -> str:
+        """Return "" if the task can run again and so can all it needs; else the chain to the one that cannot."""
+        seen = {recipe.seq: True}
+        todo = [(recipe, "")]
+        while todo:
+            one, chain = todo.pop()
+            if one.again is not None:
+                continue
+            reason = self._reason(one)
+            if reason:
+                return f"{chain}{reason}"
+            for parent, index in self._freed_inputs(one):
+                if parent.seq not in seen:
+                    seen[parent.seq] = True
+                    oid = self._references.own_id(parent.seq, index).hex()
+                    todo.append((parent, f"{chain}{one.spec.name} needs object {oid} to recompute it, and "))
+        return ""
+
+    def _reason(self, recipe: LineageRecord) -> str:
+        spec, name = recipe.spec, recipe.spec.name
+        if recipe.why:
+            return recipe.why
+        if 0 < spec.max_retries <= recipe.attempt:
+            return f"{name} was started {recipe.attempt + 1} times, the most that max_retries={spec.max_retries} allows"
+        needs = [source for source in recipe.deps if isinstance(source, Entry)]
+        for entry in (*needs, *recipe.nested):
+            if not entry.refs:
+                oid = self._references.oid(entry).hex()
+                return f"{name} needs object {oid} to run again, which was put or borrowed, and has no ref left"
+        return ""
+
+    def _start(self, recipe: LineageRecord, now: float) -> None:
+        """Run it again, and before it the tasks that make its freed inputs."""
+        todo = [recipe]
+        started = []
+        while todo:
+            one = todo[-1]
+            first = [parent for parent, _ in self._freed_inputs(one) if parent.again is None]
+            if one.again is not None or not first:
+                todo.pop()
+                if one.again is None:
+                    self._run(one, now)
+                    started.append(one)
+            else:
+                todo += first
+        for one in started:
+            assert one.again is not None
+            if one.again.status != PENDING:  # an input had failed
+                self._ended(one, now)
+
+    def _run(self, recipe: LineageRecord, now: float) -> None:
+        deps, borrowed = [], []
+        for source in recipe.deps:
+            if isinstance(source, Entry):
+                deps.append(source)
+                continue
+            parent, index = self._recipes[source[0]], source[1]
+            if index in parent.entries:
+                deps.append(parent.entries[index])
+            elif index in parent.remembered:
+                entry = self._places.reclaim(self._references.own_id(parent.seq, index))
+                deps.append(entry)
+                borrowed.append(entry)
+            else:
+                assert parent.again is not None
+                deps.append(_results(parent.again)[index])
+        held = [*recipe.nested, *([recipe.large] if recipe.large is not None else [])]
+        inputs = Inputs(deps, held) if deps or held else None
+        recipe.attempt += 1
+        task = Task(next(self._references.seqs), recipe.spec, recipe.args, recipe.depth)
+        task.inputs, task.attempt = inputs, recipe.attempt
+        self._tasks.submit(task, now)
+        recipe.again = task
+        if recipe.again.status == PENDING:
+            self._tasks.when_resolved(recipe.again, lambda then: self._ended(recipe, then))
+        for entry in borrowed:
+            self._references.drop(entry)
+
+    def _ended(self, recipe: LineageRecord, now: float) -> None:
+        """A run is over. If it fails others that wait for it, they are dealt with here, however long the chain."""
+        self._over.append((recipe, now))
+        if self._busy:
+            return
+        self._busy = True
+        for one in self._over:  # which grows meanwhile
+            self._finish(*one)
+        self._over.clear()
+        self._busy = False
+
+    def _finish(self, recipe: LineageRecord, now: float) -> None:
+        task, recipe.again = recipe.again, None
+        assert task is not None
+        noted = self._recipes.get(task.seq)
+        recipe.attempt = task.attempt if noted is None else noted.attempt
+        wanted, recipe.wanted = recipe.wanted, {}
+        results = _results(task)
+        if task.status not in (FAILED, ERROR):
+            for index in self._lost_besides(recipe, wanted):
+                self._adopt(recipe, index, results[index])
+        recipe.gone.clear()
+        for index, thens in wanted.items():
+            failure = self._failure(recipe, index, task)
+            if failure is None:
+                self._adopt(recipe, index, results[index])
+            for then in thens:
+                then(failure, now)
+        self._tasks.unseen.looked(task)  # callers that wanted the value get its error
+        for entry in results:
+            self._references.drop(entry)
+        self._drop_unused([recipe])
+
+    def _lost_besides(self, recipe: LineageRecord, wanted: dict[int, list[Then]]) -> list[int]:
+        """Return the other results that lay on the same nodes. Restoring them in this run saves retries."""
+        entries = {index: entry for index, entry in recipe.entries.items() if entry.status == STORED}
+        found = [index for index, entry in entries.items() if self._places.is_away(entry)]
+        places = {index: _node(entries[index].value) for index in found} | recipe.remembered
+        return [index for index, node in places.items() if node in recipe.gone and index not in wanted]
+
+    def _failure(self, recipe: LineageRecord, index: int, task: Task) -> Failure | None:
+        if task.status not in (FAILED, ERROR):
+            return None
+        told = task.value[1] if task.status == ERROR else "it raised an exception this time"
+        oid = self._references.own_id(recipe.seq, index)
+        return self._lost(
+            oid, "its data is lost", f"{recipe.spec.name} was run again to recompute it, and failed: {told}"
+        )
+
+    def _adopt(self, recipe: LineageRecord, index: int, made: Entry) -> None:
+        """Give a result that was made again to the processes that have the old one."""
+        copy = self._recipes.get(made.seq)  # of the run itself
+        if copy is not None and copy.entries.pop(made.index, None) is not None:
+            self._drop_unused([copy])
+        entry = recipe.entries.get(index)
+        if entry is not None:
+            self._places.replace(entry, made)
+            if entry.status != STORED:
+                recipe.entries.pop(index, None)
+        else:
+            if index in recipe.remembered:
+                recipe.remembered[index] = _node(made.value) if made.status == STORED else b""
+            self._places.hand_over(self._references.own_id(recipe.seq, index), made)
+
+    # Requests.
+
+    def starved(self, task: Task, lost: list[Any], now: float) -> None:
+        """A thief could not have these arguments: [[key, segment, producer], ...]. The task waits for them again."""
+        tried = {key if isinstance(key, bytes) else tuple(key): (segment, by) for key, segment, by in lost}
+        inputs = task.inputs
+        tickets = []
+        for entry in (*inputs.deps, *inputs.held) if inputs is not None else ():
+            if entry.status == STORED:
+                segment, _, producer = entry.value
+                if tried.pop(self._references.lend(entry), None) == (segment, producer):
+                    tickets.append(self._ticket(entry))
+        self._tasks.starved(task, tickets, now)
+
+    def _ticket(self, entry: Entry) -> Entry:
+        ticket = Entry(0)
+
+        def over(failure: Failure | None, now: float) -> None:
+            ticket.status, ticket.value = (INLINE, None) if failure is None else (ERROR, failure)
+            self._tasks.entry_resolved(ticket, now)
+
+        self.recover(entry, over)
+        return ticket
+
+    def missing(self, objects: list[Any], now: float) -> None:
+        """The home asks for own objects that a borrower could not get: [[ObjectID, segment, producer], ...]."""
+        for oid, segment, producer in objects:
+            _, seq, index = split_object_id(oid)
+            recipe = self._recipes.get(seq)
+            entry = self._references.own(seq, index)
+            answer = self._answer(oid, entry)
+            if entry is not None and entry.status == STORED and _spot(entry.value) == (segment, producer):
+                self.recover(entry, answer)
+            elif entry is not None:
+                answer(None, now)
+            elif recipe is not None and index in recipe.remembered:
+                if recipe.remembered[index] == producer[:NODE_ID_BYTES]:  # else the home was told meanwhile
+                    self._want(recipe, index, producer[:NODE_ID_BYTES], _GONE_FROM, answer, now)
+            else:
+                answer(self._lost(oid, _GONE_FROM, NOT_MADE_BY_A_TASK), now)
+
+    def _answer(self, oid: ObjectID, entry: Entry | None) -> Then:
+        def answer(failure: Failure | None, now: float) -> None:
+            del now
+            if failure is not None:
+                self._effects.append(Send(self._references.node, Resolve([(oid, ERROR, failure, [])])))
+            elif entry is not None:
+                self._references.tell(entry)
+
+        return answer
+
+    # Borrowed ones.
+
+    def _seek(self, entry: Entry, place: Any, then: Then) -> None:
+        oid = entry.share.oid if entry.share is not None else None
+        assert oid is not None
+        known = self._sought.get(oid)
+        if known is not None:
+            known[1].append(then)
+            return
+        self._sought[oid] = (entry, [then])
+        segment, _, producer = place
+        self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Missing([(oid, segment, producer)])))
+
+    def fetched(self, objects: list[Any], now: float) -> None:
+        """Homes say where objects lie now, or why they are lost."""
+        for oid, status, value in objects:
+            entry, thens = self._sought.pop(oid, (None, []))
+            if entry is not None:
+                self._places.moved_to(entry, status, value)
+            for then in thens:
+                then(value if status == ERROR else None, now)
+
+    def home_gone(self, node: NodeID) -> None:
+        """A home is gone: there may be replicas."""
+        gone = [oid for oid in self._sought if oid[:NODE_ID_BYTES] == node]
+        if gone:
+            self._effects.append(Send(self._references.node, Seek(gone)))
+
+    def lose_node(self, failure: Any, now: float) -> None:
+        """The node of this process is gone, with every answer that is due, and all that others have of this process."""
+        self.fetched([(oid, ERROR, failure) for oid in list(self._sought)], now)
+        for recipe in list(self._recipes.values()):
+            recipe.remembered.clear()
+            self._drop_unused([recipe])
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        assert self._nbytes == sum(recipe.nbytes for recipe in self._whole.values())
+        assert self._nbytes <= LINEAGE_BYTES_MAX
+        assert not self._over
+        needed: dict[int, int] = {}
+        for recipe in self._whole.values():
+            for source in recipe.deps:
+                if isinstance(source, tuple):
+                    needed[source[0]] = needed.get(source[0], 0) + 1
+        for seq, recipe in self._recipes.items():
+            assert recipe.children == needed.get(seq, 0), (recipe.children, needed.get(seq, 0))
+            assert recipe.entries or recipe.remembered or recipe.children or recipe.again is not None
+            assert bool(recipe.why) != (seq in self._whole)
+            assert not recipe.wanted or recipe.again is not None
+            assert bool(recipe.wanted) == bool(recipe.gone)
+            assert all(entry.refs or (entry.share is not None) for entry in recipe.entries.values())
+
+    handles: ClassVar[Handles] = {
+        Missing: lambda self, _, message, now: self.missing(message.objects, now),
+        Forget: lambda self, _, message, now: self.forget(message.objects),
+    }
+
+
+def _is_borrowed(entry: Entry) -> bool:
+    return entry.share is not None and entry.share.oid is not None
+
+
+def _spot(place: Any) -> tuple[int, bytes]:
+    return place[0], place[2]
+
+
+def _node(place: Any) -> NodeID:
+    node: NodeID = place[2][:NODE_ID_BYTES]
+    return node
+
+
+def _results(task: Task) -> list[Entry]:
+    return [task] if task.outputs is None else task.outputs

@@ -1,0 +1,64 @@
+"""Buffers the results of tasks and actor calls briefly, so that several are sent in one message."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.effects import Effect, Send
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import Done
+
+FLUSH_AGE_S = 0.002  # results wait no longer than this for others
+FLUSH_RESULTS_MAX = 128  # half a batch: the next one is on its way while the other half runs
+FLUSH_BYTES_MAX = 256 * 1024
+STALL_S = 0.02  # what has run for so long is no short task: results wait for it no longer
+
+
+class Outbox:
+    """The results of one worker that were not sent yet.
+
+    Args:
+        keeps: returns what Done.kept must list for a receiver.
+
+    Attributes:
+        due: {receiver: its results}, in the order in which they were made.
+    """
+
+    def __init__(self, effects: list[Effect], keeps: Callable[[PeerID], list[Any]]) -> None:
+        self._effects = effects
+        self._keeps = keeps
+        self.due: dict[PeerID, list[Any]] = {}
+        self._oldest_s = 0.0  # when the first of them was added
+        self._count = 0
+        self._bytes = 0
+
+    def add(self, peer: PeerID, result: Any, size: int, now: float) -> None:
+        """Keep a result. `size` is what it takes in a message, in bytes."""
+        due = self.due
+        if not due:
+            self._oldest_s = now
+            self._count = self._bytes = 0
+        if peer in due:
+            due[peer].append(result)
+        else:
+            due[peer] = [result]
+        self._count += 1
+        self._bytes += size
+
+    def cannot_wait(self, peak_s: float | None, now: float) -> bool:
+        """Whether the results must leave before something starts that takes so many seconds; None: not known."""
+        return (
+            peak_s is None
+            or now - self._oldest_s + peak_s >= FLUSH_AGE_S
+            or self._count >= FLUSH_RESULTS_MAX
+            or self._bytes >= FLUSH_BYTES_MAX
+        )
+
+    def flush(self, timings: list[tuple[int, float]]) -> None:
+        """Send the results there are, with how long functions ran: see Done."""
+        due, self.due = self.due, {}
+        for peer, results in due.items():
+            self._effects.append(Send(peer, Done(results, timings, self._keeps(peer))))
+
+    def forget(self, peer: PeerID) -> None:
+        """A receiver is dead."""
+        self.due.pop(peer, None)

@@ -1,0 +1,338 @@
+"""The thief's side of work stealing: what this worker runs next, and when it sends its results.
+
+One attachment at a time: FREE -> ATTACHED -> CLOSING -> FREE. Work that cannot start soon is given back, so that no
+task waits behind a long one. Knows task records as they came over the wire; never runs or unpickles one.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from zmesh._core.effects import Connect, Disconnect, Effect, Interrupt, Send
+from zmesh._core.records import Handles
+from zmesh._core.store.pulls import Pulls
+from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
+from zmesh._core.tasks.outbox import STALL_S, Outbox
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.messages import (
+    CANCELLED,
+    ERROR,
+    ITEM,
+    LOST,
+    Attach,
+    Blocked,
+    Cancel,
+    Detach,
+    GiveBack,
+    Shape,
+    Steal,
+    Unblocked,
+    Unsteal,
+    Unstolen,
+    Work,
+    WorkerFree,
+)
+from zmesh._wire.messages.actors import BecomeActor
+
+CREDIT_S = 0.005  # of work ahead: two round trips of a busy host, yet short enough that a give-back hardly matters
+FAR_CREDIT_S = 0.05  # from a victim on another host: round trips of a LAN, and of a busy relay
+FAR_STALL_MAX_S = 5.0  # tasks of such a victim wait behind one that takes its usual time, but no longer than this
+LINKS_MAX = 64  # open links to victims; a worker meets few in its life
+
+FREE, ATTACHED, CLOSING = "free", "attached", "closing"
+
+
+class ThiefHalf:
+    """The attachment of one worker.
+
+    Args:
+        node: PeerID of this host's node.
+        keeps: returns what Done.kept must list for a victim.
+        pulls: copies of what lies on other hosts.
+        watched: returns victims to which the link must stay open.
+    """
+
+    def __init__(
+        self,
+        node: PeerID,
+        effects: list[Effect],
+        *,
+        keeps: Callable[[PeerID], list[Any]],
+        watched: Callable[[], list[PeerID]],
+        pulls: Pulls,
+    ) -> None:
+        self._node = node
+        self._effects = effects
+        self._watched = watched
+        self.state = FREE
+        self.victim: PeerID = b""
+        self.epoch = 0
+        self.shape: Shape = {}
+        self.job: PeerID = b""
+        self.running: Running | None = None
+        self.blocked = False
+        self._stalled = False  # the running task is a long one: what comes now goes straight back
+        self._withdrawn = False  # the victim confirmed that no work will follow
+        self.victim_dead = False  # its results are not needed
+        self._specs: dict[int, WorkSpec] = {}
+        self._forgotten: list[WorkSpec] = []  # functions that the victim does not have any more
+        self._queue: deque[Any] = deque()  # task records not started, in the order they came
+        self._outbox = Outbox(effects, keeps)
+        self._links: dict[PeerID, bool] = {}  # {victim: True} with an open link
+        self._arguments = Arguments(pulls)
+
+    # From the node.
+
+    def attach(self, message: Attach) -> None:
+        """Start to steal from a victim."""
+        assert self.state == FREE
+        self.state = ATTACHED
+        self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
+        self._withdrawn = self.victim_dead = False
+        self._specs = {}
+        far = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
+        if not far and message.victim not in self._links:
+            self._link(message.victim)
+        credit_s = FAR_CREDIT_S if far else CREDIT_S
+        self._effects.append(Send(message.victim, Steal(message.epoch, message.shape, credit_s)))
+
+    def _link(self, victim: PeerID) -> None:
+        """Open a link, which then stays: a second one to the same victim could overtake the first."""
+        if len(self._links) >= LINKS_MAX:
+            watched = self._watched()
+            idle = [peer for peer in self._links if peer not in watched]
+            for peer in idle[:1]:
+                self._unlink(peer)
+        self._links[victim] = True
+        self._effects.append(Connect(victim))
+
+    def _unlink(self, victim: PeerID) -> None:
+        if self._links.pop(victim, False):
+            self._effects.append(Disconnect(victim))
+
+    def detach(self, message: Detach, now: float) -> None:
+        """Leave the victim as soon as nothing of it runs here."""
+        if message.dead:
+            self._unlink(message.victim)
+        if self.state == FREE or message.epoch != self.epoch:
+            return  # a Detach that crossed our WorkerFree
+        if message.dead:
+            self._arguments.forget(self.victim, self._queue)
+            self._queue.clear()
+            self._outbox.forget(self.victim)
+            self._withdrawn = self.victim_dead = True
+            if self.running is not None:
+                self.running.stopped = CANCELLED  # a stream would wait for its reader without end
+            self.state = CLOSING
+        elif self.state == ATTACHED:
+            self.state = CLOSING
+            self.give_back()
+            self.flush()
+            self._effects.append(Send(self.victim, Unsteal(self.epoch)))
+        self._leave()
+
+    def _leave(self) -> None:
+        if self.state != CLOSING or self.running is not None or not self._withdrawn:
+            return
+        assert not self._queue
+        assert not self._outbox.due
+        self.state = FREE
+        self.victim = b""
+        self._specs = {}
+        self._effects.append(Send(self._node, WorkerFree(self.epoch)))
+
+    # From the victim.
+
+    def work(self, peer: PeerID, message: Work) -> None:
+        """TaskQueue what the victim sent, or give it straight back."""
+        if peer != self.victim:
+            return
+        for record in message.specs:
+            if len(record) == 1:
+                self._forget(record[0])
+            else:
+                self._specs[record[0]] = WorkSpec(record)
+        self._queue.extend(message.tasks)
+        self._arguments.fetch(peer, message.tasks)
+        if self.state == CLOSING or self.blocked:
+            self.give_back()
+        elif self._stalled:
+            self._spare_neighbours()
+
+    def _forget(self, index: int) -> None:
+        """Forget a function, unless a task is queued here that its victim has given up."""
+        if index in self._specs and all(task[2] != index for task in self._queue):
+            gone = self._specs.pop(index)
+            if all(spec.digest != gone.digest for spec in self._specs.values()):
+                self._forgotten.append(gone)
+
+    def digests(self) -> dict[bytes, None]:
+        """Return the digests of the functions that the current victim has sent and not forgotten."""
+        return dict.fromkeys(spec.digest for spec in self._specs.values())
+
+    def take_forgotten(self) -> list[WorkSpec]:
+        """Return the functions that the victim has forgotten since the last call."""
+        gone, self._forgotten = self._forgotten, []
+        return gone
+
+    def unstolen(self, peer: PeerID, message: Unstolen) -> None:
+        """No work will follow: the worker is free once its task is over."""
+        if peer == self.victim and message.epoch == self.epoch:
+            self._withdrawn = True
+            self._leave()
+
+    def cancel(self, peer: PeerID, message: Cancel, now: float) -> bool:
+        """Drop a task, or interrupt it; returns whether it runs."""
+        if peer != self.victim:
+            return False
+        running = self.running
+        if running is not None and (running.seq, running.attempt) == (message.seq, message.attempt):
+            self._effects.append(Interrupt(peer, message.seq, message.attempt))
+            return True
+        for record in self._queue:
+            if record[0] == message.seq:
+                self._queue.remove(record)
+                self._arguments.forget(peer, [record])
+                self._outbox.add(peer, (message.seq, message.attempt, ERROR, NOT_STARTED), 0, now)
+                self.flush()
+                break
+        return False
+
+    # From the worker's own loop.
+
+    def next(self, now: float) -> Running | None:
+        """Return the task to run now, or None; results that can wait no longer go out first."""
+        record = self._arguments.next_ready(self.victim, self._queue) if self._queue else None
+        if record is None:
+            if self._outbox.due:
+                self.flush()
+            return None
+        spec = self._specs[record[2]]
+        if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
+            self.flush()
+        running = self.running = Running(self.victim, spec, record, now)
+        if self._arguments.awaited:
+            self._arguments.place(running)
+        return running
+
+    def pulled(self, now: float) -> None:
+        """Copies are here, or cannot be had: then the victim hears of it, and what needs them does not start."""
+        for record in list(self._queue):
+            lost = self._arguments.lost(self.victim, record)
+            if lost:
+                self._queue.remove(record)
+                self._arguments.forget(self.victim, [record])
+                self._outbox.add(self.victim, (record[0], record[1], LOST, lost), 64 * len(lost), now)
+                self.flush()
+
+    def finished(self, status: int, value: Any, inside: list[bytes], size: int, now: float) -> None:
+        """The running task is over. `size` is what its result takes in a message, in bytes."""
+        running = self.running
+        assert running is not None
+        self.running = None
+        self._stalled = False
+        if running.copies:
+            self._arguments.drop(running)
+        running.spec.ran(now - running.started)
+        if self.victim_dead:
+            self._leave()
+            return
+        result: Any = (running.seq, running.attempt, status, value)
+        self._outbox.add(self.victim, (*result, inside) if inside else result, size, now)
+        if self.state == CLOSING:
+            self.flush()
+            self._leave()
+
+    def item(self, status: int, value: Any, inside: list[bytes], now: float) -> None:
+        """The running stream yielded an item: it goes out at once."""
+        running = self.running
+        assert running is not None
+        item = (running.items, status, value, inside)
+        running.items += 1
+        self._outbox.add(self.victim, (running.seq, running.attempt, ITEM, item), 0, now)
+        self.flush()
+
+    def flush(self) -> None:
+        """Send the results there are."""
+        if not self._outbox.due:
+            return
+        timings = []
+        for spec in self._specs.values():
+            if spec.longest_s >= 0:
+                timings.append((spec.index, spec.longest_s))
+                spec.longest_s = -1.0
+        self._outbox.flush(timings)
+
+    def give_back(self) -> None:
+        """Return everything not started, newest first."""
+        self._return(list(self._queue))
+
+    def _return(self, records: list[Any]) -> None:
+        if not records:
+            return
+        if len(records) == len(self._queue):
+            self._queue.clear()
+        else:
+            for record in records:
+                self._queue.remove(record)
+        self._arguments.forget(self.victim, records)
+        self._effects.append(Send(self.victim, GiveBack([(record[0], record[1]) for record in reversed(records)])))
+
+    def block(self) -> None:
+        """The running task waits for others: give back what is booked for it, and all that is queued behind it."""
+        self.flush()
+        self.give_back()
+        self.blocked = True  # what still comes goes straight back
+        self._tell_both(Blocked())
+
+    def unblock(self) -> None:
+        """The task goes on."""
+        if self.blocked:
+            self.blocked = False
+            self._tell_both(Unblocked())
+
+    def _tell_both(self, message: Blocked | Unblocked) -> None:
+        self._effects.append(Send(self._node, message))
+        if self.running is not None and "actor" not in self.running.spec.options and not self.victim_dead:
+            self._effects.append(Send(self.victim, message))
+
+    def keep_less(self, lent: Shape) -> None:
+        """The running task needs this no longer, and its node has it back."""
+        shape = {name: amount - lent.get(name, 0) for name, amount in self.shape.items()}
+        self.shape = {name: amount for name, amount in shape.items() if amount > 0}
+        self._effects.append(Send(self._node, BecomeActor(lent)))
+
+    def stalled(self, now: float) -> float | None:
+        """A task may be a long one: then its results do not wait, and the tasks behind it go to other workers.
+
+        Returns when to look again, if it may become one.
+        """
+        if self.running is None:
+            return None
+        patience_s = STALL_S
+        if self.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]:  # it sends tasks ahead on purpose
+            patience_s = min(max(STALL_S, 2 * (self.running.spec.peak_s or 0.0)), FAR_STALL_MAX_S)
+        due = self.running.started + patience_s
+        if now < due:
+            return due
+        self._stalled = True
+        self.flush()
+        self._spare_neighbours()
+        return None
+
+    def _spare_neighbours(self) -> None:
+        # One that waits for arguments from another host stays, so that they travel meanwhile.
+        self._return([record for record in self._queue if not self._arguments.awaits(self.victim, record)])
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        self._arguments.check(self.victim, self._queue)
+        if self.state == FREE:
+            assert not self._queue
+            assert not self._outbox.due
+            assert self.running is None
+
+    handles: ClassVar[Handles] = {
+        Work: lambda self, peer, message, now: self.work(peer, message),
+        Unstolen: lambda self, peer, message, now: self.unstolen(peer, message),
+    }

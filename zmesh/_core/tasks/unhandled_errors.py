@@ -1,0 +1,107 @@
+"""Task errors that the program never retrieved. They are shown once it no longer can, or when it exits.
+
+What succeeds costs nothing here. As asyncio says of a future: "exception was never retrieved".
+"""
+
+from typing import Any
+
+from zmesh._core.effects import Effect, UnhandledError
+from zmesh._core.records import WAITED, Creation, Entry, MethodCall, Task
+from zmesh._core.timers import Timers
+from zmesh._wire.messages import ERROR
+
+ACTOR_S = 1.0  # a call that was made on an actor's last handle may still be looked at
+# What was asked for, or ends the program anyhow.
+EXPECTED = (
+    "TaskCancelledError",
+    "TaskPlacementGroupRemovedError",
+    "ActorPlacementGroupRemovedError",
+    "ActorDiedError",
+    "NodeDiedError",
+)
+
+
+class UnhandledErrors:
+    """The failed tasks of one client, as long as the program may look at their errors."""
+
+    def __init__(self, effects: list[Effect], timers: Timers) -> None:
+        self._effects = effects
+        self._timers = timers
+        self._at_once = False
+        self._tasks: dict[Any, Task] = {}  # {seq, or ID of an actor with a failed `__init__`: failed task}
+
+    def tell_at_once(self) -> None:
+        """This process makes actors for others, so no program here looks at why they failed."""
+        self._at_once = True
+
+    def failed(self, task: Task) -> None:
+        """A task has an error."""
+        actor = _dead_actor(task)
+        if actor and type(task) is not Creation:
+            if not held(task):
+                self._tell(actor)
+        elif actor:
+            self._tasks[actor] = task
+            if self._at_once or not task.actor.own.refs:  # type: ignore[attr-defined]  # a Creation
+                self._tell(actor)
+        elif task.waiter is WAITED or (task.status == ERROR and task.value[0] in EXPECTED):
+            return
+        else:
+            self._tasks[task.seq] = task
+            if task.waiter is None and not held(task):
+                self._tell(task.seq)
+
+    def dropped(self, entry: Entry) -> None:
+        """The last reference of a failed entry is gone."""
+        task = self._task_of(entry)
+        if task is not None and not held(task):
+            if task.share is not None and task.share.promoted:  # others had it, and may have looked
+                self._tasks.pop(task.seq, None)
+            self._tell(_dead_actor(task) or task.seq)
+
+    def actor_dropped(self, actor: str, now: float) -> None:
+        """The last handle of a dead actor is gone."""
+        if actor in self._tasks:
+            self._timers.set(now + ACTOR_S, lambda then: self._tell(actor))
+
+    def looked(self, entry: Entry) -> None:
+        """The program has this error, or a task that needs the value has. Any thread."""
+        task = self._task_of(entry)
+        if task is not None:
+            self._tasks.pop(_dead_actor(task) or task.seq, None)
+
+    def tell_all(self) -> None:
+        """The program ends."""
+        for key, task in list(self._tasks.items()):
+            if task.share is None or not task.share.promoted:
+                self._tell(key)
+
+    def _task_of(self, entry: Entry) -> Task | None:
+        """Return the failed task that an entry is a result of, if that is of interest."""
+        if isinstance(entry, Task):
+            return entry
+        task = self._tasks.get(entry.seq)
+        return task if any(output is entry for output in (task and task.outputs) or ()) else None
+
+    def _tell(self, key: Any) -> None:
+        task = self._tasks.pop(key, None)
+        if task is not None:
+            self._effects.append(UnhandledError(task.spec.name, task.status, task.value))
+
+
+def held(task: Task) -> bool:
+    """Whether a result of the task has a reference."""
+    return any(output.refs for output in task.outputs) if task.outputs is not None else task.refs > 0
+
+
+def _dead_actor(task: Task) -> str:
+    """Return the ID of the actor if the error is that it has died, else "".
+
+    The creation task and all calls have this error, so it is shown once, and not if the program looked at any of them.
+    """
+    if type(task) is Creation:
+        expected = task.status == ERROR and task.value[0] in EXPECTED and "actor_init_failed" not in task.value[2]
+        return "" if expected else task.actor.oid.hex()
+    if type(task) is MethodCall and task.actor.failure is not None and task.actor.failure[1] is task.value:
+        return task.actor.oid.hex()
+    return str(task.value[2].get("actor_id", "")) if task.status == ERROR and task.value[0] == "ActorDiedError" else ""

@@ -1,0 +1,129 @@
+"""Fails tasks that cannot run anywhere, because no node has their resources or their placement group is gone.
+
+A node may still join, so tasks that no node could run fail a moment later. The fate of a group does not change.
+Under Ray's semantics, tasks that only lack a suitable node stay queued, and the user is told why.
+"""
+
+from collections.abc import Callable
+from typing import ClassVar
+
+from zmesh._core.effects import Effect, Warn
+from zmesh._core.records import Handles, Spec, Task
+from zmesh._core.shapes import ShapeKey, group_of, host_of, in_group, shape_key
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.victim import Victim
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import ERROR
+from zmesh._wire.messages.waiting import Infeasible
+
+INFEASIBLE_GRACE_S = 1.0  # work that no node can run fails after this time, so that one may still join
+
+
+class Unschedulable:
+    """The shapes of one client's tasks that can run nowhere.
+
+    Args:
+        push: queues a task: (task, now, front).
+
+    Attributes:
+        shapes: {shape: (class, text) of the error of its tasks}.
+        stays_pending: returns whether tasks wait for a suitable node instead of failing.
+    """
+
+    def __init__(
+        self,
+        effects: list[Effect],
+        timers: Timers,
+        victim: Victim,
+        tasks: OwnedTasks,
+        push: Callable[[Task, float, bool], None],
+    ) -> None:
+        self._effects = effects
+        self._timers = timers
+        self._victim = victim
+        self._tasks = tasks
+        self._push = push
+        self.shapes: dict[ShapeKey, tuple[str, str]] = {}
+        self.stays_pending: Callable[[], bool] = lambda: False
+        self._explained: dict[ShapeKey, bool] = {}  # shapes whose tasks stay pending, once the user has been told
+
+    def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
+        """Tasks of this shape will fail with that."""
+        self.shapes[key] = failure
+
+    def queued(self, task: Task, now: float) -> None:
+        """A task was queued: it fails soon if it can run nowhere."""
+        key = task.spec.shape_key
+        if key in self._explained:
+            if not (task.spec.host or task.spec.fallbacks):
+                return  # it stays pending like those before it
+            del self._explained[key]
+        if key in self.shapes:
+            grace_s = 0.0 if group_of(task.spec.shape) else INFEASIBLE_GRACE_S
+            self._timers.set(now + grace_s, lambda then: self._fail(key, then))
+
+    def infeasible(self, peer: PeerID, message: Infeasible, now: float) -> None:
+        """Our node says that no node has what these tasks need."""
+        del peer
+        key = shape_key(message.shape)
+        if key in self._explained:  # the node repeats this whenever it is asked for workers
+            return
+        self.shapes[key] = ("TaskUnschedulableError", message.text)
+        self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
+
+    def members_changed(self) -> None:
+        """Other nodes may have what was missing. The fate of a group does not change with them."""
+        for key in [key for key in self.shapes if not any(in_group(name) for name, _ in key)]:
+            del self.shapes[key]
+            self._explained.pop(key, None)
+
+    def group_changed(self, key: ShapeKey, failure: tuple[str, str] | None, now: float) -> None:
+        """Tasks of this shape are for a group that they cannot run in, or, without a failure, can."""
+        self.shapes.pop(key, None)
+        queue = self._victim.queues.get(key)
+        if failure is not None:
+            self.shapes[key] = failure
+            self._fail(key, now)
+        elif queue is not None and queue.count:
+            self._victim.ask(queue, now)  # only now is it known how many workers could be of use
+
+    def _fail(self, key: ShapeKey, now: float) -> None:
+        """Fail what is queued for a shape, if it still can run nowhere."""
+        failure, queue = self.shapes.get(key), self._victim.queues.get(key)
+        if failure is None or queue is None:
+            return
+        if key in self._explained:
+            return  # each task has set a timer, and the first one has dealt with all of them
+        name, text = failure
+        # As in Ray, a task that is bound to one node, or to a group that was removed, fails in any case.
+        waits = self.stays_pending() and not (group_of(queue.shape) or host_of(queue.shape))
+        for task in self._victim.take_all(queue):
+            if task.spec.host or _has_fallback(task.spec, key):
+                self._push(task, now, False)
+                continue
+            if waits:
+                self._keep_pending(task, text, now)
+                continue
+            self._tasks.resolve(task, ERROR, (name, f"{task.spec.name}: {text}", {}))
+            self._tasks.entry_resolved(task, now)
+        self._victim.serve(now)
+
+    def _keep_pending(self, task: Task, reason: str, now: float) -> None:
+        """Queue a task again without setting another timer, and say once for its shape why it does not start."""
+        self._victim.push(task, now)
+        if task.spec.shape_key not in self._explained:
+            self._explained[task.spec.shape_key] = True
+            self._effects.append(Warn(f"{task.spec.name} is pending until a suitable node joins: {reason}"))
+
+    handles: ClassVar[Handles] = {Infeasible: infeasible}
+
+
+def _has_fallback(spec: Spec, key: ShapeKey) -> bool:
+    """Give up what was only preferred; returns whether the function's tasks have another shape than `key` then."""
+    if spec.fallbacks and spec.shape_key == key:
+        spec.shape = spec.fallbacks.pop(0)
+        spec.shape_key = shape_key(spec.shape)
+        if spec.turns is not None:
+            spec.turns.begin_anew()
+    return spec.shape_key != key

@@ -1,0 +1,506 @@
+"""The victim's half of stealing: the queue of tasks, which worker gets which task, how many workers to ask for.
+
+Credit is time, not a number of tasks: a worker gets as many as should take `credit_s`, by the decayed maximum of each
+function's run time. So short tasks travel in large batches, and few wait behind a long one. A function that has never
+run travels alone. In a long run of very short tasks, batches also have a minimum size, or every idle worker would cost
+one message for each task. A distant worker gets enough to stay busy for a round trip.
+
+Knows nothing of results, retries or references (_core/tasks/lifecycle.py, _core/objects/references.py).
+
+Sources: lifelines, Saraswat et al., PPoPP 2011 (a steal that finds nothing stays parked); measured in
+perf/throughput.py: batches of 256 carry 2.5 times the tasks of batches of 16.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from itertools import chain, islice
+from typing import Any
+
+from zmesh._core.effects import Effect, Send
+from zmesh._core.objects.references import References
+from zmesh._core.records import LEASED, QUEUED, Creation, Spec, Task, TaskQueue, Thief
+from zmesh._core.scheduling.labels import amount_of, label_text
+from zmesh._core.scheduling.resources import amount_text
+from zmesh._core.shapes import ShapeKey, group_of, outside_group, without_environment
+from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
+from zmesh._core.timers import Timers
+from zmesh._wire.constraints import is_constraint
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
+from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
+
+LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
+LOOK_AHEAD_MAX = 16  # tasks looked at for one with its arguments on the thief's host
+DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
+WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
+RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
+ACTORS_COUNTED_MAX = 1000  # queued tasks that are searched for actors
+BATCH_MIN_S = 0.005  # of work: less is not worth a message of its own
+HOLD_S = 0.005  # the longest that a smaller batch waits while a worker is idle
+STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
+ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a network
+ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
+LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # of a function's shortest run, per Done
+PEAK_DECAY = 0.7  # of a function's longest run, per Done: a one-off slow call is forgotten after a dozen messages
+
+
+class Victim:
+    """Queues by shape, thieves with their credit, and the demand told to the node.
+
+    Args:
+        node: PeerID of this host's node.
+        effects: where messages to send are appended, in order.
+        leased: called with each task that has a time limit when it is sent.
+    """
+
+    def __init__(
+        self,
+        node: PeerID,
+        effects: list[Effect],
+        timers: Timers,
+        references: References,
+        leased: Callable[[Task, float], None],
+    ) -> None:
+        self._node = node
+        self._effects = effects
+        self._timers = timers
+        self._references = references
+        self._leased = leased
+        self.totals: list[Shape] = []  # of each member of the mesh, once our node said so
+        self.groups: dict[bytes, Shape] = {}  # {placement group: what its bundles have, by their names}
+        self.queues: dict[ShapeKey, TaskQueue] = {}
+        self.thieves: dict[PeerID, Thief] = {}
+
+    # Inputs from above.
+
+    def know(self, totals: Iterable[Shape]) -> None:
+        """Take over what each member of the mesh has in all."""
+        self.totals = [dict(total) for total in totals]
+
+    def push(self, task: Task, now: float, *, front: bool = False) -> None:
+        """Queue a task with all its dependencies there; it goes out at once if a thief is parked."""
+        spec = task.spec
+        queue = self.queues.get(spec.shape_key)
+        if queue is None:
+            queue = self.queues[spec.shape_key] = TaskQueue(spec.shape_key, spec.shape)
+        level = queue.levels.get(spec.priority)
+        if level is None:
+            level = queue.levels[spec.priority] = deque()
+            queue.order = sorted(queue.levels, reverse=True)
+        task.state = QUEUED
+        if front:
+            level.appendleft(task)
+        else:
+            level.append(task)
+        queue.count += 1
+        queue.spec = spec
+        idlers = queue.idle or queue.far
+        if idlers and not self._gathers(queue, spec, now):
+            self.fill(next(reversed(idlers.values())), now)
+        if queue.count and (
+            queue.told < queue.most or task.depth > queue.told_depth or spec.priority > queue.told_priority
+        ):
+            self.ask(queue, now)
+        if queue.count and not queue.work_timer:  # the mesh may have no more workers, but a pool can start some
+            self._tell_work_later(queue, now)
+
+    def _gathers(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
+        """Whether the task just queued waits for the next look at the timers, to leave in a batch."""
+        if queue.count == 1 and len(queue.idle) + len(queue.far) == len(queue.thieves):
+            queue.streak = 0
+        if queue.count >= _batch_min(queue, spec):
+            return False
+        if not queue.gathering:
+            queue.gathering = True
+            self._timers.set(now, lambda then: self._hold(queue, then))
+        return True
+
+    def _hold(self, queue: TaskQueue, now: float) -> None:
+        """Keep gathered tasks while the last batch runs, as in Nagle's algorithm: its worker will take them."""
+        thief = queue.thieves.get(queue.last_batch)
+        if thief is not None and len(thief.leased) > 1:
+            self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
+        else:
+            self._send_gathered(queue, now)
+
+    def _send_gathered(self, queue: TaskQueue, now: float) -> None:
+        queue.gathering = False
+        self._serve(queue, now)
+
+    def take_all(self, queue: TaskQueue) -> list[Task]:
+        """Take all tasks out of a queue, to be queued elsewhere or to fail; returns them in its order."""
+        tasks = [task for priority in queue.order for task in queue.levels[priority] if task.state == QUEUED]
+        for level in queue.levels.values():
+            level.clear()
+        queue.count = 0
+        return tasks
+
+    def forget(self, task: Task) -> None:
+        """A queued task was cancelled: its place in the queue is skipped when it comes up."""
+        self.queues[task.spec.shape_key].count -= 1
+
+    # Inputs from thieves.
+
+    def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float, now: float) -> None:
+        """A worker attached itself: it gets work, or stays parked."""
+        thief = Thief(peer, epoch, queue, credit_s, far=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
+        self.thieves[peer] = queue.thieves[peer] = thief
+        thief.idlers[peer] = thief
+        self.fill(thief, now)
+        if queue.told:
+            self._watch(queue, now)
+
+    def became_actor(self, thief: Thief, now: float) -> None:
+        """The thief runs an actor: it takes no tasks any longer."""
+        queue = thief.queue
+        thief.idlers.pop(thief.peer, None)
+        queue.blocked.pop(thief.peer, None)
+        if queue.thieves.get(thief.peer) is thief:
+            del queue.thieves[thief.peer]
+        thief.queue = TaskQueue(queue.key, queue.shape)
+        thief.queue.thieves[thief.peer] = thief
+        queue.peak = self._wanted(queue)  # else the next review asks for a worker in its place
+        self._tell(queue, queue.peak, now)  # at once: the node is about to look for another worker
+        self._watch(queue, now)
+
+    @property
+    def has_actors(self) -> bool:
+        """Whether a worker that became an actor is there, though it may have ended that already."""
+        return any(self.queues.get(thief.queue.key) is not thief.queue for thief in self.thieves.values())
+
+    def returned(self, thief: Thief, task: Task) -> None:
+        """A lease ended: by a result, a give-back or death. The caller decides what becomes of the task."""
+        del thief.leased[task.seq]
+        task.thief = None
+        thief.alone = False
+        if thief.leased:
+            thief.load_s -= task.spec.peak_s or 0.0
+        else:
+            thief.load_s = 0.0
+            thief.queue.blocked.pop(thief.peer, None)
+
+    def blocked(self, peer: PeerID, waits: bool, now: float) -> None:
+        """The task of a thief waits for others, or goes on. If it counted, an idle worker would take its CPU."""
+        thief = self.thieves.get(peer)
+        if thief is None or not thief.leased or self.queues.get(thief.queue.key) is not thief.queue:
+            return
+        if waits:
+            thief.queue.blocked[peer] = True
+        else:
+            thief.queue.blocked.pop(peer, None)
+        self._renew(thief.queue, now)
+
+    def timed(self, specs: Mapping[int, Spec], timings: list[Any]) -> None:
+        """Take over how long functions ran: [[spec index, longest run in seconds], ...]."""
+        for index, longest_s in timings:
+            spec = specs.get(index)
+            if spec is not None:  # else it will not be called again
+                peak_s = spec.peak_s
+                spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
+                spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
+
+    @staticmethod
+    def answered(thief: Thief, done: Done, now: float) -> None:
+        """Count results, and measure the round trip if the thief was idle before."""
+        thief.queue.streak += len(done.results)
+        if thief.sent_s is not None:
+            ran_s = len(done.results) * max((longest_s for _, longest_s in done.timings), default=now - thief.sent_s)
+            shortest_s = ROUND_TRIP_MAX_S if thief.round_trip_s is None else thief.round_trip_s
+            thief.round_trip_s = min(shortest_s, max(0.0, now - thief.sent_s - ran_s))
+            thief.sent_s = None
+
+    def refill(self, thief: Thief, now: float) -> None:
+        """After a Done: give the thief more, or note that it is idle."""
+        thief.paused = False
+        queue = thief.queue
+        if not thief.leased and not thief.closing:
+            thief.idlers[thief.peer] = thief
+        if queue.count:
+            self.fill(thief, now)
+        if queue.told:
+            self._watch(queue, now)
+
+    def thief_gone(self, thief: Thief, now: float) -> None:
+        """The thief has left and leases nothing: forget it."""
+        assert not thief.leased
+        queue = thief.queue
+        thief.idlers.pop(thief.peer, None)
+        if queue.thieves.get(thief.peer) is thief:
+            del queue.thieves[thief.peer]
+        if self.thieves.get(thief.peer) is thief:
+            del self.thieves[thief.peer]
+        self._renew(queue, now)
+
+    def _renew(self, queue: TaskQueue, now: float) -> None:
+        """Ask for more workers if tasks are queued, else lower the demand soon."""
+        if queue.count:
+            self.ask(queue, now)
+        elif queue.told:
+            self._watch(queue, now)
+
+    def close(self, thief: Thief) -> None:
+        """The thief withdrew its steal or is dying: it gets nothing more."""
+        thief.closing = True
+        thief.idlers.pop(thief.peer, None)
+
+    # Outputs.
+
+    def fill(self, thief: Thief, now: float) -> None:
+        """Send one batch to the thief, as far as its credit goes."""
+        queue, leased = thief.queue, thief.leased
+        if thief.closing or thief.paused or thief.alone:
+            return
+        batch = Batch()
+        tasks = batch.tasks
+        load_s, credit_s = thief.load_s, thief.credit_s
+        # No more than its share of what is left: the last call may have been short by chance, and others come.
+        share = -(-queue.count // max(1, queue.told, len(queue.thieves)))
+        was_idle = not leased
+        if queue.count:
+            first = self._head(queue).spec
+            share = max(share, _batch_min(queue, first))
+            if thief.round_trip_s and queue.count > queue.told - len(queue.thieves):  # else others will take them
+                credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
+        tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
+        level = queue.levels[queue.order[0]] if queue.count else ()
+        while queue.count and len(tasks) < tasks_max:
+            if not level or level[0].state != QUEUED:
+                level = self._level(queue)
+            place = self._nearest(level, thief) if len(self.totals) > 1 else 0
+            task = level[place]
+            spec = task.spec
+            alone = spec.alone or task.attempt
+            peak_s = spec.peak_s
+            if leased and (alone or peak_s is None or (load_s + peak_s > credit_s and not self._ahead(thief))):
+                break
+            del level[place]
+            queue.count -= 1
+            task.state = LEASED
+            task.thief = thief
+            leased[task.seq] = task
+            batch.add(task, thief.specs, self._references)
+            if spec.timeout_s is not None:
+                self._leased(task, now)
+            if alone or peak_s is None:
+                thief.alone = True
+                if queue.first_s is None:
+                    queue.first_s = now
+                break
+            load_s += peak_s
+            if batch.size > BATCH_BYTES_MAX:
+                break
+        thief.load_s = load_s
+        if tasks:
+            thief.idlers.pop(thief.peer, None)
+            if len(tasks) > 1:
+                queue.last_batch = thief.peer
+            if was_idle and thief.far:
+                thief.sent_s = now
+            self._effects.append(Send(thief.peer, Work(batch.specs, tasks)))
+            useful = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
+            if useful > queue.peak:
+                queue.peak = useful
+
+    @staticmethod
+    def _level(queue: TaskQueue) -> deque[Task]:
+        """The highest level with a live task in front; there is one, as queue.count is not 0."""
+        for priority in queue.order:
+            level = queue.levels[priority]
+            while level and level[0].state != QUEUED:
+                level.popleft()
+            if level:
+                return level
+        raise AssertionError("queue.count promises a task that no level holds")
+
+    @staticmethod
+    def _nearest(level: deque[Task], thief: Thief) -> int:
+        """Return which of the first tasks has most of its arguments' bytes on the thief's host: mostly the first."""
+        best, most = 0, 0
+        for place in range(min(len(level), LOOK_AHEAD_MAX)):
+            task = level[place]
+            if task.state != QUEUED or (task.inputs is None and type(task.args) is bytes):
+                if not place:
+                    return 0  # tasks of one queue are mostly alike
+                continue
+            held = _bytes_on(task, thief.peer[:NODE_ID_BYTES])
+            if held > most:
+                best, most = place, held
+        return best
+
+    @staticmethod
+    def _ahead(thief: Thief) -> bool:
+        """Whether a thief on another host may have one task more than its credit: its arguments travel meanwhile."""
+        if not thief.far or len(thief.leased) > 1:
+            return False
+        task = next(iter(thief.leased.values()))
+        return not (task.spec.alone or task.attempt) and _bytes_on(task, None) > 0
+
+    def serve(self, now: float) -> None:
+        """Give queued tasks to idle thieves: after a give-back, a death or a new spec time."""
+        for queue in self.queues.values():
+            self._serve(queue, now)
+
+    def _serve(self, queue: TaskQueue, now: float) -> None:
+        for idlers in (queue.idle, queue.far):
+            while queue.count and idlers:
+                thief = next(reversed(idlers.values()))
+                self.fill(thief, now)
+                if thief.peer in idlers:
+                    break
+        self._renew(queue, now)
+
+    # Demand.
+
+    def ask(self, queue: TaskQueue, now: float) -> None:
+        """Tell the node how many workers could be busy now, if that is more than the last demand."""
+        queue.most = self._workers_max(queue)
+        wanted = self._wanted(queue)
+        if wanted > queue.peak:
+            queue.peak = wanted
+        head = self._head(queue)
+        # A long loop of submissions tells at 1, 2, ... 8, 12, 18, ...: the review after DEMAND_WINDOW_S tells the rest.
+        more = wanted > queue.told and (queue.told < 8 or wanted >= min(queue.told + queue.told // 2, queue.most))
+        if more or head.depth > queue.told_depth or head.spec.priority > queue.told_priority:
+            self._tell(queue, wanted, now)
+        self._watch(queue, now)
+
+    def ask_anew(self, now: float) -> None:
+        """Members came or went: the node looks for workers again when it is asked again."""
+        for queue in self.queues.values():
+            queue.most = self._workers_max(queue)  # also of an empty queue: else its next tasks would not ask for more
+            if queue.count:
+                queue.told = 0
+                self.ask(queue, now)
+            elif queue.told:
+                self._tell(queue, self._wanted(queue), now)
+
+    def _head(self, queue: TaskQueue) -> Task:
+        return self._level(queue)[0]
+
+    def _wanted(self, queue: TaskQueue) -> int:
+        busy = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
+        return min(busy + queue.count, max(queue.most, busy))
+
+    def _workers_max(self, queue: TaskQueue) -> int:
+        """How many workers of this shape the mesh can have at once: no use in asking for more."""
+        if queue.most_of is self.totals:
+            return queue.most
+        needs, group = without_environment(queue.shape), group_of(queue.shape)
+        if not self.totals or not needs:
+            return 64
+        totals = [self.groups.get(group, {})] if group else self.totals
+        queue.most_of = None if group else self.totals
+        return max(1, sum(min(amount_of(name, total) // amount for name, amount in needs.items()) for total in totals))
+
+    def _tell(self, queue: TaskQueue, workers: int, now: float) -> None:
+        queue.told = workers
+        queue.told_tasks = tasks = min(queue.count, COUNT_MAX)
+        if tasks and not queue.work_timer:
+            self._tell_work_later(queue, now)
+        depth, priority, stalled_s = 0, 0, 0.0
+        if queue.count:
+            head = self._head(queue)
+            depth, priority = head.depth, head.spec.priority
+            if head.seq == queue.head:
+                stalled_s = _stalled_s(queue, head, now)
+        queue.told_depth = depth
+        queue.told_priority = priority
+        spec = queue.spec
+        assert spec is not None
+        each_s = spec.peak_s
+        if each_s is None:  # as long as the first has run by now
+            each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
+        seconds = min(tasks * each_s, SECONDS_MAX)
+        demand = Demand(spec.job, queue.shape, workers, depth, priority, spec.modules, tasks, seconds)
+        if stalled_s:
+            demand.stalled_s, demand.actors = stalled_s, _actors_in(queue)
+        self._effects.append(Send(self._node, demand))
+
+    def _tell_work_later(self, queue: TaskQueue, now: float) -> None:
+        queue.work_timer = self._timers.set(now + WORK_LOOK_S, lambda then: self._tell_work(queue, then))
+
+    def _tell_work(self, queue: TaskQueue, now: float) -> None:
+        """Tell how much is queued, however many workers there are: hosts may be started for it."""
+        queue.work_timer = 0
+        head = self._head(queue).seq if queue.count else 0
+        if head != queue.head:
+            queue.head, queue.head_s = head, now
+        if queue.told and (queue.count or queue.told_tasks):
+            self._tell(queue, queue.told, now)
+
+    def _watch(self, queue: TaskQueue, now: float) -> None:
+        if not queue.timer:
+            queue.timer = self._timers.set(now + DEMAND_WINDOW_S, lambda then: self._review(queue, then))
+
+    def _review(self, queue: TaskQueue, now: float) -> None:
+        """Lower the demand, but only to the most workers that were of use since the last look."""
+        queue.timer = 0
+        wanted = self._wanted(queue)
+        useful = max(queue.peak, wanted)
+        queue.peak = wanted
+        if useful != queue.told:
+            self._tell(queue, useful, now)
+        if queue.told > wanted:
+            self._watch(queue, now)
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        for queue in self.queues.values():
+            queued = [task for level in queue.levels.values() for task in level if task.state == QUEUED]
+            assert len(queued) == queue.count, (len(queued), queue.count)
+            for peer, thief in (*queue.idle.items(), *queue.far.items()):
+                assert thief.idlers[peer] is thief
+                assert not thief.leased
+                assert not thief.closing
+                assert queue.thieves[peer] is thief
+            assert all(queue.thieves[peer].leased for peer in queue.blocked)
+            for thief in queue.thieves.values():
+                assert all(task.thief is thief and task.state == LEASED for task in thief.leased.values())
+                assert not thief.alone or len(thief.leased) <= 1
+
+    @staticmethod
+    def describe(shape: Shape) -> str:
+        """Return a shape as users write it: `CPU 0.5, GPU 1`."""
+        plain = outside_group(without_environment(shape))
+        marks = [label_text(name) or name for name in plain if is_constraint(name)]
+        amounts = [amount_text(name, amount) for name, amount in plain.items() if amount and not is_constraint(name)]
+        text = ", ".join((*amounts, *marks)) or "no resources"
+        group = group_of(shape)
+        return f"{text} in placement group {group.hex()}" if group else text
+
+
+def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:
+    """Return how much longer the first task has waited than the queue's own running tasks explain."""
+    is_running = len(queue.thieves) > len(queue.idle) + len(queue.far) + len(queue.blocked)
+    expected_s = max(RUN_EXPECTED_S, head.spec.peak_s or 0.0) if is_running else 0.0
+    return min(max(0.0, now - queue.head_s - expected_s), SECONDS_MAX)
+
+
+def _actors_in(queue: TaskQueue) -> int:
+    """Count the queued actors that will keep their resources, unlike those that need them only to start."""
+    tasks = islice(chain.from_iterable(queue.levels.values()), ACTORS_COUNTED_MAX)
+    creations = [task for task in tasks if type(task) is Creation and task.state == QUEUED]
+    return sum(not task.spec.options.get("actor", {}).get("lent") for task in creations)
+
+
+def _batch_min(queue: TaskQueue, spec: Spec) -> int:
+    """Return how many calls of a function should travel together."""
+    if spec.alone or spec.least_s > BATCH_MIN_S:
+        return 0
+    most = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
+    return most if most * spec.least_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.least_s)
+
+
+def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:
+    """Return the credit that keeps a distant worker busy: the running task, the next one, and two round trips."""
+    if spec.peak_s is None or spec.peak_s > ROUND_TRIPS_PER_TASK * round_trip_s:
+        return 0.0
+    return 2 * (spec.peak_s + round_trip_s)
+
+
+def _bytes_on(task: Task, node: NodeID | None) -> int:
+    """Return how many bytes of the task's stored arguments lie on that host, or, for None, anywhere."""
+    places = [entry.value for entry in task.inputs.deps if entry.status == STORED] if task.inputs is not None else []
+    if type(task.args) is not bytes:
+        places.append(task.args)
+    return sum(place[1] for place in places if node is None or place[2][:NODE_ID_BYTES] == node)

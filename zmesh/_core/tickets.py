@@ -1,0 +1,121 @@
+"""Pending requests to nodes, and what to do when each reply arrives.
+
+A request has a number. A *ticket* is an entry that resolves with the answer to it. What several nodes must answer is a
+*round*: it is over when each of them has, or is gone.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar
+
+from zmesh._core.effects import Effect, Resolved
+from zmesh._core.records import Entry, Handles
+from zmesh._wire.ids import NodeID, PeerID
+from zmesh._wire.messages import ERROR, INLINE, StatusReply
+from zmesh._wire.messages.actors import ActorShared, NameReply
+from zmesh._wire.messages.monitoring import Seen
+from zmesh._wire.messages.objects import Objects, ReplicaCount
+from zmesh._wire.messages.output import Flushed
+from zmesh._wire.messages.pools import PoolReply
+
+
+class Tickets:
+    """The open requests of one client."""
+
+    def __init__(self, effects: list[Effect]) -> None:
+        self._effects = effects
+        self._requests = 0
+        self._failure: Any = None  # of all requests, once our own node is gone
+        self._tickets: dict[int, Entry] = {}  # {request: entry that resolves with the answer}
+        # {request: (nodes that have not answered, what to do when they have)}
+        self._rounds: dict[int, tuple[dict[PeerID, bool], Callable[[], None]]] = {}
+
+    def number(self) -> int:
+        """Return the number of a new request."""
+        self._requests += 1
+        return self._requests
+
+    # One answer.
+
+    def ask(self) -> Entry:
+        """Return a ticket for a request that the caller sends; its seq is the number of the request."""
+        request = self.number()
+        ticket = self._tickets[request] = Entry(request)
+        if self._failure is not None:
+            self.answered(request, ERROR, self._failure)
+        return ticket
+
+    def of(self, request: int) -> Entry:
+        """Return the ticket of an open request; one that has failed if our own node is gone."""
+        return self._tickets[request] if self._failure is None else self.ask()
+
+    def answered(self, request: int, status: int, value: Any) -> None:
+        """A node answered. Nothing happens if the answer is not awaited any longer."""
+        ticket = self._tickets.pop(request, None)
+        if ticket is not None:
+            self.resolve(ticket, status, value)
+
+    def resolve(self, entry: Entry, status: int, value: Any) -> None:
+        """Give an entry that no task makes its value, or error."""
+        entry.status = status
+        entry.value = value
+        if entry.waiter is not None:
+            Resolved.add(self._effects, entry)
+
+    # Answers of several.
+
+    def await_all(self, request: int, nodes: Iterable[PeerID], then: Callable[[], None]) -> None:
+        """Call `then` when all these nodes have answered a request, or will never. There is at least one."""
+        self._rounds[request] = (dict.fromkeys(nodes, True), then)
+
+    def node_answered(self, request: int, node: PeerID) -> bool:
+        """A node answered; returns whether the request has a round."""
+        found = self._rounds.get(request)
+        if found is None:
+            return False
+        nodes, then = found
+        nodes.pop(node, None)
+        if not nodes:
+            del self._rounds[request]
+            then()
+        return True
+
+    # Ends.
+
+    def node_gone(self, node: NodeID) -> None:
+        """A member is gone: it will answer no round."""
+        for request, (nodes, _) in list(self._rounds.items()):
+            for peer in [peer for peer in nodes if peer.startswith(node)]:
+                self.node_answered(request, peer)
+
+    def lose(self, failure: Any) -> list[Entry]:
+        """Our own node is gone: no answer will come, also to later requests. Returns the tickets, which have failed."""
+        self._failure = failure
+        tickets, self._tickets = list(self._tickets.values()), {}
+        rounds, self._rounds = list(self._rounds.values()), {}
+        for _, then in rounds:
+            then()
+        for ticket in tickets:
+            self.resolve(ticket, ERROR, failure)
+        return tickets
+
+    @property
+    def idle(self) -> bool:
+        """Whether no answer is awaited."""
+        return not self._tickets and not self._rounds
+
+    def check(self) -> None:
+        """Verify the tables; for tests and the simulator."""
+        assert all(nodes for nodes, _ in self._rounds.values()), "a round that is over was not ended"
+
+    handles: ClassVar[Handles] = {
+        StatusReply: lambda self, _, m, now: self.answered(m.request, INLINE, m.status),
+        Objects: lambda self, _, m, now: self.answered(m.request, INLINE, m.objects),
+        NameReply: lambda self, _, m, now: self.answered(m.request, INLINE, m.found),
+        ReplicaCount: lambda self, _, m, now: self.answered(m.request, INLINE, (m.copies, m.why)),
+        Seen: lambda self, _, m, now: self.answered(m.request, INLINE, m),
+        Flushed: lambda self, _, m, now: self.answered(m.request, INLINE, m.nodes),
+        PoolReply: lambda self, _, m, now: self.answered(m.request, INLINE, m),
+        ActorShared: lambda self, _, m, now: self.answered(
+            m.request, ERROR if m.error else INLINE, ("ActorDiedError", m.error, {}) if m.error else None
+        ),
+    }

@@ -1,0 +1,338 @@
+"""Describes for the user why a result is not ready, and suggests a remedy.
+
+A process asks others for what it does not know: nodes for the holders of resources, an actor for what it runs, an owner
+for what its object waits for. They answer by the same rules, so an answer may tell of a chain of processes, or a
+circle.
+"""
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.actors.caller import ActorCalls
+from zmesh._core.effects import Effect, Send
+from zmesh._core.groups.client_side import ClientGroups
+from zmesh._core.objects.locations import Locations
+from zmesh._core.objects.references import References
+from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
+from zmesh._core.scheduling.labels import amount_of
+from zmesh._core.scheduling.resource_users import Row, describe, moves
+from zmesh._core.shapes import group_of, host_of, shape_key, without_environment
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.unschedulable import Unschedulable
+from zmesh._core.tasks.victim import Victim
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, node_peer, split_object_id
+from zmesh._wire.messages import PENDING, Shape
+from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskBooked, AskWhy, Because, Booked
+
+ANSWER_S = 1.0  # so long an answer is waited for; user code that never lets other threads run gives none either
+INPUTS_MAX = 1000  # looked through for one that is being made
+NODES_MAX = 8  # asked at once
+CHAIN_MAX = 16  # processes asked one through the other
+
+
+@dataclass(slots=True)
+class Reason:
+    """Why there is no value. `how`: see _wire/messages/waiting.py; `cause` is equal for equal reasons."""
+
+    text: str
+    how: int = RUNS
+    cause: Any = None
+
+    def behind(self, what: str) -> "Reason":
+        """Return why `what` waits, which waits for this."""
+        return Reason(f"{what}: {self.text}", self.how, self.cause)
+
+
+Then = Callable[[Reason, float], None]
+
+
+class Reasons:
+    """What one client knows, or can find out, of what its objects wait for.
+
+    Args:
+        tasks, victim, unschedulable, actors, groups, references, places: of the client.
+    """
+
+    def __init__(
+        self,
+        me: PeerID,
+        effects: list[Effect],
+        timers: Timers,
+        *,
+        tasks: OwnedTasks,
+        victim: Victim,
+        unschedulable: Unschedulable,
+        actors: ActorCalls,
+        groups: ClientGroups,
+        references: References,
+        places: Locations,
+    ) -> None:
+        self.me = me
+        self._effects = effects
+        self._timers = timers
+        self._tasks = tasks
+        self._victim = victim
+        self._actors = actors
+        self._groups = groups
+        self._references = references
+        self._places = places
+        self._unschedulable = unschedulable
+        self._asked: dict[int, Callable[[Any, float], None]] = {}  # {request: what to do with its answer}
+        self._requests = 0
+
+    def of(self, entry: Entry) -> str:
+        """Say at once why an entry has no value yet, as far as this process knows."""
+        task = self._tasks.maker_of(entry)
+        if task is None:
+            return (
+                self._groups.waits_for(entry) or "the object belongs to another process, which has not created it yet"
+            )
+        text = self._tasks.waits_for(task)
+        if task.state == QUEUED and type(task) is MethodCall:
+            text = self._actors.outgoing.waits_for(task)
+            creation = task.actor.creation
+            if creation is not None and creation.state == QUEUED:
+                text += f": {self.of(creation)}"
+        elif task.state == QUEUED:
+            queue = self._victim.queues[task.spec.shape_key]
+            impossible = self._unschedulable.shapes.get(queue.key)
+            text += f" behind {queue.count - 1} others for {Victim.describe(queue.shape)}"
+            workers = len(queue.thieves)
+            text += f"; {workers} worker{'s are' if workers != 1 else ' is'} attached for that"
+            if impossible:
+                text += f"; {impossible[1]}"
+            elif group_of(queue.shape):
+                text += f"; {self._groups.describe(group_of(queue.shape))}"
+        return text
+
+    def explain(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
+        """Find out why an entry has no value yet, and call `then` with that, maybe at once.
+
+        Args:
+            path: the processes that wait for each other up to this one, the first of which wants to know.
+        """
+        task, root = self._tasks.maker_of(entry), self._root(entry)
+        if task is not None and root is not entry:
+            name = task.spec.name
+            self.explain(root, lambda one, at: then(one.behind(f"{name} waits for its arguments"), at), now, path)
+        elif task is None:
+            self._explain_foreign(entry, then, now, path)
+        elif type(task) is MethodCall:
+            self._explain_call(task, then, now, path)
+        elif task.state == QUEUED:
+            self._explain_queued(task, then, now)
+        elif task.thief is None:
+            then(Reason(self._tasks.waits_for(task)), now)
+        else:
+            question, sent = AskWhy(0, b"", task.seq, [*path, self.me]), self._tasks.waits_for(task)
+            self.ask(task.thief.peer, question, lambda m, at: then(_because(f"{sent}: it ", m, None), at), now)
+
+    def runs(self, task: Task) -> bool:
+        """Whether a task, or what it waits for, is under way: calls of actors excepted, as only the actor knows."""
+        todo: list[Entry] = [task]
+        for entry in todo:  # which grows meanwhile
+            maker = self._tasks.maker_of(entry)
+            if maker is not None and maker.state == LEASED and type(maker) is not MethodCall:
+                return True
+            if maker is not None and maker.inputs is not None and len(todo) < INPUTS_MAX:
+                todo += [dep for dep in maker.inputs.deps if dep.status == PENDING]
+        return False
+
+    def _root(self, entry: Entry) -> Entry:
+        """Return the first thing in a chain of arguments that does not itself wait for an argument."""
+        for _ in range(1000):
+            task = self._tasks.maker_of(entry)
+            if task is None or task.state != WAITING or task.inputs is None:
+                break
+            pending = next((dep for dep in task.inputs.deps if dep.status == PENDING), None)
+            if pending is None:
+                break
+            entry = pending
+        return entry
+
+    # Resources.
+
+    def _explain_queued(self, task: Task, then: Then, now: float) -> None:
+        spec = task.spec
+        queue = self._victim.queues.get(spec.shape_key)
+        if queue is None:  # an actor that others know of, as its name is being taken
+            then(Reason(f"{spec.name} is about to be created"), now)
+            return
+        impossible, group = self._unschedulable.shapes.get(queue.key), group_of(queue.shape)
+        running = [one.spec.name for thief in queue.thieves.values() for one in thief.leased.values()]
+        if impossible:
+            then(Reason(f"{spec.name} cannot run: {impossible[1]}", STUCK, queue.key), now)
+        elif group and not self._groups.is_there(group):
+            self._explain_group(group, f"{spec.name} waits for its placement group: ", then, now)
+        elif spec.name in running:
+            then(Reason(f"{self.of(task)}, and run other calls of it"), now)
+        else:
+            what = f"{'actor ' if type(task) is Creation else ''}{spec.name} waits for {Victim.describe(spec.shape)}"
+            busy = f"{len(queue.thieves)} workers are busy with {', '.join(dict.fromkeys(running))}" if running else ""
+            _Survey(self, what, spec.shape, spec.job, then, now, busy=busy)
+
+    def _explain_group(self, group: bytes, what: str, then: Then, now: float) -> None:
+        text = f"{what}{self._groups.describe(group)}"
+        bundles = self._groups.bundles(group)
+        if not bundles:
+            then(Reason(text, STUCK, group), now)
+        else:  # what it lacks is most likely what its largest bundle needs
+            _Survey(self, text, max(bundles, key=lambda shape: sum(shape.values())), b"", then, now)
+
+    # Actors.
+
+    def _explain_call(self, call: MethodCall, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
+        actor, name = call.actor, call.spec.name
+        creation = actor.creation
+        if not actor.peer and creation is not None and creation.state == LEASED:
+            text = f"{name} waits for its actor: {actor.name}.__init__ has not returned yet"
+            then(Reason(text, STUCK, ("init", actor.name)), now)
+        elif not actor.peer and creation is not None:
+            self.explain(creation, lambda reason, at: then(reason.behind(f"{name} waits for its actor"), at), now)
+        elif not actor.peer:
+            self._ask_owner(actor.oid, f"{name} waits for its actor", then, now, path)
+        elif actor.ordered and actor.peer in (*path, self.me):
+            then(self._circle(name, actor.peer, (*path, self.me)), now)
+        elif len(path) >= CHAIN_MAX:
+            then(Reason(f"{name} waits for a long chain of actors"), now)
+        else:
+            question = AskWhy(0, b"", call.seq, [*path, self.me])
+            self.ask(actor.peer, question, lambda m, at: then(_because(f"{name} ", m, actor.oid), at), now)
+
+    @staticmethod
+    def _circle(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
+        """A call waits for an actor that waits for the caller, and runs one call at a time. One process says so."""
+        circle = path[path.index(target) :]
+        if len(circle) == 1:
+            text = (
+                f"{name} is a call to the same actor that waits for it, which runs one call at a time: it can never "
+                "start. Call the method directly, as self.method(), or create the actor with max_concurrency=2"
+            )
+        else:
+            text = (
+                f"{name} is a call to an actor that waits for this one: they are deadlocked. Return the ref "
+                "instead of waiting for it, or create the actors with max_concurrency=2"
+            )
+        return Reason(text, CIRCLE if target == path[0] == min(circle) else TOLD, circle)
+
+    # Objects of others.
+
+    def _explain_foreign(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
+        group = self._groups.awaited_by(entry)
+        if group:
+            self._explain_group(group, "", then, now)
+        elif entry in self._places.coming:
+            self._explain_bytes(self._places.coming[entry], then, now)
+        elif entry.share is not None and entry.share.oid is not None:
+            self._ask_owner(entry.share.oid, "the object belongs to another process", then, now, path)
+        else:
+            then(Reason(self.of(entry)), now)
+
+    def _explain_bytes(self, entries: list[Entry], then: Then, now: float) -> None:
+        """The bytes of some entries are on their way from another host: its node answers, unless it is in trouble."""
+        far = next((entry for entry in entries if self._places.is_away(entry)), None)
+        if far is None:
+            then(Reason("the data has just arrived"), now)
+            return
+        node = far.value[2][:NODE_ID_BYTES]
+        text = f"{far.value[1]:,} bytes of an object are stored on node {node.hex()}"
+        silent = f"{text}, which has not responded for {ANSWER_S:g} s: its host is stopped, unreachable or very busy"
+
+        def told(answer: Booked | None, at: float) -> None:
+            then(Reason(silent, STUCK, node) if answer is None else Reason(f"{text}, and are being transferred"), at)
+
+        self.ask(node_peer(node), AskBooked(0, {}), told, now)
+
+    def _ask_owner(self, oid: bytes, what: str, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
+        question = AskWhy(0, oid, 0, [*path, self.me])
+        self.ask(oid[:PEER_ID_BYTES], question, lambda m, at: then(_because(f"{what}: ", m, oid), at), now)
+
+    # Questions and answers.
+
+    def ask(self, peer: PeerID, question: AskWhy | AskBooked, then: Callable[[Any, float], None], now: float) -> None:
+        """Send a question; `then` gets the answer, or None if there is none in time."""
+        self._requests += 1
+        request = question.request = self._requests
+        self._asked[request] = then
+        self._effects.append(Send(peer, question))
+        self._timers.set(now + ANSWER_S, lambda at: self.answered(request, None, at))
+
+    def answered(self, request: int, answer: Because | Booked | None, now: float) -> None:
+        """Take an answer; None if it is overdue."""
+        then = self._asked.pop(request, None)
+        if then is not None:
+            then(answer, now)
+
+    def asked(self, peer: PeerID, m: AskWhy, now: float) -> None:
+        """Another process waits for an object or an actor of this one."""
+        self.explain_own(m.object, lambda reason, at: self.reply(peer, m, reason), now, tuple(m.path))
+
+    def explain_own(self, oid: ObjectID, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
+        """Find out why an object or an actor of this process is not there; see `explain`."""
+        _, seq, index = split_object_id(oid)
+        entry = self._references.own(seq, index)
+        actor = self._actors.known.get(oid)
+        if actor is not None and not actor.peer:
+            entry = actor.creation
+        if entry is None or entry.status != PENDING:
+            then(Reason("it is there"), now)
+        else:
+            self.explain(entry, then, now, path)
+
+    def reply(self, peer: PeerID, m: AskWhy, reason: Reason) -> None:
+        """Answer a question."""
+        self._effects.append(Send(peer, Because(m.request, reason.text, reason.how)))
+
+    handles: ClassVar[Handles] = {
+        AskWhy: asked,
+        Because: lambda self, _, message, now: self.answered(message.request, message, now),
+        Booked: lambda self, _, message, now: self.answered(message.request, message, now),
+    }
+
+
+class _Survey:
+    """Asks the nodes that could give a shape which tasks have what it needs. `busy` is said if none has."""
+
+    def __init__(
+        self, reasons: Reasons, what: str, shape: Shape, job: PeerID, then: Then, now: float, *, busy: str = ""
+    ) -> None:
+        self._busy = busy
+        self._then = then
+        self._what = what
+        self._job = job
+        self._cause = "resources", shape_key(shape)
+        self._needs = without_environment(shape)
+        group, victim = group_of(shape), reasons._victim
+        fit = [
+            total for total in victim.totals if group or all(amount_of(n, total) >= a for n, a in self._needs.items())
+        ][:NODES_MAX]
+        self._totals = [victim.groups[group]] if group else fit
+        self._rows: list[Row] = []
+        self._why = ""
+        self._open = len(fit)
+        for total in fit:
+            reasons.ask(node_peer(host_of(total)), AskBooked(0, dict(shape)), self._take, now)
+        if not fit:
+            then(Reason(f"{what}, which no node has", STUCK, self._cause), now)
+
+    def _take(self, answer: Booked | None, now: float) -> None:
+        self._open -= 1
+        if answer is not None:
+            self._rows += [list(row) for row in answer.rows]
+            self._why = self._why or answer.why
+        if self._open:
+            return
+        text = self._why or describe(self._needs, self._totals, self._rows, self._job) or self._busy
+        if text:
+            soon = not self._why and moves(self._needs, self._totals, self._rows)
+            self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
+        else:
+            self._then(Reason(f"{self._what}: a worker is about to start"), now)
+
+
+def _because(what: str, answer: Because | None, cause: Any) -> Reason:
+    if answer is None:
+        return Reason(f"{what}has not responded for {ANSWER_S:g} s: it is very busy, stopped or unreachable")
+    return Reason(f"{what}{answer.text}", answer.how, cause)

@@ -1,0 +1,53 @@
+"""Tells a waiting process why a task or call that is running or queued in this worker has no result yet."""
+
+from typing import ClassVar
+
+from zmesh._core.actors.server import ActorServer
+from zmesh._core.records import WAITED, Handles
+from zmesh._core.scheduling.resource_users import LONG_S
+from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.thief import ThiefHalf
+from zmesh._core.waiting.reasons import Reason, Reasons
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskWhy
+
+
+class RunningReasons:
+    """What one worker says of what it runs."""
+
+    def __init__(self, reasons: Reasons, tasks: OwnedTasks, thief: ThiefHalf, server: ActorServer) -> None:
+        self._reasons = reasons
+        self._tasks = tasks
+        self._thief = thief
+        self._server = server
+
+    def asked(self, peer: PeerID, m: AskWhy, now: float) -> None:
+        """Answer a process that waits for an object of ours, or for a task or call that is here."""
+        if m.object:
+            self._reasons.asked(peer, m, now)
+            return
+        running, task = self._server.running, self._thief.running
+        own = task if task is not None and (task.victim, task.seq) == (peer, m.seq) else running.get((peer, m.seq))
+        call = own or (next(iter(running.values())) if self._server.waits(peer, m.seq) else None)
+        if call is None:
+            self._reasons.reply(peer, m, Reason("is about to start"))
+            return
+        seconds = now - call.started
+        what = "runs" if own is not None else f"waits for {call.spec.name}, which its actor runs first"
+        what = f"{what}, for {seconds:.0f} s so far"
+        children = self._tasks.parents.get((call.victim, call.seq), ())
+        awaited = next((child for child in children if child.waiter not in (None, WAITED)), None)
+
+        def reply(reason: Reason, at: float) -> None:
+            del at
+            # What holds up a call that runs is for this process to tell, but for a circle.
+            how = reason.how if reason.how in (CIRCLE, TOLD) else RUNS if own is not None else STUCK
+            self._reasons.reply(peer, m, Reason(f"{what}, and waits: {reason.text}", how))
+
+        if awaited is None:
+            how = STUCK if own is None and seconds >= LONG_S else RUNS
+            self._reasons.reply(peer, m, Reason(what, how))
+        else:
+            self._reasons.explain(awaited, reply, now, tuple(m.path))
+
+    handles: ClassVar[Handles] = {AskWhy: asked}

@@ -1,0 +1,77 @@
+// Answers of the mesh: from the server once a second while the tab is visible, or from the data inside a report.
+
+import { useEffect, useState } from "preact/hooks";
+
+const inside = document.getElementById("data");
+const answers = inside && JSON.parse(inside.textContent);
+export const report = answers && answers.report; // {"made_s": ...}; null on a served page
+
+const filtered = (path, given) => {
+  if (path === "task") return answers.details[given.task_id] ?? {};
+  if (given.task) return { rows: answers.details[given.task]?.logs ?? [] };
+  const answer = answers[path] ?? { rows: [] };
+  if (path !== "tasks" && path !== "logs") return answer;
+  const wanted = Object.entries(given).filter(([key, value]) => value && ["state", "function", "node"].includes(key));
+  const fits = (row) => wanted.every(([key, value]) => row[key] === value) && (row.text ?? "").includes(given.grep ?? "");
+  return { ...answer, rows: answer.rows.filter(fits) };
+};
+
+export async function ask(path, given = {}) {
+  if (answers) return filtered(path, given);
+  const query = new URLSearchParams(Object.entries(given).filter(([, value]) => value !== "" && value !== undefined));
+  const reply = await fetch(`api/v1/${path}?${query}`, { signal: AbortSignal.timeout(15000) });
+  const answer = await reply.json().catch(() => null);
+  if (!answer && reply.ok) throw new TypeError("the response was truncated"); // the dashboard ended in the midst of its answer
+  if (!reply.ok) throw new Error(answer?.error ?? `the dashboard returned status ${reply.status}`);
+  return answer;
+}
+
+const why = (error) =>
+  error instanceof TypeError || error.name === "TimeoutError"
+    ? "The dashboard is not responding. It may have been stopped: restart it with zmesh dashboard."
+    : error.message;
+
+// Whoever shows whether the page is live.
+export const pulse = { at: null, error: "", tell: () => {} };
+
+// Seconds since 1970 by the clock of the mesh: that of this machine may be wrong.
+let ahead_s = 0;
+export const clockNow = () => (report ? report.made_s : Date.now() / 1000 + ahead_s);
+
+// Ask again every `seconds`. `merge(last, fresh)` makes one answer of two, then the cursor of the last is sent along.
+export function useAnswer(path, given = {}, { seconds = 1, merge = null } = {}) {
+  const key = path + JSON.stringify(given);
+  const [state, set] = useState({ key, data: null, error: "" });
+  useEffect(() => {
+    let [last, timer, ended, asking] = [null, 0, false, false];
+    const look = async () => {
+      clearTimeout(timer);
+      if (document.hidden || asking) return;
+      asking = true;
+      let error = "";
+      try {
+        const fresh = await ask(path, merge && last ? { ...given, cursor: last.cursor } : given);
+        if (ended) return;
+        last = merge && last ? merge(last, fresh) : fresh;
+        pulse.at = Date.now();
+        if (fresh.time_s) ahead_s = fresh.time_s - Date.now() / 1000;
+      } catch (problem) {
+        error = why(problem);
+      }
+      asking = false;
+      if (ended) return;
+      pulse.error = error;
+      pulse.tell({});
+      set({ key, data: last, error });
+      if (!report) timer = setTimeout(look, 1000 * (error ? Math.max(3, seconds) : seconds));
+    };
+    look();
+    document.addEventListener("visibilitychange", look);
+    return () => {
+      ended = true;
+      clearTimeout(timer);
+      document.removeEventListener("visibilitychange", look);
+    };
+  }, [key]);
+  return state.key === key ? state : { data: null, error: "" };
+}

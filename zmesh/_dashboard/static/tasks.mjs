@@ -1,0 +1,142 @@
+// Tasks by state and function, and one task with all that is known of it.
+
+import { clockNow, report, useAnswer } from "zmesh/ask";
+import { ago, clock, count, duration, errorLine, plural } from "zmesh/format";
+import { Copy, Empty, Head, Notice, Place, State, Traceback, html, link, reasonOf } from "zmesh/parts";
+import { LogLines } from "zmesh/logs";
+import { FIRST } from "zmesh/now";
+
+const STATES = ["", "FAILED", "RUNNING", "QUEUED", "WAITING", "FINISHED", "CANCELLED"];
+
+const runtime = (row, now) => (row.started_s === null ? "–" : duration((row.ended_s ?? now) - row.started_s));
+
+// What waits is often the same thing a hundred times: one row says how often.
+const folded = (rows) => {
+  const found = [];
+  for (const row of rows) {
+    const last = found.at(-1);
+    const same = last && !row.started_s && ["state", "function", "name", "waits_for"].every((key) => last[key] === row[key]);
+    if (same) found[found.length - 1] = { ...last, count: last.count + row.count };
+    else found.push(row);
+  }
+  return found;
+};
+
+export function Tasks({ query, go }) {
+  const [state, name] = [query.get("state") ?? "", query.get("function") ?? ""];
+  const given = { state, function: name, node: query.get("node") ?? "", limit: Number(query.get("limit")) || 100 };
+  const { data, error } = useAnswer("tasks", given, { seconds: 2 });
+  const at = (change) => link("tasks", { ...Object.fromEntries(query), ...change });
+  const now = clockNow();
+  return html`
+    <section>
+      <${Head} title=${name ? html`Calls of <code>${name.slice(0, 200)}</code>` : "Tasks"}>
+        ${name && html`<a href=${at({ function: "" })}>all functions</a>`}
+      <//>
+      <nav class="tools chips" aria-label="State">
+        ${STATES.map((one) => html`<a href=${at({ state: one })} aria-current=${one === state ? "true" : undefined}>${one ? one.toLowerCase() : "all"}</a>`)}
+      </nav>
+      <${Notice} text=${error} />
+      ${data?.rows.length === 0 &&
+      (state || name
+        ? html`<p class="calm">No ${state ? `${state.toLowerCase()} ` : ""}tasks${name ? " of this function" : ""}.</p>`
+        : html`<${Empty} title="No tasks yet" text="Each call of a function with @zmesh.remote is a task." code=${FIRST} />`)}
+      ${data?.rows.length > 0 &&
+      html`<div class="scroll"><table class="fold">
+        <thead><tr><th>State</th><th>Function</th><th>Details</th><th>Host</th><th class="n">Duration</th><th class="n">Finished</th></tr></thead>
+        <tbody>
+          ${(state ? data.rows : folded(data.rows)).map((row) => {
+            const says = row.error ? errorLine(row.error, row.error_type) : reasonOf(row.function, row.waits_for);
+            return html`<tr key=${row.task_id + row.attempt + row.started_s}>
+              <td><${State} of=${row.state} /></td>
+              <td class="name"><a class="mono" href=${link("task", { id: row.task_id })}>${row.name || row.function}</a>${row.count > 1 && html` <span class="soft">× ${count(row.count)}</span>`}</td>
+              <td class="text ${row.error ? "wide" : says ? "soft" : "gone"}" title=${says}>${says}</td>
+              <td class="nowrap">${row.node_name}${row.pid ? html` <span class="soft">${row.pid}</span>` : ""}</td>
+              <td class="n ${row.started_s ? "" : "gone"}">${runtime(row, now)}</td>
+              <td class="n soft">${row.ended_s ? ago(row.ended_s, now) : ""}</td>
+            </tr>`;
+          })}
+        </tbody>
+      </table></div>`}
+      ${data?.more > 0 &&
+      html`<p class="soft" style=${{ marginTop: "12px" }}>${plural(data.more, "more task")}.
+        ${!report && html` <a href=${at({ limit: Math.min(2000, 2 * given.limit) })} onClick=${go}>Show more</a>`}</p>`}
+    </section>
+  `;
+}
+
+// Waiting, queue and run, each as long as it took, at least as wide as its text.
+const Steps = ({ task, now }) => {
+  const end = task.ended_s ?? now;
+  const steps = [];
+  if (task.submitted_s !== null) steps.push(["wait", "waited", (task.started_s ?? end) - task.submitted_s, `submitted ${clock(task.submitted_s)}`]);
+  if (task.started_s !== null) {
+    const word = task.state === "RUNNING" ? "running for" : "ran";
+    const then = task.ended_s ? `finished ${clock(task.ended_s)}` : `since ${clock(task.started_s)}`;
+    steps.push([task.state === "FAILED" ? "failed" : "run", word, end - task.started_s, then]);
+  }
+  const all = steps.reduce((sum, step) => sum + step[2], 0) || 1;
+  return html`<ol class="steps">
+    ${steps.map(([look, word, seconds, then]) => html`<li class=${look} style=${{ flexGrow: Math.max(0.12, seconds / all) }}><i></i>${word} ${duration(seconds)}<br /><span class="soft">${then}</span></li>`)}
+  </ol>`;
+};
+
+const again = (task) => `import zmesh
+
+zmesh.init(local=True)  # in this process: print() and breakpoint() work
+from ${(task.made_at || "program.py").split("/").at(-1).replace(/\.py.*/, "")} import ${(task.function || "function").split(".")[0]}
+
+zmesh.get(${task.function || "function"}.remote(...))  # with the arguments of this call`;
+
+const Printed = ({ id }) => {
+  const { data } = useAnswer("logs", { task: id, tail: 100 }, { seconds: 2 });
+  return data?.rows.length > 0 && html`<section><${Head} title="Output" /><${LogLines} rows=${data.rows} /></section>`;
+};
+
+export function Task({ query }) {
+  const id = query.get("id") ?? "";
+  const { data: task, error } = useAnswer("task", { task_id: id });
+  if (!task) return error ? html`<${Notice} text=${error} />` : html`<p class="soft">Loading from the mesh…</p>`;
+  if (!task.task_id)
+    return html`<${Empty} title="This task's record has expired"
+      text="Workers keep only their most recent runs, and keep failures the longest. The Tasks tab lists the newest tasks." code="zmesh tasks" />`;
+  const now = clockNow();
+  const other = (name, value) => value && html`<div><dt>${name}</dt><dd>${value}</dd></div>`;
+  return html`
+    <section>
+      <div class="head">
+        <h1 class="mono">${(task.name || task.function).slice(0, 300)}</h1>
+        <${State} of=${task.state} />
+      </div>
+      <${Notice} text=${error} />
+      ${task.why?.length > 0 &&
+      html`<ol class="verdict">${task.why.map((sentence) => html`<li>${sentence}</li>`)}</ol>`}
+      <${Steps} task=${task} now=${now} />
+    </section>
+    ${task.error &&
+    html`<section><${Head} title="Error" /><${Traceback} text=${task.error} /></section>`}
+    <dl class="facts">
+      ${other("Awaited by", task.next?.length > 0 && task.next.map((one) => html`<a class="mono" href=${link("task", { id: one.task_id })}>${one.function}</a>${one.count > 1 && html` <span class="soft">× ${count(one.count)}</span>`} `))}
+      ${other("Called with", task.arguments && html`<code>${task.arguments}</code>`)}
+      ${other("Host", task.pid > 0 && `${task.node_name || "this host"}, pid ${task.pid}`)} ${other("Submitted at", task.made_at && html`<code><${Place} at=${task.made_at} /></code>`)}
+      ${other("Attempt", task.attempt + 1)} ${other("Task", html`<code>${task.task_id}</code>`)}
+      ${other("Actor", task.actor_id && html`<code>${task.actor_id}</code>`)}
+      ${other("Submitted by", task.parent_id && html`<a class="mono" href=${link("task", { id: task.parent_id })}>${task.parent_id.slice(0, 12)}…</a>`)}
+    </dl>
+    ${task.attempts?.length > 1 &&
+    html`<section>
+      <${Head} title="Attempts" />
+      <div class="scroll"><table class="fold">
+        <thead><tr><th>State</th><th>Host</th><th class="n">Duration</th><th>Details</th></tr></thead>
+        <tbody>
+          ${task.attempts.map((row) => html`<tr><td><${State} of=${row.state} /></td><td>${row.pid ? `${row.node_name} pid ${row.pid}` : "–"}</td><td class="n">${runtime(row, now)}</td><td class="text">${row.error && errorLine(row.error, row.error_type)}</td></tr>`)}
+        </tbody>
+      </table></div>
+    </section>`}
+    <${Printed} id=${id} />
+    <section>
+      <${Head} title="Run it locally"><span>in one process, with a debugger</span><//>
+      <${Copy} text=${again(task)} />
+    </section>
+  `;
+}

@@ -1,0 +1,291 @@
+"""The job client, which submits and queries jobs from any host.
+
+It finds a job without a directory: the record is on the first live hosts in the job's rendezvous order.
+"""
+
+import logging
+import os
+import secrets
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._jobs.manager import find_manager, start_manager
+from zmesh._jobs.record import COPIES, PENDING, Order, Record, merged, ranked
+from zmesh._jobs.record_files import RecordFiles
+from zmesh._jobs.streams import STDERR, STDOUT
+from zmesh._options import archives
+from zmesh._options.limits import is_amount, is_text
+from zmesh.exceptions import ArgumentError, ConfigError, MeshError
+
+PACKAGE_BYTES_MAX = 64 << 20  # three hosts hold it in memory until the job has finished
+POLL_INTERVAL_S = 0.2
+PENDING_NOTICE_S = 2.0  # the reason is reported for a job that is pending for longer
+CALL_TIMEOUT_S = 10.0  # a host that died silently has been declared dead by then
+TRIES = 3
+_NO_REPLY = object()
+
+_log = logging.getLogger("zmesh.jobs")
+
+
+class JobNotFoundError(MeshError):
+    """No live host has a job with this ID."""
+
+
+class Jobs:
+    """Submits and queries the jobs of a mesh. Thread-safe. The program must already be connected."""
+
+    def submit(
+        self,
+        command: str,
+        *,
+        job_id: str = "",
+        name: str = "",
+        restarts: int = 0,
+        num_cpus: float = 1.0,
+        working_dir: str | None = None,
+        environment: Mapping[str, str] = {},  # never changed
+        metadata: Mapping[str, str] = {},  # never changed
+        resources: Mapping[str, float] = {},  # never changed
+        excludes: Sequence[str] = (),
+    ) -> str:
+        """Submit a command, and return the job ID once it is recorded on three hosts (or on all, if there are fewer).
+
+        Args:
+            command: The command, for `/bin/sh`.
+            job_id: The ID to use. Defaults to a random one. If the ID exists, nothing new is submitted.
+            name: A name for job lists.
+            restarts: Maximum number of restarts after a failure of its host.
+            num_cpus: CPUs to reserve.
+            working_dir: A directory to upload and run in. With None, the job runs in this program's current directory,
+                which must exist on its host.
+            environment: Variables to add to this program's environment.
+            metadata: Strings to store with the job.
+            resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
+            excludes: Patterns of files in `working_dir` to leave out.
+
+        Raises:
+            ConfigError: An argument is invalid, or the directory is unreadable or too large.
+            MeshError: No host accepted the job.
+        """
+        if not is_text(command) or not command.strip():
+            raise ConfigError(f"the command of a job must be a non-empty string; got {command!r}")
+        for key, amount in {"num_cpus": num_cpus, **resources}.items():
+            if not is_amount(amount):
+                raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
+        check_integer("restarts", restarts, 0, INT32_MAX)
+        for key, value in environment.items():
+            if not (is_text(key) and is_text(value)):
+                raise ConfigError(f"environment variable {key!r} of a job must be a string; got {value!r}")
+        package = b""
+        if working_dir is not None:
+            if not os.path.isdir(working_dir):
+                raise ConfigError(f"the working_dir of a job must be a directory; got {working_dir}")
+            _, package = archives.pack(archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes))
+            if len(package) > PACKAGE_BYTES_MAX:
+                raise ConfigError(
+                    f"working_dir {working_dir} is too large for a job: {len(package):,} bytes when packed, and the "
+                    f"limit is {PACKAGE_BYTES_MAX:,}"
+                )
+        job_id = job_id or new_id()
+        own = internal.node_info().id
+        versions = cluster.python_versions()
+        python = next(iter(versions.values()), "")  # this program's, if any member has it
+        living = [node for node, version in versions.items() if version == python]
+        order = Order(
+            job_id,
+            name,
+            command,
+            restarts,
+            num_cpus,
+            os.getcwd(),
+            package,
+            dict(os.environ) | dict(environment),
+            own,
+            dict(metadata),
+            time.time(),
+            {key: amount for key, amount in resources.items() if amount},
+            python,
+        )
+        error: MeshError | None = None
+        for node in ranked(job_id, living):
+            try:
+                manager = find_manager(node) or api.get(start_manager(node))
+                copies = api.get(manager.submit.remote(Record(order, why="waiting to be scheduled")))
+            except MeshError as found:  # the host has died; submitting the same ID to the next one is idempotent
+                error = found
+                continue
+            if copies < min(COPIES, len(living)):
+                _log.warning("job %s is recorded on only %s host(s) so far", job_id, copies)
+            return job_id
+        raise MeshError(f"no host accepted the job: {error}")
+
+    def find(self, job_id: str, *, stop: bool = False, delete: bool = False) -> Record:
+        """Return the record of a job, optionally requesting that it be stopped or deleted.
+
+        Raises:
+            JobNotFoundError: No live host has the job.
+        """
+        self._wake()
+        for _ in range(TRIES):  # a host may die during the query
+            silent = False
+            versions = cluster.python_versions()
+            order = list(dict.fromkeys(versions.values()))
+            for node in sorted(ranked(job_id, list(versions)), key=lambda one: order.index(versions[one])):
+                record = self._call_manager(node, "lookup", job_id, stop=stop, delete=delete)
+                if isinstance(record, Record):
+                    return record
+                silent = silent or record is _NO_REPLY
+            if not silent:
+                break
+        raise JobNotFoundError(f"job {job_id!r} does not exist; run `zmesh job list` to see all jobs")
+
+    def all(self) -> list[Record]:
+        """Return the records of all jobs, oldest first."""
+        self._wake()
+        found: dict[str, Record] = {}
+        for node in self._living():
+            reported = self._call_manager(node, "all")
+            for record in reported if isinstance(reported, list) else ():
+                known = found.get(record.job_id)
+                found[record.job_id] = record if known is None else merged(known, record)
+        return sorted((one for one in found.values() if not one.deleted), key=lambda one: one.order.submitted_s)
+
+    def output(
+        self, job_id: str, *, follow: bool = False, tell: Callable[[str], None] = lambda why: None
+    ) -> Iterator[bytes]:
+        """Yield the output of a job so far, or with `follow`, until the job finishes.
+
+        Only the last 64 KiB remain from a host that is gone, and from earlier attempts. A line in brackets marks each
+        gap and each new attempt.
+
+        Args:
+            tell: Called with the reason if the job stays pending, and again whenever the reason changes.
+        """
+        return (data for _, data in self._parts(job_id, self._read, follow, tell))
+
+    def streams(self, job_id: str, tell: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
+        """Yield (STDOUT or STDERR, bytes) until a job finishes. It must have SEPARATE_STDERR in its metadata.
+
+        Raises:
+            MeshError: The job has finished, and the rest of its output was lost with its host.
+        """
+        return self._parts(job_id, self._read_streams, True, tell)
+
+    def _parts(
+        self,
+        job_id: str,
+        read: Callable[[Record, int], list[tuple[int, bytes]] | None],
+        follow: bool,
+        tell: Callable[[str], None],
+    ) -> Iterator[tuple[int, bytes]]:
+        attempt, offset, reported = -1, 0, ""
+        while True:
+            record = self.find(job_id)
+            if (
+                record.state == PENDING
+                and record.why != reported
+                and time.time() - record.order.submitted_s > PENDING_NOTICE_S
+            ):
+                reported = record.why
+                tell(reported)
+            if record.attempt != attempt:
+                for one in record.earlier:
+                    if one.number >= attempt:
+                        yield STDERR, _rest(one.output, one.written, offset if one.number == attempt else 0)
+                        line_end = "\n" if one.output[-1:] not in (b"", b"\n") else ""
+                        yield STDERR, f"{line_end}[zmesh: {one.why}; restarting the job]\n".encode()
+                attempt, offset = record.attempt, 0
+            while record.state != PENDING:
+                parts = read(record, offset)
+                if parts is None and record.written > offset:
+                    yield STDOUT, _rest(record.output, record.written, offset)
+                    offset = record.written
+                if not parts:
+                    break
+                offset += sum(len(data) for _, data in parts)
+                yield from parts
+            if record.over or not follow:
+                return
+            time.sleep(POLL_INTERVAL_S)
+
+    def wait(self, job_id: str, timeout: float | None = None) -> Record:
+        """Wait until a job has finished or `timeout` seconds have passed, and return its record."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while True:
+            record = self.find(job_id)
+            if record.over or (deadline is not None and time.monotonic() >= deadline):
+                return record
+            time.sleep(POLL_INTERVAL_S)
+
+    def _read(self, record: Record, offset: int) -> list[tuple[int, bytes]] | None:
+        """Return a chunk of output from an offset, all as stdout, or None if its host no longer has the log."""
+        found = self._ask_for_log(record, "read", offset)
+        if not isinstance(found, bytes):
+            return None
+        return [(STDOUT, found)] if found else []
+
+    def _read_streams(self, record: Record, offset: int) -> list[tuple[int, bytes]]:
+        found = self._ask_for_log(record, "read_streams", offset)
+        if isinstance(found, list):
+            return found
+        if record.over and record.written > offset:  # the record's copy does not separate the streams
+            raise MeshError(
+                f"the output of job {record.job_id} is incomplete because its host is not responding; run `zmesh job "
+                f"logs {record.job_id}` to see the last part"
+            )
+        return []
+
+    def _ask_for_log(self, record: Record, method: str, offset: int) -> Any:
+        run = record.job_id, record.attempt
+        return self._call_manager(record.node, method, run, offset) if record.node in self._living() else None
+
+    @staticmethod
+    def _wake() -> None:
+        """Start this host's job manager if a previous node left job records behind."""
+        own = internal.node_info()
+        files = RecordFiles(own.run_dir)
+        if files.names() and find_manager(own.id) is None:
+            list(files.load())  # raises for a record in a newer format, with which the manager could not start
+            api.get(start_manager(own.id))
+
+    def _call_manager(self, node: str, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a host's job manager. Return None if it has none, or _NO_REPLY if it timed out or has just died."""
+        try:
+            manager = find_manager(node)
+            return (
+                None
+                if manager is None
+                else api.get(getattr(manager, method).remote(*args, **kwargs), timeout=CALL_TIMEOUT_S)
+            )
+        except MeshError:
+            return _NO_REPLY
+
+    @staticmethod
+    def _living() -> list[str]:
+        return list(cluster.python_versions())
+
+
+def _rest(tail: bytes, written: int, offset: int) -> bytes:
+    """Return the output after `offset`, given its total size `written` and its surviving tail."""
+    lost = written - len(tail) - offset
+    return f"[zmesh: {lost:,} bytes of output are lost]\n".encode() + tail if lost > 0 else tail[-lost:]
+
+
+def new_id() -> str:
+    """Return a random job ID."""
+    return f"job-{secrets.token_hex(5)}"
+
+
+def check_id(job_id: str) -> str:
+    """Validate and return a job ID that a user has chosen.
+
+    Raises:
+        ArgumentError: The ID is not safe to use as a file name.
+    """
+    if not job_id or len(job_id) > 100 or not all(sign.isalnum() or sign in "-_" for sign in job_id):
+        raise ArgumentError(f"a job ID must consist of 1 to 100 letters, digits, '-' and '_'; got {job_id!r}")
+    return job_id

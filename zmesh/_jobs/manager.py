@@ -1,0 +1,366 @@
+"""The job manager actor, which stores and replicates job records on one host, and runs the jobs assigned to it.
+
+It carries out the decisions of its JobTable. It is created when the first record reaches the host, exits with the node,
+and is restarted if it is killed.
+"""
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from zmesh import _system, actor
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh._api.observer import Observer, publish
+from zmesh._jobs import streams
+from zmesh._jobs.job_table import JobTable, Member, Run, SyncReply
+from zmesh._jobs.log_directory import create_log_directory
+from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
+from zmesh._jobs.record_files import RecordFiles
+from zmesh._jobs.runner import TERM_S, JobRunner, NoStore
+from zmesh.exceptions import ActorNotFoundError, MeshError
+from zmesh.remote_function import remote
+from zmesh.runtime_context import get_runtime_context
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+NAMESPACE = "_zmesh"  # starts with _, so the actor does not keep a host alive: its state is replicated
+POLL_INTERVAL_S = 1.0  # between steps, when idle
+BUSY_INTERVAL_S = 0.1  # between steps, while a reply is pending
+MIN_INTERVAL_S = 0.005  # between the first steps after an event
+PROBE_INTERVAL_S = 5.0  # between probes of peers; a manager that was killed may leave a job unfinished
+PENDING_NOTICE_S = 5.0  # a start that takes longer is reported as waiting for CPUs
+HANDOVER_TIMEOUT_S = 2.0  # how long a leaving host waits for others to acknowledge its last records
+READ_BYTES_MAX = 1 << 20
+
+_VARIABLE = b"ZMESH_JOB"
+
+_log = logging.getLogger("zmesh.jobs")
+
+
+@dataclass(slots=True)
+class _LocalRun:
+    """A run on this host: its JobRunner, the refs of its start and (once it runs) of its exit, and its log file."""
+
+    runner: Any
+    begun: Any
+    log: str
+    since_s: float
+    ended: Any = None
+    written: int = 0
+    asked: bool = False
+    lends: bool = False  # it has given its CPUs back
+
+
+class JobManager:
+    """The job manager actor. A background thread steps the job table; one lock guards all state."""
+
+    def __init__(self) -> None:
+        self._me: str = get_runtime_context().get_node_id()
+        self._name = ""  # of the node
+        self._table = JobTable(self._me)
+        self._files = RecordFiles(internal.node_info().run_dir)
+        self._table.merge(self._files.load())
+        self._table.mark_leaving(self._files.stopped() - {self._me})
+        self._other_pythons: set[str] = set()  # minor Python versions of incompatible members
+        self._has_news_for_others = False
+        self._has_handed_over = False
+        self._changed = threading.Condition()
+        self._news = False
+        self._runs: dict[Run, _LocalRun] = {}
+        self._peers: dict[str, Any] = {}  # {node: handle of its manager}
+        self._starting_peers: dict[str, Any] = {}  # {node: ref of that handle}
+        self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
+        self._published: list[Record] = []  # the records last published to monitoring
+        self._asked_s = 0.0  # when the peers were last probed
+        self._logs, self._lock = create_log_directory()
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    # Remote methods. During a rolling upgrade, managers of different releases call each other.
+
+    def submit(self, record: Record) -> int:
+        """Store a new job, wait until COPIES hosts (or all, if fewer) have it, and return the number that do."""
+        with self._changed:
+            self._table.merge([record])
+            self._files.save(self._table.records)
+            self._wake()
+            enough = min(COPIES, len(self._members()))
+            self._changed.wait_for(lambda: self._table.copies(record.job_id) >= enough, timeout=30.0)
+            return self._table.copies(record.job_id)
+
+    def merge(self, records: list[Record], sender: str) -> SyncReply:
+        """Merge records from another host; see `JobTable.merge`."""
+        with self._changed:
+            self._wake()
+            return self._table.merge(records, sender)
+
+    def lookup(self, job_id: str, *, stop: bool = False, delete: bool = False) -> Record | None:
+        """Look up a job; see `JobTable.lookup`."""
+        with self._changed:
+            if stop or delete:
+                self._wake()
+            return self._table.lookup(job_id, stop=stop, delete=delete)
+
+    def all(self) -> list[Record]:
+        """Return all records on this host."""
+        with self._changed:
+            return list(self._table.records.values())
+
+    def read(self, run: Run, start: int) -> bytes | None:
+        """Return a chunk of a local run's output from offset `start`, or None if its log is not on this host."""
+        try:
+            with open(self._log(run), "rb") as file:
+                file.seek(start)
+                return file.read(READ_BYTES_MAX)
+        except FileNotFoundError:
+            return None
+
+    def read_streams(self, run: Run, start: int) -> list[tuple[int, bytes]] | None:
+        """Like `read`, but return a list of (stream, bytes)."""
+        data = self.read(run, start)
+        return None if data is None else streams.split(self._log(run), start, data)
+
+    def __zmesh_save__(self) -> None:
+        """If this host is leaving, delay it until its runs have exited and the other hosts know."""
+        if self._has_handed_over or get_runtime_context().leaving_in() is None:
+            return
+        self._has_handed_over = True
+        with self._changed:
+            self._wake()
+            self._changed.wait_for(lambda: not self._runs, timeout=TERM_S + HANDOVER_TIMEOUT_S)
+            self._changed.wait_for(lambda: not self._has_news_for_others, timeout=HANDOVER_TIMEOUT_S)
+
+    def __zmesh_restore__(self, state: None) -> None:
+        """Do nothing, because the constructor loads the records from their files."""
+
+    def _log(self, run: Run) -> str:
+        return os.path.join(self._logs, f"{run[0]}.{run[1]}")
+
+    def _wake(self) -> None:
+        self._news = True
+        self._changed.notify_all()
+
+    # The background thread.
+
+    def _serve(self) -> None:
+        pause_s = MIN_INTERVAL_S
+        while True:
+            try:
+                self._step()
+            except MeshError as error:  # the node is busy or shutting down
+                _log.debug("%s", error)
+            except Exception:  # all jobs depend on this thread, so it must survive
+                _log.exception("unexpected error in the job manager; retrying shortly")
+            with self._changed:
+                awaited = (
+                    self._starting_peers
+                    or self._in_flight
+                    or any(one.ended is None or one.asked or self._has_handed_over for one in self._runs.values())
+                )
+                pause_s = min(2 * pause_s, BUSY_INTERVAL_S if awaited else POLL_INTERVAL_S)
+                if self._changed.wait_for(lambda: self._news, timeout=pause_s):
+                    pause_s = MIN_INTERVAL_S  # replies will arrive soon
+                self._news = False
+
+    def _members(self) -> dict[str, Member]:
+        """Return the live hosts that can run jobs. Also record which are leaving, and other Python versions."""
+        status = internal.node_status()
+        alone = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
+        known = [one for one in status.get("members") or [alone] if one["total"]]
+        living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
+        with self._changed:
+            self._table.mark_leaving(one["node"] for one in known if one["state"] in ("leaving", "left"))
+            if get_runtime_context().leaving_in() is not None:
+                self._table.mark_leaving([self._me])
+            self._other_pythons = {cluster.other_python(one) for one in living} - {""}
+        members = {
+            one["node"]: Member(
+                {"CPU": 0.0, **one["available"]} if one["state"] != "leaving" else {"CPU": -1.0}, one["total"]
+            )
+            for one in living
+            if not cluster.other_python(one)
+        }
+        return {self._me: Member({"CPU": -1.0}, {})} | members
+
+    def _step(self) -> None:
+        members = self._members()
+        self._lend()
+        with self._changed:
+            now = time.time()
+            self._process_events(now)
+            actions = self._table.step(members, self._runs, now, self._other_pythons)
+            self._has_news_for_others = bool(actions.send)
+            self._files.save(self._table.records)  # before anything starts
+            for record in actions.start:
+                self._start(record)
+            for run in actions.stop:
+                one = self._runs[run]
+                if not one.asked and one.ended is not None:
+                    one.asked = True
+                    one.runner.stop.remote()
+            for run in actions.kill:
+                actor.kill(self._runs.pop(run).runner)
+            for node in [node for node in self._peers if node not in members]:
+                del self._peers[node]
+            if now >= self._asked_s + PROBE_INTERVAL_S:
+                self._asked_s = now
+                actions.send = self._table.probes(members) | actions.send
+            for node, records in actions.send.items():
+                self._send(node, records)
+            self._remove_old_logs()
+            records = [record for record in self._table.records.values() if not record.deleted]
+            if records != self._published:
+                self._published = records
+                publish("job", [monitoring_row(record) for record in records])
+            self._changed.notify_all()
+
+    def _lend(self) -> None:
+        """Release the CPUs of commands that have connected to the mesh, because their own tasks need them."""
+        booking = {run[0]: one for run, one in self._runs.items() if one.ended is not None and not one.lends}
+        if not booking:
+            return
+        for row in Observer().look([self._me], ["job"]).rows:
+            one = booking.get(_job_of(row[1][1]))
+            if one is not None and not one.lends:
+                one.lends = True
+                one.runner.lend.remote([one.ended])
+
+    def _remove_old_logs(self) -> None:
+        """Remove the logs of deleted and expired jobs."""
+        for name in os.listdir(self._logs):
+            record = self._table.records.get(name.rpartition(".")[0])
+            if record is None or record.deleted:
+                os.unlink(os.path.join(self._logs, name))
+
+    def _process_events(self, now: float) -> None:
+        """Process the replies from peers, and the progress of local runs."""
+        for node, ref in list(self._starting_peers.items()):
+            made = _value(ref, lambda error: None)
+            if made is not _NOT_READY:
+                del self._starting_peers[node]
+                if made is not None:
+                    self._peers[node] = made
+                    self._asked_s = 0.0
+        for node, (ref, records) in list(self._in_flight.items()):
+            reply = _value(ref, lambda error: None)
+            if reply is not _NOT_READY:
+                del self._in_flight[node]
+                if reply is None:  # that manager has died, and will be restarted
+                    self._peers.pop(node, None)
+                    self._table.reset_peer(node)
+                else:
+                    self._table.on_reply(node, records, reply)
+        for run, one in list(self._runs.items()):
+            self._follow(run, one, now)
+
+    def _follow(self, run: Run, one: _LocalRun, now: float) -> None:
+        if one.ended is None:
+            begun = _value(one.begun, lambda error: error)
+            if not isinstance(begun, int) and get_runtime_context().leaving_in() is not None:
+                actor.kill(self._runs.pop(run).runner)  # the job table moves the job to another host
+                return
+            if begun is _NOT_READY:
+                if now > one.since_s + PENDING_NOTICE_S:
+                    self._table.on_waiting(run, "waiting for free CPUs on its host")
+                return
+            if isinstance(begun, Exception):
+                why = str(begun).splitlines()[0] if str(begun) else type(begun).__name__
+                self._table.on_failed(run, f"failed to start: {why}", now)
+                del self._runs[run]
+                return
+            one.ended = one.runner.wait.remote()
+            self._table.on_started(run, now)
+        code = _value(one.ended, lambda error: None)
+        with contextlib.suppress(FileNotFoundError), open(one.log, "rb") as file:  # a cleaner of /tmp may remove it
+            size = os.fstat(file.fileno()).st_size
+            if size != one.written:
+                one.written = size
+                file.seek(max(0, size - OUTPUT_BYTES_MAX))
+                self._table.on_output(run, file.read(OUTPUT_BYTES_MAX), size)
+        if code is not _NOT_READY:
+            if code != 0 and get_runtime_context().leaving_in() is not None:
+                self._table.on_host_leaving(run, code, now)
+            elif code is not None:  # otherwise the runner was killed, which the next step detects
+                self._table.on_exited(run, code, now)
+            del self._runs[run]
+
+    def _start(self, record: Record) -> None:
+        run, order = (record.job_id, record.attempt), record.order
+        here = NodeAffinitySchedulingStrategy(self._me)
+        others = dict(order.resources)
+        options = {
+            "num_cpus": order.num_cpus,
+            "num_gpus": others.pop("GPU", 0),
+            "memory": others.pop("memory", None),
+            "resources": others,
+            "scheduling_strategy": here,
+            "max_concurrency": 3,
+            "checkpoint": NoStore(),
+        }
+        runner = remote(JobRunner).options(**options).remote()
+        self._name = self._name or next(one["NodeName"] for one in cluster.nodes() if one["NodeID"] == self._me)
+        begun = runner.start.remote(order, self._me, self._name, self._log(run))
+        self._runs[run] = _LocalRun(runner, begun, self._log(run), time.time())
+
+    def _send(self, node: str, records: list[Record]) -> None:
+        """Send records to a host, unless its reply to the previous ones is still pending."""
+        peer = self._peers.get(node)
+        if peer is None and node not in self._starting_peers:
+            self._starting_peers[node] = start_manager(node)
+        elif peer is not None and node not in self._in_flight:
+            self._in_flight[node] = peer.merge.remote(records, self._me), records
+
+
+_NOT_READY = object()
+
+
+def _value(ref: Any, failed: Callable[[Exception], Any]) -> Any:
+    """Return the value of a ref, `failed(error)` if it failed, or _NOT_READY."""
+    if not api.wait([ref], timeout=0)[0]:
+        return _NOT_READY
+    try:
+        return api.get(ref)
+    except Exception as error:
+        return failed(error)
+
+
+def _job_of(pid: int) -> str:
+    """Return the ID of the job that a local process belongs to, including child processes, or ""."""
+    return _system.initial_environment(pid).get(_VARIABLE, b"").decode()
+
+
+def manager_name(node: str) -> str:
+    """Return the actor name of a host's job manager."""
+    return f"jobs on {node}"
+
+
+def find_manager(node: str) -> Any:
+    """Return the job manager of a host, or None if it has none."""
+    try:
+        return actor.get_actor(manager_name(node), NAMESPACE)
+    except ActorNotFoundError:
+        return None
+
+
+def start_manager(node: str) -> Any:
+    """Return a ref of a host's job manager, creating the manager if necessary. Does not block."""
+    there = NodeAffinitySchedulingStrategy(node)
+    return remote(_make).options(num_cpus=0, scheduling_strategy=there, name="start the job manager").remote(node)
+
+
+def _make(node: str) -> Any:
+    """Return this host's job manager. Run it as a task there: a detached actor belongs to the creating host."""
+    options = {
+        "lifetime": "detached",
+        "get_if_exists": True,
+        "num_cpus": 0,
+        "max_concurrency": 16,
+        "checkpoint": NoStore(),
+        "max_restarts": -1,
+        "max_task_retries": -1,  # all methods are idempotent
+    }
+    return remote(JobManager).options(name=manager_name(node), namespace=NAMESPACE, **options).remote()

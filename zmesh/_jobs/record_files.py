@@ -1,0 +1,105 @@
+"""Stores a host's job records in files, so that a restarted job manager can resume its jobs.
+
+The files are next to the node's directory, accessible only to its user, and disappear at the last logout or a reboot.
+"""
+
+import contextlib
+import logging
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import fields, replace
+from typing import Any
+
+from zmesh._jobs.record import Attempt, Order, Record
+from zmesh.lifecycle import JOBS_FOLDER, STOPPED_FILE
+from zmesh.util.checkpoint import Store
+
+_FORMAT_1 = "0.1.0.dev0"  # that format's directory, whose files hold pickled objects rather than dicts
+
+_log = logging.getLogger("zmesh.jobs")
+
+
+class RecordFiles:
+    """The job record files of one host.
+
+    Args:
+        run_dir: The node's directory. A later node with the same name finds the same files.
+    """
+
+    def __init__(self, run_dir: str) -> None:
+        top, name = os.path.split(run_dir)
+        self._folder = os.path.join(top, JOBS_FOLDER, name, "records")
+        self._former = os.path.join(top, JOBS_FOLDER, name, _FORMAT_1)
+        self._stopped = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
+        self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
+        self._states = Store(os.path.join(self._folder, "states"), keep=1)
+        self._saved: dict[str, Record] = {}
+        self._works = True
+
+    def names(self) -> list[str]:
+        """Return the IDs of the stored jobs."""
+        return sorted({*_listed(self._folder, "states"), *_listed(self._former, "states")})
+
+    def stopped(self) -> set[str]:
+        """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
+        try:
+            with open(self._stopped, "rb") as file:
+                return set(file.read().decode().split())
+        except OSError:
+            return set()
+
+    def load(self) -> Iterable[Record]:
+        """Yield the most recently saved records.
+
+        Raises:
+            ConfigError: A newer release of zmesh saved one of them.
+        """
+        self._move_former()
+        for name in self.names():
+            order, record = self._orders.load(name), self._states.load(name)
+            if order is not None and record is not None:
+                found = Record(**_fields(record))
+                earlier = tuple(Attempt(*one) for one in found.earlier)
+                self._saved[name] = replace(found, order=Order(**_fields(order)), earlier=earlier)
+                yield self._saved[name]
+
+    def _move_former(self) -> None:
+        """Move the files of format 1 to the folder that all later releases use."""
+        for kind in ("orders", "states"):
+            for name in _listed(self._former, kind):
+                with contextlib.suppress(OSError):  # the job is in both folders, and the later one counts
+                    os.renames(os.path.join(self._former, kind, name), os.path.join(self._folder, kind, name))
+
+    def save(self, records: Mapping[str, Record]) -> None:
+        """Save the records that have changed. If that fails, as on a full disk, warn once and let jobs continue."""
+        try:
+            for name in [name for name in self._saved if name not in records]:
+                self._states.delete(name)
+                self._orders.delete(name)
+                del self._saved[name]
+            for name, record in records.items():
+                known = self._saved.get(name)
+                if known is None or known.order != record.order:  # large, and rarely changes
+                    self._orders.save(name, _fields(record.order))
+                if known != record:
+                    earlier = [tuple(one) for one in record.earlier]
+                    self._states.save(name, _fields(record) | {"order": None, "earlier": earlier})
+                    self._saved[name] = record
+        except OSError as error:
+            if self._works:
+                _log.warning("cannot save job records, so jobs may be lost if the job manager is killed: %s", error)
+            self._works = False
+
+
+def _listed(folder: str, kind: str) -> list[str]:
+    try:
+        return os.listdir(os.path.join(folder, kind))
+    except OSError:
+        return []
+
+
+def _fields(saved: Order | Record | dict[str, Any]) -> dict[str, Any]:
+    """Return {field: value}. An object of format 1 lacks the fields that were added since."""
+    if isinstance(saved, dict):
+        return saved
+    return {field.name: getattr(saved, field.name) for field in fields(saved) if hasattr(saved, field.name)}

@@ -1,0 +1,144 @@
+"""The actor that runs one job's command in its own process group. Everything it starts exits with the actor."""
+
+import atexit
+import contextlib
+import io
+import os
+import select
+import shutil
+import signal
+import sys
+import tempfile
+import zipfile
+
+from zmesh import _system
+from zmesh._api import functions as api
+from zmesh._api.internal import python_path_here
+from zmesh._jobs import streams
+from zmesh._jobs.record import SEPARATE_STDERR, Order
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.runtime_context import get_runtime_context
+
+TERM_S = 10.0  # from SIGTERM to SIGKILL
+_OF_A_HOST = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # host-specific paths, like XDG_*
+_GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+
+
+class NoStore:
+    """A checkpoint store that stores nothing. Only actors with a store are notified before their host leaves."""
+
+    def save(self, name: str, state: None) -> None:
+        """Do nothing."""
+
+    def load(self, name: str, default: object = None) -> object:
+        """Return the default."""
+        return default
+
+    def delete(self, name: str) -> None:
+        """Do nothing."""
+
+
+class JobRunner:
+    """An actor that runs and supervises one command. Call `start` first."""
+
+    def __init__(self) -> None:
+        self._pid = 0
+        self._ended = -1  # a pidfd, readable once the command has exited
+        self._log = ""
+        self._pipes: list[int] = []  # its stdout and stderr, if they are kept separate
+
+    def start(self, order: Order, node: str, name: str, log: str) -> int:
+        """Start the command, and return its process ID.
+
+        Args:
+            node, name: ID and name of this host's node.
+            log: The file that receives its output.
+
+        Raises:
+            OSError: Its working directory does not exist.
+        """
+        environment = dict(order.environment)
+        if order.home != node:
+            own = {key: value for key, value in os.environ.items() if key in _OF_A_HOST or key.startswith("XDG_")}
+            others = {key: value for key, value in environment.items() if key not in _OF_A_HOST and key[:4] != "XDG_"}
+            environment = others | own
+            # `python` is the one that has zmesh: a node that ssh started has a bare PATH.
+            environment["PATH"] = os.pathsep.join((os.path.dirname(sys.executable), own.get("PATH", os.defpath)))
+            if "PYTHONPATH" in environment:
+                environment["PYTHONPATH"] = python_path_here(environment["PYTHONPATH"])
+        environment |= {"ZMESH_NODE": name, "ZMESH_JOB": order.job_id}
+        if order.resources.get("GPU"):  # expose only the reserved GPUs
+            environment = {key: value for key, value in environment.items() if key not in _GPUS}
+            environment |= {key: os.environ[key] for key in _GPUS if key in os.environ}
+        environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
+        if order.package:
+            directory = tempfile.mkdtemp(prefix=f"{order.job_id}-")
+            atexit.register(shutil.rmtree, directory, ignore_errors=True)
+            with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
+                for file in archive.infolist():
+                    os.chmod(archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
+        else:
+            directory = order.directory
+        os.chdir(directory)
+        environment["PWD"] = directory
+        out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        err = os.dup(out)
+        if SEPARATE_STDERR in order.metadata:
+            os.close(out)
+            os.close(err)
+            (from_out, out), (from_err, err) = os.pipe(), os.pipe()
+            self._log, self._pipes = log, [from_out, from_err]
+        self._pid = os.posix_spawn(
+            "/bin/sh",
+            ["sh", "-c", order.command],
+            environment,
+            file_actions=[
+                (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+                (os.POSIX_SPAWN_DUP2, out, 1),
+                (os.POSIX_SPAWN_DUP2, err, 2),
+            ],
+            setpgroup=0,
+            setsigmask=[],
+            setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGXFSZ, signal.SIGUSR1],
+        )
+        os.close(out)
+        os.close(err)
+        self._ended = _system.watch_process(self._pid)
+        return self._pid
+
+    def wait(self) -> int:
+        """Wait for the command to exit, and return its exit code, or 128 plus the signal that killed it."""
+        lost_output = False
+        if self._pipes:
+            try:
+                streams.copy_to_log(self._pipes, self._log, self._ended)
+            except OSError:  # the disk is full
+                lost_output = True
+                self.stop()
+        select.select([self._ended], [], [])
+        code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
+        return code if code >= 0 else 128 - code
+
+    def lend(self, ended: list[ObjectRef[int]]) -> None:
+        """Release the command's CPUs until it exits, in the same way as a task that waits for other tasks.
+
+        Args:
+            ended: A list with the ref of the `wait` call.
+        """
+        get_runtime_context().work_in_this_thread()
+        api.wait(ended)
+
+    def __zmesh_save__(self) -> None:
+        """Stop the command if this host is about to leave. The node waits for this."""
+        if self._pid and get_runtime_context().leaving_in() is not None:
+            self.stop()
+
+    def __zmesh_restore__(self, state: None) -> None:
+        """Do nothing: there is no state."""
+
+    def stop(self) -> None:
+        """Send SIGTERM to the command's process group, and SIGKILL after TERM_S seconds."""
+        with contextlib.suppress(ProcessLookupError):
+            _system.signal_group(self._pid, signal.SIGTERM)
+            select.select([self._ended], [], [], TERM_S)
+            _system.signal_group(self._pid, signal.SIGKILL)

@@ -1,0 +1,266 @@
+"""Memoized calls: each result is either loaded from the cache folder, or computed and written there.
+
+The program derives a call's key from the digests of its function and arguments, and checks the cache before submitting
+a task. A ref returned by a memoized call is identified by that call's key, so its value need not be read. Other refs
+are identified by their value; if that is not ready yet, the worker computes its digest when the call runs.
+"""
+
+import functools
+import inspect
+import logging
+import re
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from zmesh._base.extras import missing_package
+from zmesh._core.records import Task
+from zmesh._memo.folder import Folder
+from zmesh._memo.keys import keys_of
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import serialization
+from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._wire.messages import PENDING
+from zmesh.exceptions import ConfigError, LocalProtocolError, MeshError, SerializationError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+MARKER_FILE = ".zmesh-memo"  # identifies a cache folder
+_CACHED_DIGESTS_MAX = 10_000  # maximum number of ref digests that a process caches
+_FUNCTION = "function"  # the key of the function's digest; those of arguments start with =
+
+_PLAIN = (bool, int, float, str, type(None))  # their repr is their digest, which is 100 times faster
+
+_log = logging.getLogger("zmesh.memo")
+_ref_digests: dict[bytes, str] = {}  # {ObjectID: digest of the value}
+
+
+class _PendingRefError(MeshError):
+    """A ref inside an argument has no value yet."""
+
+
+class MemoizedRef(ObjectRef[Any]):
+    """The ref of a memoized call. On a cache hit, the file is not read until the value is needed.
+
+    Args:
+        call: The call's key, which is the same in every run, or "" if this process cannot compute it.
+        resolve: Returns a regular ref to the value.
+    """
+
+    __slots__ = ("_resolve", "_resolved", "call")
+
+    def __init__(self, session: "Session", call: str, resolve: Callable[[], ObjectRef[Any]]) -> None:
+        self._session = session
+        self.call = call
+        self._resolve = resolve
+        self._resolved: list[ObjectRef[Any]] = []  # if two threads resolve it at once, the first wins
+
+    def __getattr__(self, name: str) -> Any:
+        """Resolve the ref on first use. Python calls this only while `_entry` is unset."""
+        if name != "_entry":
+            raise AttributeError(name)
+        if not self._resolved:
+            self._resolved.append(self._resolve())
+        self._entry = self._resolved[0]._entry
+        return self._entry
+
+    def __del__(self) -> None:
+        """Do nothing: the reference is counted by the resolved ref, not by this one."""
+
+
+class Memo:
+    """Wraps a function to cache its results. It is sent to workers, which call it instead of the function.
+
+    Args:
+        version: Part of every cache key, so changing it invalidates all results.
+
+    Raises:
+        ConfigError: The folder is unusable, or joblib is not installed.
+    """
+
+    def __init__(self, function: Callable[..., Any], path: str, version: Any) -> None:
+        functools.update_wrapper(self, function)  # for logs and errors
+        self._function = function
+        self._version = version
+        self._folder = Folder(path)
+        self._mark = read_marker(self._folder)
+        module, name = (getattr(function, one, "") for one in ("__module__", "__qualname__"))
+        self._place = re.sub(r"[^\w.-]+", "-", f"{module}.{name or type(function).__name__}")[-100:].lstrip(".-")
+        self._checked = False
+        self._failed = False  # a write has failed in this process; the warning is logged once
+        self._code = ""
+        self._excerpt: Excerpt | None = None  # detects changes in the globals that the function uses
+        self._signature: inspect.Signature | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return self.__dict__ | {"_checked": False, "_excerpt": None, "_signature": None}
+
+    # In the program.
+
+    def call(
+        self, session: "Session", args: tuple[Any, ...], kwargs: dict[str, Any], submit: Callable[..., ObjectRef[Any]]
+    ) -> MemoizedRef:
+        """Return a ref to the cached result of a call, or to a task that computes it.
+
+        Args:
+            submit: Submits a task that calls this object.
+        """
+        names = self._names(args, kwargs)
+        digests = {name: _digest_or_none(value) for name, value in names.items()}
+        known = self.function_digest() | {name: found for name, found in digests.items() if found is not None}
+        file = self._file(known) if None not in digests.values() else ""
+        run = functools.partial(submit, file or known, *args, **kwargs)
+        if file and self._folder.has(file):
+            return MemoizedRef(session, file, lambda: self._load_or_run(session, file, run))
+        ref = run()
+        return MemoizedRef(session, file, lambda: ref)
+
+    def function_digest(self) -> dict[str, str]:
+        """Return the digest of the function and everything it refers to, which may change between calls."""
+        if self._excerpt is None or self._excerpt.outdated():
+            self._excerpt = Excerpt()
+            serialization.dumps_function(self._function, excerpt=self._excerpt)
+            self._code = _digest((self._function, self._version), _ref_digest)
+        return {_FUNCTION: self._code}
+
+    def for_map(self) -> Callable[..., Any]:
+        """Return a callable for `map`, which looks up and caches each item's result in the worker."""
+        return functools.wraps(self._function)(functools.partial(self, self.function_digest()))
+
+    def _load_or_run(self, session: "Session", file: str, run: Callable[[], ObjectRef[Any]]) -> ObjectRef[Any]:
+        """Load a cached result. If it has been removed or cannot be read, recompute it."""
+        found = self._read(file)
+        return run() if found is None else session.values.put(found[0])
+
+    # In a worker, or wherever the function is called.
+
+    def __call__(self, known: dict[str, str] | str, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the cached result, or call the function and cache what it returns.
+
+        Args:
+            known: The call's key, or the digests known so far: those of the function and of some arguments.
+        """
+        self._check()
+        if isinstance(known, str):
+            file = known
+        else:
+            values = self._names(args, kwargs)
+            late = {name: _digest(value, _ref_digest) for name, value in values.items() if name not in known}
+            file = self._file(known | late)
+        found = self._read(file) if self._folder.has(file) else None
+        if found is not None:
+            return found[0]
+        value = self._function(*args, **kwargs)
+        try:
+            self._folder.write(file, value)
+        except OSError as error:
+            if not self._failed:
+                _log.warning("cannot cache the results of %s in %s: %s", self._place, self._folder, error)
+            self._failed = True
+        return value
+
+    def _check(self) -> None:
+        if not (self._checked or self._folder.is_url) and self._folder.read_bytes(MARKER_FILE) != self._mark:
+            raise ConfigError(
+                f"memo= requires a folder that all hosts share, but on this worker's host {self._folder.path} is "
+                "missing or is a different folder: use a shared folder or a URL"
+            )
+        self._checked = True
+
+    # Both.
+
+    def _names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return {parameter name: value}, so that positional and keyword forms of a call have the same key."""
+        try:
+            if self._signature is None:
+                self._signature = inspect.signature(self._function)
+            bound = self._signature.bind(*args, **kwargs)
+        except (TypeError, ValueError):  # a function in C without a signature
+            return {f"={name}": value for name, value in [*enumerate(args), *kwargs.items()]}
+        bound.apply_defaults()
+        return {f"={name}": value for name, value in bound.arguments.items()}
+
+    def _file(self, digests: dict[str, str]) -> str:
+        current, former = (f"{self._place}/{key}" for key in keys_of(digests))
+        return former if former != current and self._folder.has(former) else current
+
+    def _read(self, file: str) -> tuple[Any] | None:
+        try:
+            return self._folder.read(file)
+        except ConfigError:  # it has a newer format, and must not be overwritten
+            raise
+        except (AttributeError, ImportError, TypeError, ValueError) as error:  # a class that has changed since
+            _log.warning("a cached result of %s cannot be read and will be recomputed: %r", self._place, error)
+            return None
+
+
+def read_marker(folder: Folder, *, create: bool = True) -> bytearray | None:
+    """Return the random ID in a folder's marker file, creating the file if `create` is set. None if it is missing.
+
+    Raises:
+        ConfigError: The folder is not writable.
+    """
+    mark = folder.read_bytes(MARKER_FILE)
+    if mark is None and create:
+        try:
+            folder.write_bytes(MARKER_FILE, [uuid.uuid4().hex.encode()], replace=False)
+        except OSError as error:
+            raise ConfigError(f"memo= cannot write to {folder}: {error}") from error
+        mark = folder.read_bytes(MARKER_FILE)  # another program may have begun at the same time
+    return mark
+
+
+def _digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+    """Return a string that identifies a value."""
+    if type(value) in _PLAIN:
+        return f"{type(value).__name__} {value!r}"
+    if isinstance(value, ObjectRef):
+        return of_ref(value)
+    try:
+        from zmesh._memo.digests import digest
+    except ImportError as error:
+        raise missing_package("memo=", "joblib") from error
+    try:
+        return digest(value, of_ref)
+    except Exception as error:
+        if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
+            raise  # of a ref whose value is needed
+        handle = "it contains an actor handle, which is valid only while its program runs"
+        why = handle if isinstance(error, LocalProtocolError) else error
+        raise SerializationError(
+            f"memo= cannot compute a cache key for an argument of type {type(value).__name__}: {why}", ""
+        ) from error
+
+
+def _digest_or_none(value: Any) -> str | None:
+    """Return the digest of an argument, or None if it contains a ref that has no value yet."""
+    try:
+        return _digest(value, _ref_digest_nowait)
+    except _PendingRefError:
+        return None
+
+
+def _ref_digest_nowait(ref: ObjectRef[Any]) -> str:
+    """Return the digest of a ref in the submitting process, which must not block.
+
+    A task's ref counts as pending even after the task has finished. Otherwise the digest would depend on timing.
+    """
+    if isinstance(ref, MemoizedRef) and ref.call:
+        return ref.call
+    if isinstance(ref._entry, Task) or ref._entry.status == PENDING:
+        raise _PendingRefError
+    return _ref_digest(ref)
+
+
+def _ref_digest(ref: ObjectRef[Any]) -> str:
+    """Return the digest of a ref's value, waiting for it if necessary."""
+    name = ref.binary()
+    known = _ref_digests.get(name)
+    if known is None:
+        from zmesh._api import functions as api
+
+        while len(_ref_digests) >= _CACHED_DIGESTS_MAX:
+            _ref_digests.pop(next(iter(_ref_digests)), None)
+        known = _ref_digests[name] = _digest(api.get(ref), _ref_digest)
+    return known

@@ -1,0 +1,237 @@
+"""Computes digests of functions and arguments that are the same in every run of a program.
+
+It extends joblib.hashing in three ways. Refs are hashed by the call or value behind them. Functions and classes are
+hashed by their code and by everything in the program that they refer to. Sets, frozensets and dicts are sorted whatever
+they contain; joblib sorts mixed types by `hash`, which differs between runs.
+"""
+
+import datetime
+import dis
+import functools
+import os
+import sys
+import sysconfig
+import types
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from joblib.hashing import NumpyHasher
+
+from zmesh._memo.keys import join_digests, split_digests
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import serialization
+from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.reducers import is_global_generator
+from zmesh.exceptions import LocalProtocolError, MeshError
+
+_PYTHON = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "platstdlib"))
+_PACKAGES = ("/site-packages/", "/dist-packages/")  # also of other environments
+_WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
+_ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
+_METHODS = (types.FunctionType, staticmethod, classmethod, property)
+
+# {(id(), by_state): (function or class, what notices its changes, digest, whether it uses a global generator)}
+_roots: dict[tuple[int, bool], tuple[Any, Excerpt, str, bool]] = {}
+
+
+@dataclass(slots=True)
+class _Pass:
+    """One pass over a value. Global random generators are hashed by state if `by_state` is set, otherwise by class."""
+
+    of_ref: Callable[[ObjectRef[Any]], str]
+    by_state: bool
+    has_generator: bool = False
+
+
+def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
+    """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
+
+    A value that uses a global random generator has two digests; see keys.py.
+
+    Args:
+        of_ref: Returns the digest of a ref inside the value.
+
+    Raises:
+        Exception: The value cannot be pickled, or `of_ref` raised an exception.
+    """
+    first = _Pass(of_ref, by_state=False)
+    found = _digest(value, first, [])
+    if not first.has_generator:
+        return found
+    try:
+        return join_digests(found, _digest(value, _Pass(of_ref, by_state=True), []))
+    except TypeError:  # its state cannot be pickled, so no result was ever kept under it
+        return found
+
+
+def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
+    found: str = _Hasher(this_pass, visited).hash(value)
+    return found
+
+
+class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
+    def __init__(self, this_pass: _Pass, visited: list[Any]) -> None:
+        super().__init__()
+        self._pass = this_pass
+        self._visited = visited  # functions and classes seen so far: they may refer to themselves
+
+    def save(self, value: Any) -> None:
+        """Add a value to the digest. The pickler calls this for each part of a value."""
+        super().save(value if isinstance(value, str | int | float | bytes) else self._substitute(value))
+
+    def _substitute(self, value: Any) -> Any:
+        """Return what to hash in place of a value. For most values that is the value itself."""
+        if isinstance(value, ObjectRef):
+            current, former = split_digests(self._pass.of_ref(value))
+            self._pass.has_generator |= current != former
+            return "ref", former if self._pass.by_state else current
+        if not self._pass.by_state and is_global_generator(value):
+            self._pass.has_generator = True
+            return "global generator", type(value).__module__
+        if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
+            return "module", value.__name__
+        if isinstance(value, functools._lru_cache_wrapper) or type(value).__module__ in _WRAPPERS:
+            wrapped = vars(value).get("__wrapped__") if hasattr(value, "__dict__") else None
+            if wrapped is not None:  # it is not an actor handle
+                version = getattr(vars(value).get("_options"), "memo_version", None)
+                return "wrapper", wrapped, version
+        if isinstance(value, types.FunctionType) and _is_own_function(value):
+            return "zmesh", value.__qualname__  # its code and module change between releases
+        if isinstance(value, types.FunctionType) or (isinstance(value, type) and _is_user_module(value.__module__)):
+            if not self._visited:
+                return "root", self._of_root(value)
+            for index, one in enumerate(self._visited):
+                if one is value:
+                    return "met", index
+            self._visited.append(value)
+            return self._code_of(value)
+        if type(value) in (set, frozenset):
+            return type(value).__name__, sorted(map(self._part, value))
+        if type(value) is dict and not all(type(key) is str for key in value):
+            return "dict", sorted((self._part(key), self._part(one)) for key, one in value.items())
+        if type(value) is OrderedDict:
+            return "OrderedDict", list(value.items())
+        if type(value) in (datetime.datetime, datetime.time) and value.fold:  # joblib's version of pickle drops it
+            return "fold", value.replace(fold=0)
+        return value
+
+    def _of_root(self, thing: Any) -> str:
+        """Return the digest of a function or class. For a module-level one it is cached until something changes."""
+        held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
+        key = id(thing), self._pass.by_state
+        known = _roots.get(key)
+        if held and known is not None and not known[1].outdated():
+            self._pass.has_generator |= known[3]
+            return known[2]
+        own = _Pass(self._pass.of_ref, self._pass.by_state)
+        excerpt, inner = Excerpt(), _Hasher(own, [thing])
+        if held:
+            serialization.dumps_function(thing, excerpt=excerpt)
+        found: str = inner.hash(inner._code_of(thing))
+        self._pass.has_generator |= own.has_generator
+        if held:
+            while len(_roots) >= _ROOTS_MAX:
+                _roots.pop(next(iter(_roots)), None)
+            _roots[key] = thing, excerpt, found, own.has_generator
+        return found
+
+    def _code_of(self, thing: Any) -> Any:
+        return self._of_class(thing) if isinstance(thing, type) else self._of_function(thing)
+
+    def _of_function(self, function: types.FunctionType) -> Any:
+        captured = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
+        code = code_of(function.__code__, function.__doc__)
+        given = function.__defaults__, function.__kwdefaults__, captured
+        used = self._attributes(_used(function)) if _is_user_module(function.__module__) else None
+        return "function", function.__module__, function.__qualname__, code, given, used
+
+    def _of_class(self, cls: type[Any]) -> Any:
+        # Python sets the other names with underscores, some of them when an instance is pickled.
+        body = {name: value for name, value in vars(cls).items() if name[:2] != "__" or isinstance(value, _METHODS)}
+        return "class", cls.__module__, cls.__qualname__, cls.__bases__, self._attributes(body)
+
+    def _attributes(self, values: dict[str, Any]) -> list[tuple[str, str]]:
+        """Return (name, digest) for each value that a function or class refers to.
+
+        Values that cannot recur in another run, such as locks and actor handles, are hashed by their type.
+        """
+        found = []
+        for name, value in sorted(values.items()):
+            if isinstance(value, property):
+                value = value.fget, value.fset, value.fdel
+            elif isinstance(value, staticmethod | classmethod):
+                value = type(value).__name__, value.__func__
+            elif isinstance(value, functools.cached_property):
+                value = value.func
+            try:
+                found.append((name, _digest(value, self._pass, self._visited)))
+            except Exception as error:
+                if isinstance(error, MeshError) and not isinstance(error, LocalProtocolError):
+                    raise  # of a ref whose value is needed
+                found.append((name, type(value).__qualname__))
+        return found
+
+    def _part(self, value: Any) -> str:
+        """Return the digest of an element of an unordered collection, independently of the other elements."""
+        return _digest(value, self._pass, list(self._visited))
+
+
+def _is_own_function(function: types.FunctionType) -> bool:
+    """Return whether a function is defined at the top level of one of zmesh's modules."""
+    module = str(function.__module__)
+    return module.startswith("zmesh.") and getattr(sys.modules.get(module), function.__qualname__, None) is function
+
+
+def _is_user_module(module: str) -> bool:
+    """Return whether a module belongs to the program, and not to Python or an installed package."""
+    if module == "__main__" or module not in sys.modules:
+        return True
+    path = getattr(sys.modules[module], "__file__", None)
+    if not path or module.partition(".")[0] == "zmesh":
+        return False
+    return not path.startswith(_PYTHON) and not any(part in path for part in _PACKAGES)
+
+
+def _used(function: types.FunctionType) -> dict[str, Any]:
+    """Return {name: value} of the globals that a function reads, also those of other modules of the program."""
+    names, attributes = _names(function.__code__)
+    found: dict[str, Any] = {}
+    seen: list[types.ModuleType] = []
+    todo = [("", function.__globals__, names)]
+    while todo:
+        before, space, names = todo.pop()
+        for name in sorted(names & space.keys()):
+            value = space[name]
+            if not isinstance(value, types.ModuleType):
+                found[before + name] = value
+            elif _is_user_module(value.__name__) and value not in seen:
+                seen.append(value)
+                todo.append((f"{before}{name}.", vars(value), attributes))
+    return found
+
+
+def _names(code: types.CodeType) -> tuple[set[str], set[str]]:
+    """Return the globals that code reads, and all names in it; also those of functions inside it."""
+    read = {one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    named = set(code.co_names)
+    for inner in code.co_consts:
+        if isinstance(inner, types.CodeType):
+            more, others = _names(inner)
+            read |= more
+            named |= others
+    return read, named
+
+
+def code_of(code: types.CodeType, docstring: str | None = None) -> Any:
+    """Return what determines a function's behaviour, excluding its comments, docstring and position in the file.
+
+    This uses bytecode rather than source, because the file may have been edited since the program started, and workers
+    on other hosts may not have it.
+    """
+    constants = [code_of(one) if isinstance(one, types.CodeType) else one for one in code.co_consts]
+    if constants and docstring is not None and constants[0] == docstring:
+        constants[0] = None
+    names = code.co_names, code.co_varnames, code.co_freevars
+    return code.co_code, constants, names, code.co_argcount, code.co_kwonlyargcount, code.co_flags

@@ -1,0 +1,251 @@
+"""Validates and merges runtime environments (`runtime_env=`): the variables, files and packages available to tasks.
+
+archives.py packs their directories into zip archives, _runtime/session/environments.py distributes the archives, and
+_runtime/worker/environments.py unpacks them.
+"""
+
+import contextlib
+import json
+import os
+import re
+import types
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from zmesh._options import archives
+from zmesh._options.limits import is_text
+from zmesh._options.requirements import read_requirements, resolve
+from zmesh._wire.constraints import ENVIRONMENT, START_VARIABLES
+from zmesh.exceptions import ConfigError
+
+KEYS = ("env_vars", "working_dir", "py_modules", "pip", "worker_process_setup_hook")
+_ALTERNATIVES = {  # {key of Ray that zmesh does not have: what to do instead}
+    **dict.fromkeys(
+        ("conda", "container", "image_uri", "py_executable"),
+        "start the nodes in that environment, or use pip=",
+    ),
+}
+_PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
+_PICKLED = "pickle:"  # precedes a setup hook that is a function, in hexadecimal
+START_VARIABLES_BYTES_MAX = 32 << 10  # they must fit into one message to the forkserver
+
+# Variables that Python, the dynamic linker or the C library read only when a process starts. Output of workers is not
+# buffered in any case, and PYTHONBREAKPOINT is read at each call.
+_READ_AT_START = (
+    r"PYTHON(?!UNBUFFERED$|BREAKPOINT$)[A-Z0-9]+"
+    r"|PYTHON_(CPU_COUNT|GIL|JIT|FROZEN_MODULES|PERF_JIT_SUPPORT|CONTEXT_AWARE_WARNINGS|THREAD_INHERIT_CONTEXT)"
+    r"|(LD|LC|MALLOC)_\w+|LANG|LOCPATH|GCONV_PATH|GLIBC_TUNABLES"
+)
+
+
+class Package(NamedTuple):
+    """A packed directory or module: its digest, and the ObjectID of the archive, owned by the packing program."""
+
+    digest: str
+    oid: bytes
+
+
+class Requirements(NamedTuple):
+    """The packages that pip installs in a worker's environment."""
+
+    lines: list[str]
+    contents: str  # digest of the requirements that are files of this machine
+
+
+def check(given: Any) -> dict[str, Any]:
+    """Validate a `runtime_env` and normalize it: absolute paths, modules as paths, and requirements as lines.
+
+    Raises:
+        ConfigError: A key is unknown or a value is invalid.
+    """
+    if given is None:
+        return {}
+    if not isinstance(given, Mapping):
+        raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {given!r}")
+    checks = {"env_vars": _variables, "working_dir": _directory, "py_modules": _modules, "pip": _requirements}
+    checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns}
+    given = {key: value for key, value in given.items() if key != "config"}  # it holds only timeouts and the like
+    if (uv := given.pop("uv", None)) is not None:  # the same packages, installed by pip
+        if given.get("pip") is not None:
+            raise ConfigError("runtime_env must not have both pip and uv")
+        given["pip"] = uv
+    checked = {}
+    for key, value in given.items():
+        if key not in checks:
+            instead = f": {_ALTERNATIVES[key]}" if key in _ALTERNATIVES else f"; valid keys are: {', '.join(checks)}"
+            raise ConfigError(f"unknown key {key!r} in runtime_env{instead}")
+        if value is not None:
+            checked[key] = checks[key](value)
+    return checked
+
+
+def _variables(value: Any) -> dict[str, str]:
+    if not isinstance(value, Mapping):
+        raise ConfigError(f"runtime_env: env_vars must be a dict of strings; got {value!r}")
+    for name, text in value.items():
+        if not is_text(name) or not is_text(text):
+            raise ConfigError(f"runtime_env: env_vars must map strings to strings; got {name!r}: {text!r}")
+        if not name or "=" in name or "\0" in name + text:
+            raise ConfigError(
+                f"runtime_env: env_vars cannot set {name!r} to {text!r}: a name must not be empty or contain '=', and "
+                "neither may contain a null byte"
+            )
+    return dict(value)
+
+
+def _directory(value: Any) -> Any:
+    if isinstance(value, Package):
+        return value
+    if not isinstance(value, str | os.PathLike):
+        raise ConfigError(f"runtime_env: working_dir must be the path of a directory; got {value!r}")
+    path = os.path.abspath(os.path.expanduser(os.fspath(value)))
+    if not os.path.isdir(path):
+        raise ConfigError(
+            f"runtime_env: working_dir {value!r} is not a local directory; archive URLs are not supported"
+        )
+    return path
+
+
+def _patterns(value: Any) -> list[str]:
+    if not isinstance(value, list | tuple) or not all(map(is_text, value)):
+        raise ConfigError(f"runtime_env: excludes must be a list of patterns, as in .zmeshignore; got {value!r}")
+    return list(value)
+
+
+def _modules(value: Any) -> list[Any]:
+    if not isinstance(value, list | tuple) or isinstance(value, Package):
+        raise ConfigError(f"runtime_env: py_modules must be a list of directories, files and modules; got {value!r}")
+    return [_module(one) for one in value]
+
+
+def _module(value: Any) -> Any:
+    if isinstance(value, Package):
+        return value
+    if isinstance(value, types.ModuleType):
+        paths = list(getattr(value, "__path__", ())) or [getattr(value, "__file__", None)]
+        if not paths[0]:
+            raise ConfigError(
+                f"runtime_env: py_modules: the module {value.__name__} has no file, so it cannot be sent to workers"
+            )
+        if "." in value.__name__:
+            top = value.__name__.partition(".")[0]
+            raise ConfigError(f"runtime_env: py_modules: {value.__name__} is part of a package; pass {top} instead")
+        return os.path.abspath(paths[0])
+    if not isinstance(value, str | os.PathLike):
+        raise ConfigError(f"runtime_env: py_modules must contain only directories, files and modules; got {value!r}")
+    path = os.path.abspath(os.path.expanduser(os.fspath(value)))
+    if not os.path.exists(path):
+        raise ConfigError(f"runtime_env: py_modules: {value!r} does not exist on this machine")
+    return path
+
+
+def _requirements(value: Any) -> Any:
+    if isinstance(value, Requirements):
+        return value
+    if isinstance(value, Mapping) and "packages" in value:
+        if others := [key for key in value if key not in _PACKAGE_KEYS]:
+            raise ConfigError(f"runtime_env: pip: {others[0]!r} is not supported; list options among the packages")
+        value = value["packages"]
+    if isinstance(value, str | os.PathLike):
+        path = os.path.expanduser(os.fspath(value))
+        try:
+            return read_requirements(path)
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigError(
+                f"runtime_env: pip: cannot read the requirements file {path!r}: {error}. To name packages, pass a "
+                f"list: [{path!r}]"
+            ) from None
+    if not isinstance(value, list | tuple) or not all(isinstance(line, str) for line in value):
+        raise ConfigError(
+            f"runtime_env: pip must be a list of requirements, or the path of a requirements file; got {value!r}"
+        )
+    return list(resolve(value))
+
+
+def _hook(value: Any) -> str:
+    if callable(value):
+        import cloudpickle
+
+        try:
+            return _PICKLED + bytes(cloudpickle.dumps(value)).hex()
+        except Exception as error:
+            raise ConfigError(f"runtime_env: worker_process_setup_hook cannot be pickled: {error}") from None
+    if not is_text(value) or not ("." in value or value.startswith(_PICKLED)):
+        raise ConfigError(
+            f'runtime_env: worker_process_setup_hook must be a function or a name such as "module.setup"; got {value!r}'
+        )
+    return str(value)
+
+
+def load_hook(hook: str) -> Any:
+    """Return the function that a validated `worker_process_setup_hook` stands for."""
+    import pickle
+    import pkgutil
+
+    is_pickled = hook.startswith(_PICKLED)
+    return pickle.loads(bytes.fromhex(hook.removeprefix(_PICKLED))) if is_pickled else pkgutil.resolve_name(hook)
+
+
+def merge(base: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return `base` overridden by `given`. Environment variables are merged; other keys are replaced."""
+    merged = {key: given.get(key, base.get(key)) for key in KEYS if key in given or key in base}
+    if "env_vars" in merged:
+        merged["env_vars"] = {**base.get("env_vars", {}), **given.get("env_vars", {})}
+    return merged
+
+
+def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the environment that workers receive: this process's environment, overridden by `packed`.
+
+    Returns:
+        {"id": digest, "env_vars": {...}, "working_dir": [digest, ObjectID], "py_modules": [[digest, ObjectID], ...],
+        "pip": [lines, digest]}, without the keys that are unset. Variables that a process reads at startup are appended
+        to the digest in "id", because the ID is all that a node knows of an environment when it starts a worker.
+    """
+    merged = merge(base or {}, packed)
+    named = dict(merged)
+    for key in ("working_dir", "py_modules"):
+        if key in named:
+            named[key] = [package[0] for package in packages_of({key: named[key]})]
+    name = archives.digest_of(json.dumps(named, sort_keys=True).encode())
+    at_start = {key: value for key, value in merged.get("env_vars", {}).items() if re.fullmatch(_READ_AT_START, key)}
+    if at_start:
+        name += START_VARIABLES + json.dumps(at_start, sort_keys=True)
+    if len(name) > START_VARIABLES_BYTES_MAX:
+        raise ConfigError(
+            f"runtime_env: the env_vars {', '.join(at_start)} must total at most {START_VARIABLES_BYTES_MAX:,} bytes; "
+            f"got {len(name):,}"
+        )
+    return merged | {"id": name}
+
+
+def start_variables(environment: str) -> dict[str, str]:
+    """Return the variables that a worker must be started with, given its environment's ID or constraint."""
+    with contextlib.suppress(ValueError):  # it has none; or they are invalid, so it is not from `describe`
+        if len(environment) <= len(ENVIRONMENT) + START_VARIABLES_BYTES_MAX:
+            return _variables(json.loads(environment.partition(START_VARIABLES)[2]))
+    return {}
+
+
+def python_path(variables: Mapping[str, str]) -> list[str]:
+    """Return the directories of PYTHONPATH among these variables, relative to the current directory."""
+    return [os.path.abspath(path) for path in variables.get("PYTHONPATH", "").split(os.pathsep) if path]
+
+
+def packages_of(described: Mapping[str, Any]) -> list[Any]:
+    """Return the packages of an environment, each as [digest, ObjectID]."""
+    first = [described["working_dir"]] if "working_dir" in described else []
+    return [*first, *described.get("py_modules", ())]
+
+
+def packages_in(options: Mapping[str, Any]) -> list[Any]:
+    """Return all packages that a function's options refer to, each as [digest, ObjectID, ...]."""
+    program = [options["program"]] if "program" in options else []
+    return [*program, *packages_of(options.get("env", {}))]
+
+
+def requirements(lines: list[str]) -> Requirements:
+    """Return requirements with a digest of those that are local files."""
+    local = [line for line in lines if os.path.isabs(line) and os.path.exists(line)]
+    contents = [archives.pack(archives.files_of(line, module=True))[0].encode() for line in local]
+    return Requirements(lines, archives.digest_of(b"".join(contents)))

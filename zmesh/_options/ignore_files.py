@@ -1,0 +1,156 @@
+"""Applies `.zmeshignore` and `.gitignore` files to a directory tree, by the rules of `man gitignore`."""
+
+import os
+import re
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from zmesh._base.text import decode_settings, detect_encoding
+from zmesh.exceptions import ConfigError
+
+IGNORE_FILES = (".zmeshignore", ".gitignore")  # in and below a directory that has the first, the second does not count
+_TOKEN = r"\\.|\*+|\[[!^]?+\]?+(?:\\.|\[:\w*:\]|[^\]\\])*+\]|."
+_CLASSES = {
+    "alnum": "a-zA-Z0-9",
+    "alpha": "a-zA-Z",
+    "blank": r" \t",
+    "cntrl": r"\x00-\x1f\x7f",
+    "digit": "0-9",
+    "graph": "!-~",
+    "lower": "a-z",
+    "print": " -~",
+    "punct": r"!-/:-@\[-`{-~",
+    "space": r" \t\n\r",
+    "upper": "A-Z",
+    "xdigit": "0-9a-fA-F",
+}
+
+
+class _Rule(NamedTuple):
+    """One line of an ignore file. `pattern` matches paths relative to the root of the tree."""
+
+    includes: bool
+    directories_only: bool
+    pattern: re.Pattern[str]
+
+
+class Exclusions:
+    """The rules of the ignore files in a directory tree. Each file is read when its directory is first queried.
+
+    Args:
+        root: The root of the tree. Ignore files above it have no effect.
+        defaults: Patterns that apply before those of any file.
+        forced: Patterns whose exclusions no file can undo.
+
+    Raises:
+        ConfigError: A pattern is invalid.
+    """
+
+    def __init__(self, root: str, defaults: Iterable[str] = (), forced: Iterable[str] = ()) -> None:
+        self._root = root
+        try:
+            self._forced = [_rule(line, "") for line in forced if line]
+        except (ValueError, re.error) as error:
+            raise ConfigError(f"runtime_env: excludes has an invalid pattern: {error}") from None
+        self._defaults = [_rule(line, "") for line in defaults]
+        self._known: dict[str, tuple[list[_Rule], tuple[str, ...]]] = {}  # {directory: (rules, files that count)}
+
+    def excludes(self, path: str) -> bool:
+        """Return whether a path relative to the root, or a directory above it, is excluded.
+
+        Raises:
+            OSError: An ignore file cannot be read.
+            ConfigError: An ignore file is damaged, or has an invalid pattern.
+        """
+        parent = os.path.dirname(path)
+        if parent and self.excludes(parent):
+            return True
+        return self.matches(path, is_directory=os.path.isdir(os.path.join(self._root, path)))
+
+    def matches(self, path: str, *, is_directory: bool) -> bool:
+        """Return whether the last rule that matches a path excludes it. The directories above it are not checked."""
+        composed = _composed(path)
+
+        def is_excluded_by(rules: list[_Rule]) -> bool:
+            for rule in reversed(rules):
+                if (is_directory or not rule.directories_only) and rule.pattern.fullmatch(composed):
+                    return not rule.includes
+            return False
+
+        return is_excluded_by(self._forced) or is_excluded_by(self._rules_in(os.path.dirname(path))[0])
+
+    def _rules_in(self, directory: str) -> tuple[list[_Rule], tuple[str, ...]]:
+        if directory not in self._known:
+            rules, names = self._rules_in(os.path.dirname(directory)) if directory else (self._defaults, IGNORE_FILES)
+            for count, name in enumerate(names, 1):
+                path = os.path.join(self._root, directory, name)
+                if os.path.isfile(path):
+                    rules, names = [*rules, *_read(path, directory)], names[:count]
+                    break
+            self._known[directory] = rules, names
+        return self._known[directory]
+
+
+def _read(path: str, directory: str) -> Iterator[_Rule]:
+    with open(path, "rb") as file:
+        data = file.read()
+    try:
+        lines = decode_settings(data, path).split("\n")
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"runtime_env: cannot read {path}: {error}") from None
+    # A last line of UTF-16 without any ASCII may be UTF-8 that was appended without a line end: both readings apply.
+    tail = lines[-1].encode(detect_encoding(data) or "utf-8")
+    if tail != lines[-1].encode() and b"\0" not in tail:
+        lines += [line for line in tail.decode(errors="replace").splitlines() if "[" not in line or "]" in line]
+    for number, line in enumerate(lines, 1):
+        exact = re.sub(r"(\\.)| +\Z", r"\1", line)  # trailing spaces count only if they are escaped
+        # Git takes indentation and trailing tabs for a part of the name. They are rarely meant so, and a file that
+        # was meant to be excluded must not be uploaded: both readings apply.
+        trimmed = re.sub(r"(\\.)|\A\s+|\s+\Z", r"\1", line)
+        for text in dict.fromkeys([exact, trimmed] if trimmed and not trimmed.startswith("#") else []):
+            try:
+                yield _rule(text, directory)
+            except ValueError as error:
+                raise ConfigError(f"runtime_env: {path} has an invalid pattern in line {number}: {error}") from None
+
+
+def _rule(line: str, directory: str) -> _Rule:
+    includes = line.startswith("!")
+    glob = _composed(line[includes:].removesuffix("/"))
+    pattern = re.escape(_composed(directory) + "/") if directory else ""
+    pattern += "" if "/" in glob else "(?:.*/)?"
+    tokens = ["/", *re.findall(_TOKEN, glob.removeprefix("/"), re.DOTALL), "/"]
+    parts = [*map(_translate, tokens)]
+    for index, token in enumerate(tokens):
+        if token.startswith("**") and tokens[index - 1] == tokens[index + 1] == "/":
+            parts[index : index + 2] = (".+" if index == len(tokens) - 2 else "(?:.*/)?"), ""
+    return _Rule(includes, line.endswith("/"), re.compile(pattern + "".join(parts[1:-1]), re.DOTALL))
+
+
+def _translate(token: str) -> str:
+    """Return the regular expression for one token of a glob."""
+    if token == "[":
+        raise ValueError(r"unclosed [; write \[ for a literal bracket")
+    if token.startswith("["):
+        return _character_class(token[1:-1])
+    return "[^/]*" if token.startswith("*") else "[^/]" if token == "?" else re.escape(token[-1])
+
+
+def _character_class(text: str) -> str:
+    is_negated = text.startswith(("!", "^"))
+    members = ""
+    for name, first, last in re.findall(r"\[:(\w*):\]|(\\.|.)(?:-(\\.|.))?", text[is_negated:], re.DOTALL):
+        if not first and name not in _CLASSES:
+            raise ValueError(f"unknown character class [:{name}:]")
+        members += re.escape(first[-1]) if first else _CLASSES[name]
+        members += f"-{re.escape(last[-1])}" if last and last[-1] > first[-1] else ""
+    return f"(?!/)[{'^' * is_negated}{members}]"
+
+
+def _composed(text: str) -> str:
+    """Normalize a string to NFC: macOS decomposes accented letters in file names, and editors do not."""
+    if text.isascii():
+        return text
+    import unicodedata
+
+    return unicodedata.normalize("NFC", text)

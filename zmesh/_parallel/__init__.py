@@ -1,0 +1,1 @@
+"""`zmesh.map`, `zmesh.Executor` and their progress bars."""

@@ -1,0 +1,146 @@
+"""Captures a callable when it is submitted to an Executor, and restores it in the worker for each call.
+
+A callable has two parts. Its *code* consists of the functions and classes that are pickled by value, with the global
+variables that they use. The code is pickled again only after it changes, and a worker loads it once. The *rest*, such
+as the instance of a bound method or the arguments of a partial, is pickled at every submission and unpickled for every
+call, as in ProcessPoolExecutor.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zmesh._runtime.session.session import get_current
+from zmesh._runtime.values import by_value, serialization
+from zmesh._runtime.values.change_detection import Excerpt, edited_modules
+from zmesh._runtime.values.snapshots import is_constant
+
+CODES_MAX = 32  # maximum number of code pickles that an executor caches
+
+
+class Pickled(NamedTuple):
+    """A pickle and the refs inside it, which it keeps alive."""
+
+    data: bytes
+    refs: list[Any]
+
+
+Rest = Pickled | Callable[..., Any] | None
+
+
+class Captured:
+    """A snapshot of a callable, taken when it was submitted.
+
+    Attributes:
+        code: The pickled functions and classes, or None if the callable has none that are pickled by value.
+        rest: The callable without its code, or None if it is a function or class within the code. In local mode this is
+            the callable itself, which then shares its variables with the program.
+        error: The exception raised while pickling it, if any.
+    """
+
+    __slots__ = ("code", "error", "rest")
+
+    def __init__(self, code: Pickled | None, rest: Rest, error: BaseException | None = None) -> None:
+        self.code = code
+        self.rest = rest
+        self.error = error
+
+
+class _Code(NamedTuple):
+    parts: list[Any]
+    excerpt: Excerpt
+    alone: Captured  # of a callable that is the only part
+
+
+class Capturer:
+    """Captures the callables of one executor, and caches their code. Thread-safe."""
+
+    def __init__(self, pool: by_value.Pool) -> None:
+        self._pool = pool
+        self._codes: dict[tuple[int, ...], _Code] = {}  # {id() of each part: code}
+        # (the last callable with a `rest` if it is pickled as a name, else None; its capture)
+        self._last: tuple[Any, Captured] = None, Captured(None, None)
+
+    def capture(self, function: Callable[..., Any] | Captured) -> Captured:
+        """Return a snapshot of a callable: the previous object if nothing has changed. Runs user code."""
+        code = self._codes.get((id(function),))
+        if code is not None and not (code.excerpt.since.over and code.excerpt.outdated()):
+            return code.alone
+        if isinstance(function, Captured):
+            return function
+        named, last = self._last
+        if function is named is not None:
+            return last
+        session = get_current()
+        if session is not None and session.information.get("local"):
+            return Captured(None, function)
+        try:
+            return self._capture(function)
+        except (Exception, SystemExit) as error:  # pickling runs user code
+            return Captured(None, None, error)
+
+    def clear(self) -> None:
+        """Release the callables."""
+        self._codes.clear()
+        self._last = None, Captured(None, None)
+
+    def _capture(self, function: Callable[..., Any]) -> Captured:
+        name = getattr(function, "__qualname__", type(function).__qualname__)
+        packed, parts = serialization.pack_split(function, name)
+        code = self._code_of(parts, name) if parts or edited_modules() else None
+        if code is not None and parts and parts[0] is function:
+            return code.alone
+        pickled = code and code.alone.code
+        rest = Pickled(serialization.to_inline(packed), packed.refs)
+        _, captured = self._last
+        if captured.code is not pickled or not isinstance(captured.rest, Pickled) or captured.rest.data != rest.data:
+            captured = Captured(pickled, rest)
+        self._last = function if code is None and is_constant(function) else None, captured
+        return captured
+
+    def _code_of(self, parts: list[Any], name: str) -> _Code:
+        key = tuple(map(id, parts)) or (0, *edited_modules().values())
+        before = self._codes.get(key)
+        if before is not None and not before.excerpt.outdated():
+            return before
+        excerpt = Excerpt(before and before.excerpt)
+        with by_value.for_pool(self._pool):
+            pickled = Pickled(*serialization.dumps_function(tuple(parts), name, excerpt))
+        for other, code in list(self._codes.items()):
+            if len(self._codes) >= CODES_MAX or any(map(_is_local, code.parts)):
+                self._codes.pop(other, None)
+        code = self._codes[key] = _Code(parts, excerpt, Captured(pickled, None))
+        return code
+
+
+def _is_local(part: Any) -> bool:
+    """Return whether a function or class is typically created per call. Caching it would keep its closure alive."""
+    return "<" in part.__qualname__
+
+
+class Restorer:
+    """Holds the callable that a worker received last, and restores it for each call."""
+
+    def __init__(self) -> None:
+        self._parts: list[Any] = []
+        self._received: tuple[Pickled | None, Rest] = None, None
+        self._constant: Callable[..., Any] | None = None  # the callable, if calls cannot change it
+
+    def receive(self, code: Pickled | None, rest: Rest) -> None:
+        """Store a callable. If `code` is None, it has the same code as the previous one, or none."""
+        self._constant = None
+        if code is not None:
+            self._parts = list(serialization.loads(code.data))
+        self._received = code or self._received[0], rest
+        if not isinstance(rest, Pickled):
+            self._constant = self._parts[0] if rest is None else rest
+
+    def restore(self) -> Callable[..., Any]:
+        """Return the callable for one call."""
+        function, rest = self._constant, self._received[1]
+        if function is None:
+            assert isinstance(rest, Pickled)
+            with by_value.join(self._parts):
+                function = serialization.unpack_inline(rest.data)
+            if is_constant(function):
+                self._constant = function
+        return function

@@ -1,0 +1,387 @@
+"""`Executor`: the interface of `concurrent.futures.ProcessPoolExecutor`, with workers in the mesh.
+
+Each worker is an actor, so a call runs at most once and in the main thread of a process. For each busy worker, a thread
+in this program sends calls and resolves their futures. While calls are short they are sent in batches. If one takes
+long, the unstarted calls of its batch are withdrawn and requeued, so no call is stuck behind another.
+"""
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent import futures
+from functools import partial
+from itertools import chain, islice
+from multiprocessing import process
+from queue import SimpleQueue
+from threading import Condition, Lock
+from time import monotonic
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from zmesh._api import functions as api
+from zmesh._api.cluster import cluster_resources
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._parallel.callables import Capturer
+from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
+from zmesh._parallel.worker import Worker, WorkerExit
+from zmesh._parallel.worker_proxy import STALL_S, Call, WorkerProxy
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import by_value
+from zmesh.exceptions import ActorError, MeshError, RemoteTraceback, TaskCancelledError, TaskError
+from zmesh.remote_function import remote
+
+if TYPE_CHECKING:
+    from concurrent.futures.process import BrokenProcessPool
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_NO_KEYWORDS: dict[str, Any] = {}
+
+
+class Executor(futures.Executor):
+    """A `concurrent.futures.Executor` whose worker processes run on all hosts of the mesh. Thread-safe.
+
+    It is a replacement for `ProcessPoolExecutor`, and works with asyncio, dask and tqdm. If a worker dies, only its own
+    calls raise BrokenProcessPool, and the worker is replaced. Functions may be lambdas. Arguments may be ObjectRefs,
+    which are replaced by their values. docs/integrations.md lists the remaining differences.
+
+    Args:
+        max_workers: Maximum number of worker processes. Default: the number of CPUs in the mesh. Workers reserve no
+            CPUs unless `options` says so.
+        initializer: Called as `initializer(*initargs)` when a worker starts. If it raises, the pool is broken.
+        initargs: The arguments for `initializer`.
+        max_tasks_per_child: Number of calls after which a worker is replaced. Default: no limit.
+        options: Actor options for the workers, such as `{"num_cpus": 1}`, `{"num_gpus": 1}` or `{"runtime_env": ...}`.
+
+    Example:
+        >>> with zmesh.Executor(max_workers=2) as executor:
+        ...     list(executor.map(abs, [-1, -2]))
+        [1, 2]
+    """
+
+    __module__ = "zmesh"
+
+    def __init__(
+        self,
+        max_workers: int | None = None,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: int | None = None,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
+        if max_workers is None:
+            max_workers = max(1, int(cluster_resources().get("CPU", 1)))
+        elif max_workers <= 0:
+            raise ValueError("max_workers must be greater than 0")
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        if max_tasks_per_child is not None:
+            check_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
+        if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
+            initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
+        self._max_workers = max_workers  # dask reads this name
+        self._destination = by_value.Pool()
+        with by_value.for_pool(self._destination, is_initializer=True):
+            initial = [] if initializer is None else [api.put((initializer, tuple(initargs)))]
+        self._capturer = Capturer(self._destination)
+        self._initial = bytes(process.current_process().authkey), initial
+        self._calls_max = max_tasks_per_child
+        factory: Any = remote(Worker)
+        self._class = factory.options(**({"num_cpus": 0, "scheduling_strategy": "SPREAD"} | dict(options or {})))
+        # It starts threads when they are needed, and lets them finish their work before the program ends.
+        self._threads = futures.ThreadPoolExecutor(max_workers, "zmesh-executor")
+        self._changed = Condition()  # the lock; notified when the last thread finishes
+        self._sending = Lock()  # held by the thread that sends calls: threads that take turns are faster
+        self._calls: deque[Call] = deque()  # submitted, not sent
+        self._idle: list[WorkerProxy] = []
+        self._active: list[WorkerProxy] = []  # workers that a thread is serving
+        self._busy = 0  # number of threads that serve a worker
+        self._broken: str = ""  # why no worker can start
+        self._closed = False
+        self._killed = False
+
+    def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> "futures.Future[R]":
+        """Schedule the call `fn(*args, **kwargs)`, and return its future.
+
+        Raises:
+            RuntimeError: The executor has been shut down, or the program is exiting.
+            BrokenProcessPool: The initializer failed.
+        """
+        future: futures.Future[R] = futures.Future()
+        self._add(Call(self._capturer.capture(fn), args, kwargs, future))
+        return future
+
+    def _add(self, call: Call) -> None:
+        with self._changed:
+            if self._broken:
+                raise _broken(self._broken)
+            if self._closed:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._add_thread()
+            self._calls.append(call)
+
+    def _add_thread(self) -> None:
+        """Start a thread for another worker, unless all are busy. The caller holds the lock."""
+        if self._busy < self._max_workers:
+            self._threads.submit(self._run)
+            self._busy += 1
+
+    def map(
+        self,
+        fn: Callable[..., R],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[R]:
+        """Return an iterator over `fn(*items)` for the items of the iterables, in order.
+
+        All calls are submitted immediately, unless `buffersize` is set.
+
+        Args:
+            fn: A function that takes one item from each iterable.
+            iterables: The inputs.
+            timeout: Number of seconds from this call within which each result must be ready. Default: no limit.
+            chunksize: Number of items to send as one call.
+            buffersize: Maximum number of calls whose results have not been consumed. If set, the inputs are read lazily
+                and may be infinite. Default: no limit.
+
+        Raises:
+            TimeoutError: Raised by the iterator if a result is not ready in time.
+            ValueError: `chunksize` or `buffersize` is less than 1.
+        """
+        check_integer("chunksize", chunksize, 1, INT32_MAX)
+        if buffersize is not None:
+            check_integer("buffersize", buffersize, 1, INT32_MAX)
+        deadline = None if timeout is None else monotonic() + timeout
+        items = zip(*iterables, strict=False)
+        if chunksize == 1:
+            submitted = self._submit_each(fn, items)
+            return iter_results(deque(islice(submitted, buffersize)), submitted, deadline)
+        each: Callable[..., list[R]] = partial(call_each, fn)
+        submitted_chunks = self._submit_each(each, zip(chunks_of(items, chunksize), strict=True))
+        results = iter_results(deque(islice(submitted_chunks, buffersize)), submitted_chunks, deadline)
+        return flatten(results)
+
+    def _submit_each(self, function: Callable[..., R], items: Iterable[tuple[Any, ...]]) -> "Iterator[AnyFuture[R]]":
+        if getattr(self.submit, "__func__", None) is not Executor.submit:  # tqdm has put its own there
+            yield from (self.submit(function, *args) for args in items)
+            return
+        completions: SimpleQueue[None] = SimpleQueue()
+        captured = self._capturer.capture(function)
+        for args in items:
+            item: ItemFuture[R] = ItemFuture(completions)
+            self._add(Call(captured, args, _NO_KEYWORDS, item))
+            yield item
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Stop accepting calls, and stop the workers once the submitted calls have finished.
+
+        Args:
+            wait: Block until then.
+            cancel_futures: Cancel the calls that have not started.
+        """
+        with self._changed:
+            self._closed = True
+            self._idle.clear()
+            self._capturer.clear()
+            dropped = [call for call in self._calls if not call.is_running] if cancel_futures else []
+            if cancel_futures:
+                self._calls = deque(call for call in self._calls if call.is_running)
+        for call in dropped:
+            call.future.cancel()
+            call.begin()  # notifies the threads that wait for it
+        if wait:
+            with self._changed:
+                self._changed.wait_for(lambda: not self._busy)
+        if wait or not self._busy:
+            self._threads.shutdown(wait=wait)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+        """Shut down and wait. After Ctrl-C, kill running calls instead of waiting for them."""
+        if kind is KeyboardInterrupt:
+            self.kill_workers()
+        self.shutdown()
+
+    def kill_workers(self) -> None:
+        """Kill the workers and stop accepting calls. Does not block.
+
+        Running calls raise BrokenProcessPool, and all others are cancelled.
+        """
+        self.shutdown(wait=False, cancel_futures=True)
+        with self._changed:
+            self._killed = True
+            active = list(self._active)
+        for worker in active:
+            worker.kill()
+
+    terminate_workers = kill_workers  # Python 3.14 has both
+
+    # In a thread for each busy worker.
+
+    def _run(self) -> None:
+        """Send calls to one worker until the queue is empty."""
+        worker: WorkerProxy | None = None
+        while True:
+            with self._changed:
+                if worker is None:
+                    worker = self._idle.pop() if self._idle else self._new_worker()
+                    self._active.append(worker)
+                share = -(-len(self._calls) // self._max_workers)  # leave some for the other workers
+                count = min(len(self._calls), share, worker.batch_size)
+                if not count:
+                    self._release_worker(worker)
+                    return
+                calls = [self._calls.popleft() for _ in range(count)]
+            if not self._run_batch(worker, calls) or not worker.batch_size:
+                with self._changed:
+                    self._active.remove(worker)
+                worker = None  # the actor exits when its handle is deleted
+
+    def _new_worker(self) -> WorkerProxy:
+        worker = WorkerProxy(partial(self._class.remote, *self._initial), self._calls_max)
+        if self._killed:  # calls withdrawn from another worker must not run either
+            worker.kill()
+        return worker
+
+    def _release_worker(self, worker: WorkerProxy) -> None:
+        """Finish this thread's work and mark its worker as idle. The caller holds the lock."""
+        self._busy -= 1
+        self._active.remove(worker)
+        if worker.started and not self._closed:
+            self._idle.append(worker)
+        if self._closed and not self._busy:
+            self._changed.notify_all()
+            self._threads.shutdown(wait=False)
+
+    def _run_batch(self, worker: WorkerProxy, calls: list[Call]) -> bool:
+        """Send calls to a worker and resolve their futures. Empties the list. Return whether the worker is alive."""
+        started_s, count = monotonic(), len(calls)
+        sent: dict[int, Call] = {}  # {id of a ref: its call}
+        is_alive = True
+        try:
+            with by_value.for_pool(self._destination):
+                refs = self._send(worker, calls, sent)
+            if self._resolve_all(refs, sent):
+                refs = []
+                worker.succeeded()
+            else:
+                worker.failed()
+            late: list[ObjectRef[Any]] = []
+            if len(refs) > 1:
+                refs, late = api.wait(refs, num_returns=len(refs), timeout=max(0.0, started_s + STALL_S - monotonic()))
+                for ref in reversed(late[1:]):  # the first is running, which does not interrupt it
+                    api.cancel(ref)
+            withdrawn = {id(ref) for ref in late[1:]}
+            for ref in chain(refs, api.as_completed(late)):
+                is_alive = self._resolve(worker, sent.pop(id(ref)), ref, withdrawn) and is_alive
+        except MeshError as error:  # zmesh was shut down, most likely
+            for call in sent.values():
+                call.future.set_exception(error)
+            return False
+        worker.record_batch(count, monotonic() - started_s)
+        return is_alive
+
+    def _send(self, worker: WorkerProxy, calls: list[Call], sent: dict[int, Call]) -> "list[ObjectRef[Any]]":
+        """Send calls, and return the refs of their results. Those that cannot be sent fail. Empties the list."""
+        calls[:] = [call for call in calls if call.begin()]
+        has_lock = self._sending.acquire(timeout=STALL_S)  # pickling runs user code, which may wait for us
+        try:
+            refs = worker.send_all(calls) if len(calls) > 1 else []
+            if refs:
+                sent.update(zip(map(id, refs), calls, strict=True))
+                calls.clear()
+            while calls:
+                call = calls.pop(0)
+                try:
+                    ref = worker.send(call)
+                except BaseException as error:  # a value cannot be pickled, and user code may raise anything
+                    call.future.set_exception(error)
+                else:
+                    refs.append(ref)
+                    sent[id(ref)] = call
+                del call
+        finally:
+            if has_lock:
+                self._sending.release()
+        return refs
+
+    @staticmethod
+    def _resolve_all(refs: "list[ObjectRef[Any]]", sent: dict[int, Call]) -> bool:
+        """Resolve all futures with one `get`. If any call is late or failed, do nothing and return False."""
+        try:
+            results = api.get(refs, timeout=STALL_S if len(refs) > 1 else None)
+        except BaseException:
+            return False
+        for ref in refs:
+            sent.pop(id(ref)).future.set_result(results.pop(0))
+        return True
+
+    def _resolve(self, worker: WorkerProxy, call: Call, ref: "ObjectRef[Any]", withdrawn: set[int]) -> bool:
+        """Resolve a call's future, or requeue the call if it did not run. Return whether the worker is alive."""
+        try:
+            call.future.set_result(api.get(ref))
+        except TaskError as error:
+            call.future.set_exception(_original(error))
+        except BaseException as error:  # to unpickle the result runs user code
+            if isinstance(error.__cause__, RemoteTraceback):  # the call raised it
+                call.future.set_exception(_with_traceback(error, error))
+            elif isinstance(error, TaskCancelledError) and id(ref) in withdrawn:  # else an argument was cancelled
+                self._requeue(call)
+            elif isinstance(error, ActorError):
+                # The first call of a worker fails in any case: it may be the initializer that kills each of them.
+                if worker.has_replied and not getattr(error, "may_have_run", True):
+                    self._requeue(call)
+                else:
+                    self._fail_call(call, error)
+                return False
+            else:
+                call.future.set_exception(error)
+        return True
+
+    def _requeue(self, call: Call) -> None:
+        """Put a call that has not started back at the front of the queue."""
+        with self._changed:
+            self._calls.appendleft(call)
+            with contextlib.suppress(RuntimeError):  # the program ends: the threads that still run will do it
+                self._add_thread()
+
+    def _fail_call(self, call: Call, error: ActorError) -> None:
+        """Fail a call whose worker has died. If no worker can start, fail all calls."""
+        calls = [call]
+        if getattr(error, "actor_init_failed", False):
+            with self._changed:
+                self._broken = f"the initializer failed: {error}"
+                calls += self._calls
+                self._calls.clear()
+        for one in calls:
+            if one.begin():
+                broken = _broken(self._broken or str(error))
+                broken.__cause__ = error
+                one.future.set_exception(broken)
+
+
+def _broken(text: str) -> "BrokenProcessPool":
+    from concurrent.futures.process import BrokenProcessPool  # takes memory that each worker would need
+
+    return BrokenProcessPool(text)
+
+
+def _original(error: TaskError) -> BaseException:
+    """Return the exception that the call raised, with the worker's traceback as its cause."""
+    cause = error.cause
+    if cause is None:  # it could not be pickled
+        return error
+    if isinstance(cause, WorkerExit):
+        cause = SystemExit(*cause.args)
+    return _with_traceback(cause, error)
+
+
+def _with_traceback(raised: BaseException, reported: BaseException) -> BaseException:
+    """Return an exception with the worker's traceback as its cause, as ProcessPoolExecutor has it."""
+    from concurrent.futures import process
+
+    factory: Any = process._RemoteTraceback
+    object.__setattr__(raised, "__cause__", factory(f'\n"""{reported.__cause__}"""'))  # it may be a frozen dataclass
+    return raised

@@ -1,0 +1,330 @@
+"""`map` and `map_unordered`: batch many small calls into few tasks, over an input of any length, in bounded memory."""
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+
+from zmesh._api import functions as api
+from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._parallel.progress_bar import with_progress
+from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
+from zmesh.remote_function import RemoteFunction, remote
+
+CHUNK_S = 0.02  # target duration of a chunk: overhead stays below 1 %, and the last chunks finish close together
+CHUNK_ITEMS_MAX = 10_000
+
+if TYPE_CHECKING:
+    from zmesh._types import MapOptions
+
+R = TypeVar("R")
+Chunk = tuple[int, list[Any]]  # (index of its first item, its items)
+
+
+def _run_chunk(function: Callable[..., Any], items: list[Any]) -> tuple[float, list[Any], Any]:
+    """Call the function for each item, in a worker. Return (duration in seconds, results, None).
+
+    If an item raises, return the results before it, with (packed error, repr of the item) in place of None.
+    """
+    from time import perf_counter
+
+    started = perf_counter()
+    results: list[Any] = []
+    try:
+        for item in items:  # not `map`, which would take a StopIteration of the function for the end
+            results.append(function(item))  # noqa: PERF401  # on an error `results` keeps what came before it
+    except Exception as error:
+        import os
+        import reprlib
+
+        from zmesh._runtime.values import task_errors
+
+        failed = task_errors.pack_error(error, _name_of(function), os.getpid()), reprlib.repr(items[len(results)])
+        return perf_counter() - started, results, failed
+    return perf_counter() - started, results, None
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    return str(getattr(function, "__qualname__", repr(function)))
+
+
+class _Retrying:
+    """Wraps a function to retry an item up to `retries` times if it raises one of `classes`."""
+
+    def __init__(self, function: Callable[..., Any], classes: tuple[type[BaseException], ...], retries: int) -> None:
+        self.__qualname__ = _name_of(function)
+        self._function = function
+        self._classes = classes
+        self._retries = retries
+
+    def __call__(self, *item: Any) -> Any:
+        left = self._retries
+        while True:
+            try:
+                return self._function(*item)
+            except self._classes:
+                if not left:
+                    raise
+                left -= 1
+
+
+class _ChunkSizer:
+    """Chooses the size of the next chunk from the durations of recent chunks."""
+
+    def __init__(self, chunksize: int | None) -> None:
+        self._fixed = chunksize
+        self._next = 1
+        self._item_s: float | None = None
+
+    def size(self) -> int:
+        return self._fixed or self._next
+
+    def record(self, seconds: float, items: int) -> None:
+        if self._fixed:
+            return
+        item_s = max(seconds / items, 1e-7)
+        # Slower items count at once, faster ones by degrees: too long a chunk delays others, a short one costs little.
+        self._item_s = item_s if self._item_s is None else max(item_s, 0.7 * self._item_s + 0.3 * item_s)
+        wanted = int(CHUNK_S / self._item_s)
+        self._next = max(1, min(wanted, self._next * 4, CHUNK_ITEMS_MAX))
+
+
+def _prepare(
+    function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int | None
+) -> tuple[Any, Any, Iterator[Any]]:
+    if chunksize is not None:
+        check_integer("chunksize", chunksize, 1, INT32_MAX)
+    if not iterables:
+        raise TypeError("map() requires at least one iterable, for example zmesh.map(function, items)")
+    runner, plain = remote(_run_chunk), function
+    if isinstance(function, RemoteFunction):
+        options, plain, memo = function._options, function.function, function.memo()
+        runner = RemoteFunction(_run_chunk, replace(options, retry_exceptions=False, num_returns=1, memo=None))
+        if memo is not None:
+            plain = memo.for_map()
+        if options.retry_exceptions:
+            named = options.retry_exceptions
+            plain = _Retrying(plain, (Exception,) if isinstance(named, bool) else tuple(named), options.max_retries)
+    if not runner._options.name:
+        runner = runner.options(name=_name_of(plain))  # logs and errors name the user's function, not `_run_chunk`
+    if len(iterables) == 1:
+        return runner, plain, iter(iterables[0])
+    return runner, _StarCall(plain), zip(*iterables, strict=False)
+
+
+class _StarCall:
+    """Wraps a function so that it takes its arguments as one tuple."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__qualname__ = _name_of(function)
+        self._function = function
+
+    def __call__(self, item: tuple[Any, ...]) -> Any:
+        return self._function(*item)
+
+
+@overload
+def map(  # noqa: A001
+    function: RemoteFunction[..., R],
+    *iterables: Iterable[Any],
+    chunksize: int | None = None,
+    buffersize: int | None = None,
+    progress: bool = False,
+) -> Iterator[R]: ...
+@overload
+def map(function: Callable[..., R], *iterables: Iterable[Any], **sizes: "Unpack[MapOptions]") -> Iterator[R]: ...  # noqa: A001
+def map(  # noqa: A001  # the name and meaning of the builtin
+    function: Any,
+    *iterables: Iterable[Any],
+    chunksize: int | None = None,
+    buffersize: int | None = None,
+    progress: bool = False,
+) -> Iterator[Any]:
+    """Yield `function(item)` for each item, in order, computing the results in workers.
+
+    Nothing is submitted before the first `next`. The input is read as results are consumed, so it may be infinite. If
+    the function or the input raises an exception, the results of all earlier items are yielded first. The iterator is
+    not thread-safe.
+
+    Args:
+        function: A regular or remote function that takes one item from each iterable. The options of a remote function,
+            such as `timeout`, apply to a whole chunk of items, except that `retry_exceptions` applies to each item.
+        iterables: The inputs. With several, `map` stops at the end of the shortest.
+        chunksize: Number of items per task, at least 1. Default: as many as take about 20 ms, up to 10,000.
+        buffersize: Maximum number of unfinished tasks, at least 1. Default: 4 per CPU of the node, and at least 8.
+        progress: Show a progress bar. Requires tqdm.
+
+    Raises:
+        TaskError: The function raised an exception. A note on the error identifies the item.
+        WorkerDiedError: An item killed its worker. To identify it, the items of its chunk are run again one by one,
+            unless `max_retries` is 0.
+        ConfigError: `chunksize` or `buffersize` is less than 1, or tqdm is not installed.
+
+    Example:
+        >>> list(zmesh.map(abs, [-1, -2, -3]))
+        [1, 2, 3]
+    """
+    results = _results(*_prepare(function, iterables, chunksize), _ChunkSizer(chunksize), buffersize, ordered=True)
+    return with_progress(results, iterables, _name_of(function)) if progress else results
+
+
+@overload
+def map_unordered(
+    function: RemoteFunction[..., R],
+    *iterables: Iterable[Any],
+    chunksize: int | None = None,
+    buffersize: int | None = None,
+    progress: bool = False,
+) -> Iterator[R]: ...
+@overload
+def map_unordered(
+    function: Callable[..., R], *iterables: Iterable[Any], **sizes: "Unpack[MapOptions]"
+) -> Iterator[R]: ...
+def map_unordered(
+    function: Any,
+    *iterables: Iterable[Any],
+    chunksize: int | None = None,
+    buffersize: int | None = None,
+    progress: bool = False,
+) -> Iterator[Any]:
+    """Like `map`, but yield the results of each chunk as soon as it finishes.
+
+    The arguments and errors are those of `map`. An error is still raised only after the results of all earlier items.
+
+    Example:
+        >>> sorted(zmesh.map_unordered(abs, [-1, -2, -3]))
+        [1, 2, 3]
+    """
+    results = _results(*_prepare(function, iterables, chunksize), _ChunkSizer(chunksize), buffersize, ordered=False)
+    return with_progress(results, iterables, _name_of(function)) if progress else results
+
+
+def _window(buffersize: int | None) -> int:
+    if buffersize is not None:
+        check_integer("buffersize", buffersize, 1, INT32_MAX)
+        return buffersize
+    return max(8, int(4 * api.auto_init().total_cpus()))
+
+
+class _Chunks:
+    """Splits the input into chunks of the current size. An exception from the input is stored in `failure`."""
+
+    def __init__(self, items: Iterator[Any], sizer: _ChunkSizer) -> None:
+        self._items = items
+        self._sizer = sizer
+        self.taken = 0
+        self.failure: Exception | None = None
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self
+
+    def __next__(self) -> list[Any]:
+        chunk: list[Any] = []
+        if self.failure is None:
+            try:
+                chunk.extend(itertools.islice(self._items, self._sizer.size()))  # on an error `chunk` keeps its items
+            except Exception as error:
+                self.failure = error
+        if not chunk:
+            raise StopIteration
+        self.taken += len(chunk)
+        return chunk
+
+
+def _results(
+    runner: Any,
+    plain: Any,
+    items: Iterator[Any],
+    sizer: _ChunkSizer,
+    buffersize: int | None,
+    *,
+    ordered: bool,
+) -> Iterator[Any]:
+    window = _window(buffersize)
+    function_ref = api.put(plain)  # pickled once, not with each chunk
+    chunks = _Chunks(items, sizer)
+    in_flight: dict[Any, Chunk] = {}  # {ref of its results: chunk}, in order
+    failure: BaseException | None = None
+    try:
+        while True:
+            if failure is None:
+                for chunk in itertools.islice(chunks, max(0, window - len(in_flight))):
+                    refs, failure = _submit(runner, function_ref, [chunk], chunks.taken - len(chunk))
+                    in_flight |= refs
+                    if failure is not None:
+                        break
+            if not in_flight:
+                break
+            ref = next(iter(in_flight)) if ordered else api.wait(list(in_flight))[0][0]
+            first, chunk = in_flight.pop(ref)
+            before = failure
+            try:
+                seconds, results, failed = api.get(ref)
+            except MeshError as error:  # the worker died, most likely
+                if isinstance(error, WorkerDiedError) and len(chunk) > 1 and runner._options.max_retries:
+                    in_flight = _submit(runner, function_ref, _singles(chunk), first)[0] | in_flight  # to find the item
+                else:
+                    failure = _add_item_note(error, _describe_items(first, chunk))
+            else:
+                sizer.record(seconds, len(chunk))
+                yield from results
+                if failed is not None:
+                    from zmesh._runtime.values import task_errors
+
+                    where = f"item {first + len(results):,} of the input: {failed[1]}"
+                    failure = _add_item_note(task_errors.unpack_error(failed[0]), where)
+            if failure is not before:  # the results of earlier items are still yielded
+                in_flight = {ref: submitted for ref, submitted in in_flight.items() if submitted[0] < first}
+        failure = failure or chunks.failure
+        if failure is not None:
+            raise failure
+    except BaseException as error:
+        if isinstance(error, USER_FACING_ERRORS) or error is failure:
+            shorten(error)
+        raise
+
+
+def _singles(chunk: list[Any]) -> list[list[Any]]:
+    return [[item] for item in chunk]
+
+
+def _describe_items(first: int, chunk: list[Any]) -> str:
+    """Describe a chunk's items for an error note."""
+    import reprlib
+
+    if len(chunk) == 1:
+        return f"item {first:,} of the input: {reprlib.repr(chunk[0])}"
+    return f"one of items {first:,} to {first + len(chunk) - 1:,} of the input"
+
+
+def _submit(
+    runner: Any, function_ref: Any, parts: list[list[Any]], first: int
+) -> tuple[dict[Any, Chunk], Exception | None]:
+    """Submit consecutive chunks. If an item cannot be pickled, submit the items before it one by one.
+
+    Returns:
+        ({ref: chunk}, the pickling error or None).
+    """
+    from zmesh._core.records import WAITED
+
+    refs: dict[Any, Chunk] = {}
+    while parts:
+        part = parts.pop(0)
+        try:
+            ref = runner.remote(function_ref, part)
+        except SerializationError as error:
+            if len(part) == 1:
+                _add_item_note(error, f"item {first:,} of the input")
+                return refs, error
+            parts = _singles(part)
+            continue
+        ref._entry.waiter = WAITED  # no warning about unread results if the caller stops early
+        refs[ref] = first, part
+        first += len(part)
+    return refs, None
+
+
+def _add_item_note(error: BaseException, where: str) -> BaseException:
+    error.add_note(f"zmesh.map: raised for {where} (counted from 0)")
+    return error

@@ -1,0 +1,120 @@
+"""An Executor's view of one worker: which callable it has cached, and how many calls to send it at once."""
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._parallel.callables import Captured, Pickled
+from zmesh._parallel.chunks import AnyFuture
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import kill
+
+BATCH_MAX = 256  # maximum number of calls sent to a worker at once
+STALL_S = 0.05  # if a batch takes longer, its unstarted calls are withdrawn and the next batch is smaller
+
+
+class Call:
+    """A submitted call and its future."""
+
+    __slots__ = ("args", "function", "future", "is_running", "kwargs")
+
+    def __init__(
+        self,
+        function: Captured,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        future: "AnyFuture[Any]",
+    ) -> None:
+        self.function = function
+        self.args = args
+        self.kwargs = kwargs
+        self.future = future
+        self.is_running = False  # its future is marked as running, even if the call was withdrawn and requeued
+
+    def begin(self) -> bool:
+        """Mark the call as running, and return whether to send it: False if it was cancelled."""
+        self.is_running = self.is_running or self.future.set_running_or_notify_cancel()
+        return self.is_running
+
+
+class WorkerProxy:
+    """Sends calls to one worker, and tracks what the worker has cached. Used by one thread at a time.
+
+    Args:
+        start: Creates the worker actor.
+        calls_max: Number of calls after which the worker is replaced, or None for no limit.
+    """
+
+    def __init__(self, start: Callable[[], Any], calls_max: int | None) -> None:
+        self._start = start
+        self._actor: Any = None
+        self._call: Callable[..., ObjectRef[Any]]  # of the actor
+        self._call_with: Callable[..., ObjectRef[Any]]
+        self._number = 0
+        self._function: Captured | None = None  # the callable that the worker has cached
+        self._code: Pickled | None = None  # the code that it is known to have loaded
+        self._calls_left = BATCH_MAX if calls_max is None else calls_max
+        self._limited = calls_max is not None
+        self.batch_size = 1  # number of calls to send at once; 0 once the worker has reached `calls_max`
+        self.has_replied = False  # it has finished at least one batch
+        self._killed = False
+
+    @property
+    def started(self) -> bool:
+        """Whether the worker exists. It is started by the first call."""
+        return self._actor is not None
+
+    def send(self, call: Call) -> "ObjectRef[Any]":
+        """Send a call, and return the ref of its result."""
+        if self._actor is None:
+            self._actor = self._start()
+            self._call, self._call_with = self._actor.call.remote, self._actor.call_with.remote
+        if self._killed:
+            kill(self._actor)
+        function = call.function
+        if function is self._function:
+            if not call.kwargs:  # flat arguments are packed 10 times as fast
+                return self._call(self._number, *call.args)
+            return self._call_with(self._number, None, call.args, call.kwargs)
+        if function.error is not None:
+            raise function.error
+        self._function = None
+        self._number += 1
+        if function.code is not self._code:
+            self._code = None
+        sent = None if function.code is self._code else function.code, function.rest
+        ref = self._call_with(self._number, sent, call.args, call.kwargs)
+        self._function = function
+        return ref
+
+    def succeeded(self) -> None:
+        """Record that all calls have returned, so the worker has loaded the code of the last one."""
+        self._code = None if self._function is None else self._function.code
+
+    def failed(self) -> None:
+        """Record that a call failed or is late, so the worker may never load the callable sent with it."""
+        self._function = None
+
+    def send_all(self, calls: list[Call]) -> "list[ObjectRef[Any]]":
+        """Send calls in one message if the worker has their callable and all can be sent. Otherwise return []."""
+        known = self._function
+        if self._killed or any(call.function is not known or call.kwargs for call in calls):
+            return []
+        try:
+            refs: list[ObjectRef[Any]] = self._actor.call.remote_each([(self._number, *call.args) for call in calls])
+        except Exception:  # sending the calls one by one identifies the one at fault
+            return []
+        return refs
+
+    def kill(self) -> None:
+        """Kill the worker, along with its calls. Thread-safe."""
+        self._killed = True
+        if self._actor is not None:
+            kill(self._actor)
+
+    def record_batch(self, calls: int, seconds: float) -> None:
+        """Adjust the batch size, given the size and duration of the last batch."""
+        self.has_replied = True
+        if self._limited:
+            self._calls_left -= calls
+        self.batch_size = max(1, calls // 2) if seconds > STALL_S else max(self.batch_size, min(4 * calls, BATCH_MAX))
+        self.batch_size = min(self.batch_size, self._calls_left)

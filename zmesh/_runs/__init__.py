@@ -1,0 +1,1 @@
+"""Settings, checkpoints, storage and results shared by `zmesh.tune`, `zmesh.train` and `zmesh.rl`."""

@@ -1,0 +1,1 @@
+"""Hosts that come and go: commands that tell of it, or cause it. See docs/internals/autoscaling.md."""

@@ -1,0 +1,177 @@
+"""What `zmesh.init()` does: find the running node of this user or start a private one, and connect to it.
+
+The modules of a session take as long to import as a node takes to start, so they are imported while the node starts.
+"""
+
+import gc
+import importlib
+from typing import TYPE_CHECKING, Any
+
+from zmesh._runtime.host import processes, rundir
+from zmesh.exceptions import MeshError, NotRunningError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+SCHEMES = ("zmesh://", "ray://")
+GIVE_UP_S = 60.0  # a guest that has reached no member for this time ends
+
+
+def far_address(name: str | None) -> tuple[str, int] | None:
+    """Return (host, port) if `name` is the address of a member; None if it is the name of a node of this host.
+
+    Raises:
+        ConfigError: it looks like an address, but is not valid.
+    """
+    text = name or ""
+    for scheme in SCHEMES:
+        text = text.removeprefix(scheme)
+    if not rundir.is_address(text) and text == (name or ""):
+        return None
+    from zmesh._runtime.host import machine
+
+    return machine.parse_address(text)
+
+
+def connect(
+    name: str | None,
+    settings: dict[str, Any],
+    *,
+    key_file: str | None = None,
+    log_to_driver: bool,
+    namespace: str | None = None,
+    parent_node: str | None = None,
+) -> "Session":
+    """Find or start a node and connect to it; see zmesh.init for the names.
+
+    Args:
+        settings: for a private node, see _runtime/host/machine.py; "preload" is for the workers of this program only.
+        parent_node: in a forked child, the run directory of its parent's node, which is used if that still runs.
+
+    Raises:
+        NotRunningError: no node of this name runs.
+        ConfigError: a setting is invalid.
+    """
+    preload = settings.pop("preload", ())
+    far = far_address(name)
+    node = None
+    record = rundir.running(parent_node) if parent_node else None
+    if record is None and far is not None:
+        node = _start_guest(far, settings, key_file)
+        record = node.record
+    elif record is None and name != "local":
+        record = rundir.find("default" if name in (None, "auto") else str(name))
+        if record is None and name is not None:
+            raise NotRunningError(_start_one("default" if name == "auto" else str(name)))
+    if record is None:
+        node = processes.start_node(settings, private=True, meanwhile=_import_session)
+        record = node.record
+    if why := rundir.mismatch(record, "this program"):
+        raise MeshError(why)
+    _import_session(functions=False)
+    from zmesh._options.actors import DEFAULT_NAMESPACE
+    from zmesh._runtime.connect.driver import DriverSession
+    from zmesh._runtime.session.session import set_current
+
+    run_dir = rundir.RunDir(record["path"])
+    session = DriverSession(
+        record, run_dir, node, "driver", log_to_driver=log_to_driver, namespace=namespace or DEFAULT_NAMESPACE
+    )
+    if far is not None:
+        from zmesh._runtime.host import machine
+
+        session.information["address"] = machine.format_address(*far)
+    try:
+        session.greet(preload)
+    except BaseException:
+        session.shutdown()
+        raise
+    set_current(session)
+    return session
+
+
+def observe(name: str, *, any_release: bool = False) -> "Session":
+    """Connect to a node as an observer, which submits nothing.
+
+    Args:
+        name: the name of a node of this host, or the address of a member elsewhere. Where no node was started,
+            "default" is that of the only program that runs.
+        any_release: accept a node of another protocol. Only its status can be requested then.
+
+    Raises:
+        NotRunningError: there is no such node.
+        MeshError: the node has another protocol.
+    """
+    far = far_address(name)
+    node = _start_guest(far, {}, None) if far is not None else None
+    record = node.record if node is not None else rundir.find(name)
+    if record is None and name == "default":
+        running = rundir.list_running()
+        if len(running) > 1 and all(one["private"] for one in running):
+            names = ", ".join(one["name"] for one in running)
+            raise NotRunningError(
+                f"{len(running)} programs run here, each with a node of its own: --node takes {names}"
+            )
+        record = next((one for one in running if one["private"] and len(running) == 1), None)
+    if record is None:
+        raise NotRunningError(_start_one(name))
+    if not any_release and (why := rundir.mismatch(record, "this command")):
+        raise MeshError(why)
+    from zmesh._runtime.connect.driver import DriverSession
+
+    session = DriverSession(record, rundir.RunDir(record["path"]), node, "observer")
+    try:
+        session.greet()
+    except BaseException:
+        session.shutdown()
+        raise
+    return session
+
+
+def _start_guest(address: tuple[str, int], settings: dict[str, Any], key_file: str | None) -> processes.NodeProcess:
+    """Start a guest: a private node without resources that joins a mesh through the member at this address.
+
+    Raises:
+        NotRunningError: no member answers there.
+        ConfigError: this machine has no valid key.
+    """
+    from zmesh._runtime.host.addresses import reachable
+    from zmesh._runtime.host.machine import why_unreachable
+    from zmesh._runtime.network.keyring import Keyring, keyring_path
+
+    Keyring.load(keyring_path("default", key_file))
+    why = why_unreachable(*address)
+    if why:
+        host, port = address
+        raise NotRunningError(
+            f"no node responds at {host}, port {port}: {why}. Give HOST:PORT as `zmesh up` prints it on that host"
+        )
+    nothing = {"num_cpus": 0, "num_gpus": 0, "memory": 0, "resources": {}, "labels": {}}
+    guest = settings | nothing | {"guest": GIVE_UP_S, "join": [reachable(*address)], "key_file": key_file}
+    return processes.start_node(guest, private=True, meanwhile=_import_session)
+
+
+def _import_session(*, functions: bool = True) -> None:
+    """Import what a session needs, without collecting garbage: there is none, and looking takes a tenth of the time.
+
+    Args:
+        functions: also what pickles functions of a script. Programs that have none do without it.
+    """
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        if functions:
+            importlib.import_module("cloudpickle")
+        from zmesh._runtime.connect import driver  # noqa: F401
+    finally:
+        if collects:
+            gc.enable()
+
+
+def _start_one(name: str) -> str:
+    if name == "default":
+        others = [record["name"] for record in rundir.list_running() if not record["private"]]
+        choose = f", or set ZMESH_NODE to one that runs: {', '.join(others)}" if others else ""
+        return f"{rundir.absence(name)}. Start one with `zmesh up`{choose}"
+    here = f"start one with `zmesh up --name {name}`"
+    return f"{rundir.absence(name)}: {here}. If {name!r} is another host, use '{name}:27700'"

@@ -1,0 +1,222 @@
+"""The checks of `zmesh doctor` on this host: what a node that was started from this process would find."""
+
+import importlib.metadata
+import os
+import platform
+import re
+import resource
+import shutil
+from typing import Any
+
+from zmesh import _system
+from zmesh._base.dataclass import dataclass
+from zmesh._core.scheduling.memory_monitor import STEADY_AT
+from zmesh._runtime.host import descriptors, gpus, machine, rundir
+from zmesh._runtime.monitoring.recorder import RECORDER_BYTES
+from zmesh._runtime.network.keyring import Keyring, keyring_path
+from zmesh._system import cgroups
+from zmesh._version import __version__
+from zmesh.exceptions import ConfigError
+
+OK, WARNING, PROBLEM = "ok", "warning", "problem"
+LINUX_MIN = "5.4"
+LOW_BYTES = 1 << 30  # of memory, or of disk space for spilling
+_FOR_DEVELOPERS = ("test", "test-s3", "libraries", "perf", "docs", "dev")  # extras
+
+
+@dataclass(slots=True, frozen=True)
+class Check:
+    """The result of one check. A warning limits what zmesh can do; a problem keeps it from working."""
+
+    name: str
+    status: str
+    found: str
+    advice: str = ""
+
+
+def check_host(node: str, key_file: str | None) -> list[Check]:
+    """Check this host, and the log of its node with this name if that runs."""
+    record = None if rundir.is_address(node) else rundir.find(node)
+    found = [_versions(), *_packages(), _cpus(), _memory(), _open_files(record), *_file_size(record)]
+    found += [_gpus(), _spilling()]
+    if record is None:
+        return [*found, _sockets(node), _key(key_file)]
+    found.append(Check("sockets", OK, f"in {rundir.base()}"))
+    key_file = key_file or record.get("settings", {}).get("key_file")
+    return [*found, _key(key_file), *_notice(rundir.RunDir(record["path"]).log_path())]
+
+
+def _numbers(version: str) -> list[int]:
+    """Return the first three numbers of a version, with zeros for those that it lacks."""
+    release = re.match(r"[\d.]*", version)
+    return [*map(int, re.findall(r"\d+", release[0] if release else "")), 0, 0, 0][:3]
+
+
+def _gib(nbytes: float) -> str:
+    return f"{nbytes / (1 << 30):,.1f} GiB"
+
+
+def _split(error: ConfigError) -> tuple[str, str]:
+    """Return the cause and the advice of an error, which a colon separates."""
+    cause, _, advice = str(error).rpartition(": ")
+    return (cause, advice) if cause else (advice, "")
+
+
+def _versions() -> Check:
+    system, kernel = _system.name_and_version()
+    found = f"zmesh {__version__}, Python {platform.python_version()}, NumPy {machine.numpy_version()}, "
+    found += f"{system} {kernel}".strip()
+    if system == "Linux" and _numbers(kernel) < _numbers(LINUX_MIN):
+        return Check("versions", PROBLEM, found, f"upgrade to Linux {LINUX_MIN} or later")
+    return Check("versions", OK, found)
+
+
+def _packages() -> list[Check]:
+    """Return a check for each installed package that is older than zmesh or one of its extras requires."""
+    try:
+        requirements = importlib.metadata.requires("zmesh") or []
+    except importlib.metadata.PackageNotFoundError:  # the package was copied, not installed
+        return []
+    found: dict[str, Check] = {}
+    for requirement in requirements:
+        parts = re.fullmatch(r'([\w.-]+) ?>=([\d.]+)(?: ?; extra == "(.+)")?', requirement)
+        if parts is None or parts[3] in _FOR_DEVELOPERS:
+            continue
+        name, lowest, extra = parts.groups()
+        installed = next((one.version for one in importlib.metadata.distributions(name=name)), lowest)
+        if _numbers(installed) < _numbers(lowest):
+            text = f"{name} {installed} is too old for {f'the extra `{extra}`' if extra else 'zmesh'}"
+            advice = f"pip install '{name}>={lowest}'"
+            found.setdefault(name, Check("packages", WARNING if extra else PROBLEM, text, advice))
+    return list(found.values())
+
+
+def _cpus() -> Check:
+    total, allowed, quota = os.cpu_count() or 1, len(_system.allowed_cpus()), cgroups.cpu_limit()
+    found = f"{machine.cpus()} of {total}"
+    if quota is not None and quota < allowed:
+        found += f", limited by a cgroup quota of {quota:g}"
+    elif allowed < total:
+        found += ", limited by CPU affinity"
+    if quota is not None and quota < 1:
+        advice = "allow at least one CPU: a node that is throttled may respond so late that others consider it dead"
+        return Check("cpus", WARNING, found, advice)
+    return Check("cpus", OK, found)
+
+
+def _memory() -> Check:
+    usable, physical = machine.memory_bytes(), machine.physical_memory_bytes()
+    found = _gib(usable) + (f" of {_gib(physical)}, limited by a cgroup" if usable < physical else "")
+    found += f"; the object store gets {_gib(machine.store_bytes({}))} by default"
+    used = max([machine.host_memory_share(), *map(cgroups.memory_share, cgroups.memory_limits())])
+    if used >= STEADY_AT:
+        advice = "free some memory or raise the limit: a node holds tasks back when so little is left"
+        return Check("memory", WARNING, f"{found}; {used:.0%} is in use", advice)
+    if usable < LOW_BYTES:
+        return Check("memory", WARNING, found, f"raise the limit to {_gib(LOW_BYTES)} or more, or tasks may be killed")
+    return Check("memory", OK, found)
+
+
+def _open_files(record: dict[str, Any] | None) -> Check:
+    """Check the limit of the node that runs, or else the limit that a new one would get."""
+    hard, whose = resource.getrlimit(resource.RLIMIT_NOFILE)[1], ""
+    if record is not None and (of_node := _system.soft_limit_of(record["pid"], resource.RLIMIT_NOFILE)) is not None:
+        hard, whose = of_node, " for the running node"
+    if _system.OPEN_FILES_MAX and not 0 <= hard <= _system.OPEN_FILES_MAX:
+        hard = _system.OPEN_FILES_MAX
+    if hard == resource.RLIM_INFINITY:
+        return Check("open files", OK, "no limit")
+    if hard >= descriptors.ENOUGH:
+        return Check("open files", OK, f"up to {hard:,}{whose}")
+    advice = (
+        f"raise the hard limit (`ulimit -Hn`) to {descriptors.ENOUGH}: in /etc/security/limits.conf, with "
+        "LimitNOFILE= in systemd, or with --ulimit nofile= in Docker; then restart the node"
+    )
+    if hard < descriptors.LEAST:
+        return Check("open files", PROBLEM, f"up to {hard}, and a node needs {descriptors.LEAST}", advice)
+    return Check("open files", WARNING, f"up to {hard:,}{whose}, enough for {descriptors.capacity(hard)}", advice)
+
+
+def _file_size(record: dict[str, Any] | None) -> list[Check]:
+    """Return a check if this process or the running node has a limit on file sizes, which shared memory obeys too."""
+    limits = [resource.getrlimit(resource.RLIMIT_FSIZE)[0]]
+    if record is not None and (of_node := _system.soft_limit_of(record["pid"], resource.RLIMIT_FSIZE)) is not None:
+        limits.append(of_node)
+    limit = min((one for one in limits if one != resource.RLIM_INFINITY), default=None)
+    if limit is None:
+        return []
+    workers = limit // RECORDER_BYTES
+    found = f"up to {limit:,} bytes, which limits each object and spill file, and a node to {workers:,} workers"
+    advice = "remove the limit: `ulimit -f unlimited`, or LimitFSIZE=infinity in systemd; then restart the node"
+    return [Check("file size", WARNING if workers else PROBLEM, found, advice)]
+
+
+def _gpus() -> Check:
+    installed, count, variable = gpus.installed(), len(gpus.visible()), gpus.variable()
+    models = ", ".join(dict.fromkeys(filter(None, installed)))
+    found = f"{count or 'none'}{f' ({models})' if models and count else ''}"
+    if variable is None:
+        return Check("gpus", OK, found)
+    found += f", from {variable}={os.environ[variable]}"
+    if installed and not count:
+        return Check("gpus", WARNING, f"{found}; the driver lists {len(installed)}", f"unset {variable} to use them")
+    if count > len(installed) and "MIG-" not in os.environ[variable]:
+        advice = f"check the driver with nvidia-smi or rocm-smi, or correct {variable}"
+        return Check("gpus", WARNING, f"{found}, but the driver lists {len(installed) or 'none'}", advice)
+    return Check("gpus", OK, found)
+
+
+def _spilling() -> Check:
+    directory, advice = machine.spill_settings({}).directory, "choose another directory with `zmesh up --spill-dir`"
+    if not directory:
+        return Check("spilling", WARNING, "no directory is writable, so objects must fit into the store", advice)
+    free = shutil.disk_usage(directory).free
+    found = f"{_gib(free)} free in {directory}"
+    return Check("spilling", WARNING, found, advice) if free < LOW_BYTES else Check("spilling", OK, found)
+
+
+def _sockets(node: str) -> Check:
+    try:
+        base = rundir.base()
+        rundir.RunDir(os.path.join(base, "default" if rundir.is_address(node) else node))  # checks the path's length
+    except ConfigError as error:
+        return Check("sockets", PROBLEM, *_split(error))
+    if not _is_writable(base):
+        return Check("sockets", WARNING, f"`zmesh up` cannot create files in {base}", rundir.remedy())
+    return Check("sockets", OK, f"in {base}")
+
+
+def _is_writable(directory: str) -> bool:
+    """Return whether a file can be created in a directory. Permissions do not tell, above all for root."""
+    try:
+        os.close(_system.unnamed_file(directory))
+    except OSError:
+        return False
+    return True
+
+
+def _key(key_file: str | None) -> Check:
+    try:
+        path = keyring_path("default", key_file)
+        if key_file or os.path.lexists(os.path.dirname(path)):
+            Keyring.load(path)
+            return Check("key", OK, f"{path}, private")
+    except ConfigError as error:
+        return Check("key", PROBLEM, *_split(error))
+    parent = path
+    while not os.path.exists(parent):
+        parent = os.path.dirname(parent)
+    if not _is_writable(parent):
+        advice = "set HOME or XDG_CONFIG_HOME to a writable directory, or pass --key-file"
+        return Check("key", WARNING, f"none, and `zmesh up` cannot create one in {parent}", advice)
+    return Check("key", OK, "none yet; `zmesh up` creates one, `zmesh key import` imports the key of an existing mesh")
+
+
+def _notice(log_path: str) -> list[Check]:
+    """Return a warning if the node has logged a failure of its `--leave-when` command."""
+    try:
+        with open(log_path, errors="replace") as log:
+            lines = [line.removeprefix("zmesh node: ").strip() for line in log if "--leave-when failed" in line]
+    except OSError:
+        return []
+    return [Check("notice", WARNING, line, "run the command by hand, and correct it") for line in lines[-1:]]

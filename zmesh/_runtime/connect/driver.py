@@ -1,0 +1,187 @@
+"""A driver's session. It connects to its host's node, detects that node's death, and stops a private node."""
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from time import monotonic
+from typing import Any
+
+from zmesh._base.log import Log
+from zmesh._core import effects as fx
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.timers import Timers
+from zmesh._options.actors import DEFAULT_NAMESPACE
+from zmesh._runtime.connect.shutdown import end_work
+from zmesh._runtime.host import machine, processes, rundir, time_slices, trace
+from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.network.local_sockets import ClientSockets
+from zmesh._runtime.program import state
+from zmesh._runtime.program.files import job_config
+from zmesh._runtime.reactor.reactor import Reactor
+from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.session.session import Session, unset_current
+from zmesh._runtime.store.client import Store
+from zmesh._runtime.values import change_detection
+from zmesh._version import __version__
+from zmesh._wire.ids import TOKEN_BYTES, local_peer, node_peer
+from zmesh._wire.messages import Goodbye, Hello
+from zmesh.exceptions import MeshError, NotRunningError
+
+HELLO_TIMEOUT_S = 10.0
+STOP_TIMEOUT_S = 5.0  # a private node that has not ended by then is killed
+GUEST_STOP_TIMEOUT_S = 35.0  # the same for a guest, which first copies objects that other programs need to other hosts
+GONE = (
+    "the node of this program died, and its workers with it. Unfinished tasks are lost: call zmesh.init() and submit "
+    "them again"
+)
+
+_log = Log("zmesh.connect")
+
+
+def _metrics() -> list[list[Any]]:
+    """Return what the user of this program counts, for those that watch."""
+    from zmesh._runtime.monitoring import series
+
+    return series.rows()
+
+
+def _take_counts() -> list[list[Any]]:
+    """Return what the user of this program has counted, for its node to keep."""
+    series = sys.modules.get("zmesh._runtime.monitoring.series")
+    return [] if series is None else series.take_counts()
+
+
+class DriverSession(Session):
+    """The session of a program that called `init`, or of a command that observes a node.
+
+    Args:
+        record: the record of the node, see _runtime/host/rundir.py.
+        run_dir: the run directory of the node.
+        node: the process of the node, if it is private.
+        kind: "driver", or "observer", which submits nothing.
+    """
+
+    def __init__(
+        self,
+        record: dict[str, Any],
+        run_dir: rundir.RunDir,
+        node: processes.NodeProcess | None,
+        kind: str,
+        *,
+        log_to_driver: bool = False,
+        namespace: str = DEFAULT_NAMESPACE,
+    ) -> None:
+        node_id = bytes.fromhex(record["node"])
+        me = local_peer(node_id, os.urandom(TOKEN_BYTES))
+        self._kind = kind
+        self._protocol = rundir.protocol_of(record)
+        relay: str = record.get("relay", "")  # for a guest: ID of the member that it dialled first
+        self._looks_at = relay if kind == "observer" else ""
+        self._node = node
+        self._keyring: str | None = record.get("keyring")  # path, if the node is part of a mesh
+        self._pidfd = processes.open_pidfd(record["pid"])
+        if self._pidfd is None:
+            raise NotRunningError(f"the node (pid {record['pid']}) ended while this program connected to it: try again")
+        core = trace.follow(ClientCore(me, trace.effects("program"), Timers(), describe_status), "program")
+        core.looks.process.metrics = _metrics
+        time_slices.shorten()  # before ZeroMQ starts its thread
+        sockets = ClientSockets(node_peer(node_id), run_dir.socket_of)
+        sockets.open(me)
+        handlers: dict[type[Any], Callable[[Any], None]] = {
+            fx.Recycle: self.recycle,
+            fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
+            fx.Show: lambda effect: self.output.show(effect),
+            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.UnhandledError: lambda effect: self.unseen.note(effect),
+            fx.DialNode: self._dial_node,
+        }
+        if kind == "driver":
+            change_detection.note_changes()
+            if node is None:
+                state.compare_with(record["pid"])
+        super().__init__(
+            core,
+            Reactor(core, sockets, handlers, self._pidfd, lambda: GONE + run_dir.last_words()),
+            # The store connects later: `greet` notices sooner that a node does not answer.
+            Store(run_dir.segments_socket(), me, late=True),
+            me,
+            {
+                "node": record["node"],
+                "pid": record["pid"],
+                "private": node is not None,
+                "relay": relay,
+                "run_dir": run_dir.path,
+            },
+            namespace=namespace,
+            began=job_config(),
+            far_workers=bool(relay) or not machine.is_loopback(record.get("host", "127.0.0.1")),
+            log_to_driver=log_to_driver,
+        )
+
+    def _dial_node(self, effect: fx.DialNode) -> None:
+        """Make the sockets for direct links when the first one is offered. They handle such effects from then on."""
+        if self._keyring is not None:
+            from zmesh._runtime.network.direct_sockets import DirectSockets
+
+            reactor = self.reactor
+            far = DirectSockets(self.core.direct_links, reactor.sockets, self._keyring, reactor.deliver)
+            reactor.handlers.update(far.handlers)
+            reactor.handlers[fx.DialNode](effect)
+
+    def greet(self, preload: Sequence[str] = ()) -> None:
+        """Say hello to the node and wait for its welcome, for HELLO_TIMEOUT_S at most.
+
+        Args:
+            preload: modules that the workers of this program import when they start.
+
+        Raises:
+            NotRunningError: the node does not answer.
+            MeshError: the node has another version of the protocol or of Python.
+        """
+        is_driver = self._kind == "driver"
+        config = {**self.environments.began, "namespace": self.actors.namespace, "preload": list(preload)}
+        if is_driver:
+            self.reactor.sockets.listen()
+        self.reactor.start(handle_sigint=is_driver)
+        core, hello = self.core, Hello(self._kind, os.getpid(), config, self._protocol, __version__)
+        with self.reactor.lock:
+            core.effects.append(fx.Send(core.node, hello))
+        answered = Waiter(1, condition=lambda: core.welcome is not None or core.lost is not None)
+        self.reactor.wait(answered, monotonic() + HELLO_TIMEOUT_S)
+        if core.welcome is None:
+            node = f"the node (pid {self.information['pid']})"
+            if core.lost is not None:
+                raise NotRunningError(f"{node} ended while this program connected to it: try again")
+            why = "it is suspended, or the machine is overloaded. `zmesh down` stops it"
+            raise NotRunningError(f"{node} did not respond within {HELLO_TIMEOUT_S:g} s: {why}")
+        if core.welcome.refused:
+            raise MeshError(f"the node refused this program: {core.welcome.refused}")
+
+    def status(self, timeout: float | None = 10.0, node: str = "") -> dict[str, Any]:
+        """Do what Session.status does. An observer of a mesh elsewhere asks the member that it was given."""
+        return super().status(timeout, node or self._looks_at)
+
+    def shutdown(self) -> None:
+        """End the actors and workers of the program, print their output, disconnect, and end a private node."""
+        try:
+            end_work(self)
+        finally:
+            self._leave()
+
+    def _leave(self) -> None:
+        is_outlived = self._kind == "driver" and self._node is None
+        with self.reactor.lock:
+            self.core.effects.append(fx.Send(self.core.node, Goodbye(_take_counts() if is_outlived else [])))
+            self.reactor.pump(monotonic())
+        self.close()
+        if self._pidfd is not None:
+            if self._node is not None:
+                processes.kill(self._pidfd, signal.SIGTERM)
+                guest = self.information.get("relay")
+                if not processes.wait_exit(self._pidfd, GUEST_STOP_TIMEOUT_S if guest else STOP_TIMEOUT_S):
+                    processes.kill(self._pidfd)
+                processes.reap(self._node.pid)
+            os.close(self._pidfd)
+            self._pidfd = None
+        unset_current(self)

@@ -1,0 +1,103 @@
+"""Shuts a program down: its actors finish their calls, and its workers run `atexit` handlers and flush files."""
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from time import monotonic
+from typing import TypeVar
+
+from zmesh._base.log import Log
+from zmesh._base.tracebacks import ended_by_ctrl_c, ended_by_error
+from zmesh._core.effects import Send
+from zmesh._core.records import END_S, Creation, Entry, Task
+from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.session.session import Session
+from zmesh._wire.messages import PENDING, EndJob
+from zmesh.exceptions import MeshError
+
+ACTORS_END_S = 5.0  # actors have this time to finish their calls, and as long to end
+HURRY_S = 0.5  # the same after Ctrl-C. Then running methods are interrupted, and have ACTORS_END_S to clean up
+ANSWER_S = 1.0  # time for the node to answer that all workers have ended
+
+_log = Log("zmesh.session")
+
+T = TypeVar("T", bound=Entry)
+
+
+def end_work(session: Session) -> None:
+    """End the actors, tasks and workers of a program, and print their output.
+
+    Waits ACTORS_END_S for calls of actors, as long for their ends, and END_S for workers. What takes longer is killed.
+    """
+    try:
+        if session.core.welcome is not None and session.core.specs.made:
+            with contextlib.suppress(MeshError):  # the node has died, and everything with it
+                session.end_calls()
+                _end_actors(session)
+                _drop_tasks(session)
+                _end_workers(session)
+    finally:
+        session.output.show_rest()
+
+
+def _end_actors(session: Session) -> None:
+    core, hurry = session.core, ended_by_ctrl_c()
+
+    def kill(creations: Iterable[Creation]) -> None:
+        for creation in creations:
+            core.unresolved.kill(creation.actor, monotonic(), no_restart=True)
+
+    def retire() -> list[Creation]:
+        living = core.unresolved.retire_actors(monotonic(), interrupt=hurry)
+        if not hurry:
+            kill(creation for creation in living if creation.actor.open)
+        return living
+
+    calls = _wait_until(session, monotonic() + (HURRY_S if hurry else ACTORS_END_S), core.unresolved.calls)
+    _say_dropped(calls, "unfinished calls were")
+    late = _wait_until(session, monotonic() + ACTORS_END_S, retire)
+    with session.reactor.turn():
+        kill(late)
+
+
+def _wait_until(session: Session, until: float, begin: Callable[[], Sequence[T]]) -> list[T]:
+    """Call `begin` under the lock, wait for the entries that it returns, and return those that are late."""
+    with session.reactor.turn():
+        left = list(begin())
+
+    def over() -> bool:
+        while left and left[-1].status != PENDING:
+            left.pop()
+        return not left or session.lost  # the node has died, and all workers with it
+
+    # A waiter on the entries would also be woken when an actor is ready for calls.
+    session.wait_for(Waiter(1, condition=over), until)
+    return [entry for entry in left if entry.status == PENDING]
+
+
+def _drop_tasks(session: Session) -> None:
+    """Drop unfinished tasks. Print which were dropped, and the errors that no `get` has read."""
+    core = session.core
+    with session.reactor.turn() as now:
+        lost = core.unresolved.drop_tasks(now)
+        core.tasks.unseen.tell_all()
+    session.unseen.close()
+    _say_dropped(lost, "unfinished tasks were")
+
+
+def _say_dropped(lost: list[Task], what: str) -> None:
+    if lost and not ended_by_error():
+        names = ", ".join(f"{count} of {name}" for name, count in Counter(task.spec.name for task in lost).items())
+        advice = "To wait for them, keep their refs and call zmesh.get(refs) at the end"
+        _log.warning("zmesh: the program exited, and %s dropped: %s. %s", what, names, advice)
+
+
+def _end_workers(session: Session) -> None:
+    core = session.core
+
+    def ask() -> list[Entry]:
+        ticket = core.tickets.ask()
+        core.effects.append(Send(core.node, EndJob(ticket.seq)))
+        return [ticket]
+
+    _wait_until(session, monotonic() + END_S + ANSWER_S, ask)

@@ -1,0 +1,147 @@
+"""Finds the GPUs of this host without initializing a driver, and selects those that a process may use.
+
+A driver reads its variables once per process, so they must be set before the first call to it.
+
+Source: "CUDA Environment Variables" in NVIDIA's programming guide, and "GPU isolation techniques" in AMD's for ROCm.
+"""
+
+import contextlib
+import itertools
+import os
+import re
+from collections.abc import Mapping, Sequence
+
+from zmesh import _system
+
+CUDA = "CUDA_VISIBLE_DEVICES"
+HIP = "HIP_VISIBLE_DEVICES"  # on AMD GPUs it takes precedence over CUDA's variable
+ROCR = "ROCR_VISIBLE_DEVICES"  # applies first: the other two count within what it leaves
+VARIABLES = (CUDA, HIP, ROCR)
+NVIDIA_GPUS = _system.NVIDIA_GPUS
+AMD_NODES = _system.AMD_NODES
+AMD_DEVICE = "/dev/kfd"  # a container sees the topology even if it has no GPU
+# {PCI device ID: model}. Source: Ray's accelerator types for AMD.
+_AMD_INSTINCT = {
+    0x66A1: "MI50",
+    0x738C: "MI100",
+    0x7408: "MI250X",
+    0x740C: "MI250X-MI250",
+    0x740F: "MI210",
+    0x74A0: "MI300A",
+    0x74A1: "MI300X-OAM",
+    0x74A2: "MI308X-OAM",
+    0x74A5: "MI325X-OAM",
+    0x74A9: "MI300X-HF",
+    0x75A0: "MI350X-OAM",
+    0x75A3: "MI355X-OAM",
+}
+
+
+def parse(text: str) -> list[str]:
+    """Return the devices that a variable names. As in CUDA, the list ends at the first invalid entry, such as -1."""
+    names = (name.strip() for name in text.split(","))
+    valid = itertools.takewhile(lambda name: name.isdecimal() or name.startswith(("GPU-", "MIG-")), names)
+    return list(dict.fromkeys(valid))
+
+
+def variable() -> str | None:
+    """Return the name of the variable that selects the GPUs of this process, or None if none is set."""
+    candidates = (CUDA,) if _entries(NVIDIA_GPUS) else (HIP, CUDA, ROCR)
+    return next((name for name in candidates if name in os.environ), None)
+
+
+def visible() -> list[str]:
+    """Return the GPUs that this process may use: indexes, UUIDs or MIG names, as `select` takes them."""
+    name = variable()
+    if name is None:
+        return [str(index) for index in range(len(installed()))]
+    devices = parse(os.environ[name])
+    return [str(index) for index in range(len(devices))] if name == ROCR else devices
+
+
+def select(devices: Sequence[str]) -> None:
+    """Restrict this process, and those that it starts, to some of the devices that `visible` returned."""
+    os.environ[CUDA] = ",".join(devices)
+    if HIP in os.environ or ROCR in os.environ:  # with either of them, torch ignores CUDA's variable
+        os.environ[HIP] = os.environ[CUDA]
+
+
+class Booking:
+    """The GPUs that a worker has booked. User code may change the variables, but not this."""
+
+    def __init__(self) -> None:
+        # The node may have been started with some GPUs hidden, so its GPU 0 need not be GPU 0 of the machine.
+        self._of_node = visible() if variable() else []
+        self._variables = {name: os.environ.get(name) for name in VARIABLES}
+        self.devices: list[str] = []
+
+    def take(self, indexes: Sequence[int]) -> None:
+        """Select the devices with these indexes among those of the node."""
+        self.devices = [self._of_node[index] if index < len(self._of_node) else str(index) for index in indexes]
+        _assign(self._variables)
+        select(self.devices)
+        self._variables = {name: os.environ.get(name) for name in VARIABLES}
+
+    def restore(self, env_vars: Mapping[str, str]) -> None:
+        """Undo changes of the variables. Those of a runtime environment apply only if no GPU is booked."""
+        given = {} if self.devices else {name: env_vars[name] for name in VARIABLES if name in env_vars}
+        _assign(self._variables | given)
+
+    def conflict(self, env_vars: Mapping[str, str]) -> str:
+        """Return a warning if a runtime environment names other devices than the booked ones, or else ""."""
+        for name in VARIABLES:
+            text = env_vars.get(name)
+            if text is None or text == self._variables[name]:
+                continue
+            if self.devices:
+                return f"{name}={text} in runtime_env is ignored: work with num_gpus sees only the GPUs that it booked"
+            if parse(text):
+                return f"{name}={text} in runtime_env exposes GPUs that are not booked and may be in use: set num_gpus"
+        return ""
+
+
+def _assign(variables: Mapping[str, str | None]) -> None:
+    for name, value in variables.items():
+        if value is None:
+            os.environ.pop(name, None)
+        elif os.environ.get(name) != value:
+            os.environ[name] = value
+
+
+def installed() -> list[str]:
+    """Return the accelerator type of each GPU that a driver lists, or "" where it is unknown."""
+    nvidia = [_fields(f"{path}/information", ":").get("Model", "") for path in _entries(NVIDIA_GPUS)]
+    if nvidia or not os.path.exists(AMD_DEVICE):
+        return [*map(accelerator_type, nvidia)]
+    nodes = [_fields(f"{path}/properties", " ") for path in _entries(AMD_NODES)]
+    models = [_AMD_INSTINCT.get(int(node.get("device_id", 0))) for node in nodes if node.get("simd_count", "0") != "0"]
+    return [f"AMD-Instinct-{model}" if model else "" for model in models]
+
+
+def accelerator_type(model: str) -> str:
+    """Return Ray's name for an NVIDIA model.
+
+    After the brand, words in capitals count up to the first with a digit: "NVIDIA A100-SXM4-40GB" is A100. Other models
+    keep their whole name: "NVIDIA GeForce RTX 3090 Ti" is GeForce-RTX-3090-Ti.
+    """
+    words = model.split()
+    for end, word in enumerate(words[1:], 1):
+        stem = re.split(r"[^A-Z0-9]", word)[0]
+        if any(map(str.isdigit, stem)):
+            return "-".join([*words[1:end], stem])
+        if stem != word:
+            break
+    return "-".join(words[1:] if words[:1] == ["NVIDIA"] else words)
+
+
+def _entries(directory: str) -> list[str]:
+    try:
+        return [f"{directory}/{name}" for name in sorted(os.listdir(directory))]
+    except OSError:
+        return []
+
+
+def _fields(path: str, separator: str) -> dict[str, str]:
+    with contextlib.suppress(OSError), open(path, errors="replace") as file:
+        return {name: value.strip() for name, _, value in (line.partition(separator) for line in file)}
+    return {}

@@ -1,0 +1,318 @@
+"""Resources and addresses of this machine, and checks of a node's settings. Read when a node starts."""
+
+import contextlib
+import math
+import os
+import re
+import sys
+from typing import TYPE_CHECKING, Any
+
+from zmesh import _system
+from zmesh._base.dataclass import dataclass
+from zmesh._core.scheduling.memory_monitor import KILL_AT, STEADY_AT
+from zmesh._options.limits import AMOUNT_MAX, is_amount, is_text
+from zmesh._options.tasks import ACCELERATOR
+from zmesh._runtime.host import gpus
+from zmesh._system import cgroups
+from zmesh._wire.constraints import LABEL, UNIT, is_constraint
+from zmesh.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    import socket  # takes 3 ms, and most programs find a node
+
+DEFAULT_PORT = (
+    27700  # P; P + 1 and P + 2 are used too. Below ip_local_port_range, so outgoing connections do not use it
+)
+PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
+REACH_S = 2.0  # a host that has not answered within this time counts as unreachable
+_claims: "list[socket.socket]" = []  # claim on the base port that this process chose, open as long as it lives
+WILDCARDS = ("0.0.0" + ".0", "::", "*")
+_NAME = r"[A-Za-z0-9._-]{1,255}"
+COMPRESSIONS = ("none", "lz4")
+SPILL_BYTES_MAX = 1 << 62  # by default only the size of the disk is a limit
+MEMORY_LIMIT_MIN = 16 << 20
+STORE_FRACTION = 0.3  # of physical memory. Source: Ray's default, which users know
+
+
+def cpus() -> int:
+    """Return the number of CPUs that this process may use: its affinity, limited by its cgroup quota, rounded up."""
+    allowed = len(_system.allowed_cpus())
+    return math.ceil(min(allowed, cgroups.cpu_limit() or allowed))
+
+
+def physical_memory_bytes() -> int:
+    """Return the memory of this machine, in bytes."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def memory_bytes() -> int:
+    """Return the memory this process may use, in bytes."""
+    return min([physical_memory_bytes(), *cgroups.memory_limits().values()])
+
+
+def host_memory_share() -> float:
+    """Return the share of this machine's memory that is in use."""
+    available, total = _system.host_memory()
+    return 1 - available / total if total else 0.0
+
+
+def accelerators() -> dict[str, int]:
+    """Return the resources that name the kinds of GPUs of this machine, e.g. {"accelerator_type:A100": 1}."""
+    names = [name for name in gpus.installed() if name]
+    names += [name.replace("-", " ") for name in names if name.startswith("RTX-")]  # as earlier releases spelled them
+    return {f"{ACCELERATOR}{name}": 1 for name in names}
+
+
+def python_minor() -> str:
+    """Return the minor version of this Python, e.g. "3.11". Pickled code works only within one minor version."""
+    return f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+def numpy_version() -> str:
+    """Return the version of the installed NumPy, or "" if it is unknown. Importing it to ask would take 0.1 s."""
+    with contextlib.suppress(OSError, StopIteration):
+        folder = next(path for path in sys.path if os.path.isdir(os.path.join(path, "numpy")))
+        name = next(name for name in os.listdir(folder or ".") if name.startswith("numpy-") and name.endswith("-info"))
+        return name.rpartition(".")[0].split("-")[1]
+    return ""
+
+
+def total_resources(settings: dict[str, Any]) -> dict[str, int]:
+    """Return the resources of a node with these settings, in units of 1/10,000.
+
+    Raises:
+        ConfigError: an amount or a name is invalid.
+    """
+    given: dict[str, Any] = {
+        "CPU": cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
+        "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
+        "memory": memory_bytes() if settings.get("memory") is None else settings["memory"],
+    }
+    for name in settings.get("resources") or {}:
+        if name in given:
+            option = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}[name]
+            raise ConfigError(f"resources must not contain {name!r}: use the option {option}")
+        if is_constraint(name):
+            raise ConfigError(f"{name!r} cannot be the name of a resource: to label a node, use --label KEY=VALUE")
+        if "@" in name:
+            raise ConfigError(f"the name of a resource must not contain '@', as {name!r} does")
+        if not is_text(name):
+            raise ConfigError(f"the name of a resource must be a string that can be encoded as UTF-8, not {name!r}")
+    given = (accelerators() if given["GPU"] else {}) | given | (settings.get("resources") or {})
+    if isinstance(given["GPU"], float) and given["GPU"] != int(given["GPU"]):
+        raise ConfigError(f"num_gpus of a node must be an integer; got {given['GPU']!r}")
+    for name, amount in given.items():
+        if not is_amount(amount):
+            raise ConfigError(f"{name} must be a number from 0 to {AMOUNT_MAX:.0e}, not {amount!r}")
+    variable = gpus.variable()
+    if variable and 0 < len(gpus.visible()) < given["GPU"]:
+        raise ConfigError(
+            f"num_gpus is {given['GPU']:g}, but {variable}={os.environ[variable]} names only {len(gpus.visible())}: "
+            f"lower num_gpus, or name more GPUs in {variable}"
+        )
+    return {name: round(amount * UNIT) for name, amount in given.items() if amount} | _marks(settings)
+
+
+def _marks(settings: dict[str, Any]) -> dict[str, int]:
+    """Return the resources that stand for the labels of a node, in large amounts."""
+    labels = settings.get("labels") or {}
+    names = [name for key, value in labels.items() for name in (f"{LABEL}{key}", f"{LABEL}{key}={value}")]
+    return dict.fromkeys(names, 1 << 40)
+
+
+def listen_address(settings: dict[str, Any]) -> tuple[str, int]:
+    """Return (host, base port) on which a node listens for other nodes.
+
+    Raises:
+        ConfigError: the host or port is invalid, or the host is a wildcard without --advertise.
+    """
+    host, port = settings.get("host") or "127.0.0.1", settings.get("port")
+    if port is None:
+        port = next((port for port in PORTS if _claimed(host, port)), None)
+        if port is None:  # other users may hold all claims without using the ports
+            port = next((port for port in PORTS if is_free(host, port)), DEFAULT_PORT)
+    if not isinstance(port, int) or not 1 <= port <= 65533:
+        raise ConfigError(f"--port must be from 1 to 65533, as the node uses P, P + 1 and P + 2, not {port!r}")
+    if not isinstance(host, str) or not (host in WILDCARDS or _is_host(host)):
+        raise ConfigError(f"--host must be an address of this machine, or auto, not {host!r}")
+    if host in WILDCARDS and not settings.get("advertise"):
+        raise ConfigError(
+            f"--host {host} listens on every interface: also pass --advertise ADDR, the address for other hosts"
+        )
+    return host, port
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only processes of this machine can reach this address."""
+    return host.startswith("127.") or host in ("::1", "localhost")
+
+
+def _is_host(text: str) -> bool:
+    """Return whether a text could be a host name or is a valid numeric address."""
+    if ":" not in text and text.strip("0123456789."):
+        return bool(re.fullmatch(_NAME, text))
+    import socket
+
+    try:
+        socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text.partition("%")[0])
+    except OSError:
+        return False
+    return True
+
+
+def why_unreachable(host: str, port: int, timeout_s: float = REACH_S) -> str:
+    """Return why a port of another host cannot be reached; "" if it can. May take as long as the timeout."""
+    import socket
+
+    try:
+        socket.create_connection((host, port), timeout_s).close()
+    except socket.gaierror:
+        return f"the host name {host!r} is unknown"
+    except ConnectionRefusedError:
+        return "the host responds, but nothing is listening on this port"
+    except TimeoutError:
+        return "there is no response: the host is down, or a firewall drops the packets"
+    except OSError as error:
+        return f"it cannot be reached ({error.strerror})"
+    return ""
+
+
+def _claimed(host: str, port: int) -> bool:
+    """Claim three ports for this process, and return whether they are free and no other node has claimed them."""
+    claim = _system.claim_port(port)
+    if claim is None:
+        return False
+    if not is_free(host, port):
+        claim.close()
+        return False
+    _claims.append(claim)
+    return True
+
+
+def is_free(host: str, port: int) -> bool:
+    """Return whether three ports in a row are free. Another program may still take them before the node does."""
+    import socket
+
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    for one in range(port, port + 3):
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((host, one))
+            except OSError:
+                return False
+    return True
+
+
+def format_address(host: str, port: int) -> str:
+    """Return HOST:PORT as `parse_address` reads it, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def parse_address(text: str, port: int = DEFAULT_PORT) -> tuple[str, int]:
+    """Return (host, port) of `host`, `host:port`, `[v6]:port` or a plain IPv6 address.
+
+    Raises:
+        ConfigError: the text is none of these.
+    """
+    host, colon, number = text.rpartition(":")
+    if text.startswith("["):
+        host, _, rest = text[1:].partition("]")
+        number, colon = rest.removeprefix(":"), rest[:1]
+    elif not colon or ":" in host:
+        host, number, colon = text, "", ""
+    if not _is_host(host) or (colon and not (number.isdigit() and 1 <= int(number) <= 65533)):
+        raise ConfigError(f"{text!r} is not an address: use HOST:PORT, e.g. 192.168.1.7:{port} or [fe80::1]:{port}")
+    return host, int(number) if colon else port
+
+
+def store_bytes(settings: dict[str, Any]) -> int:
+    """Return the size of the object store in bytes.
+
+    Raises:
+        ConfigError: it is less than 1 MiB, or more than the memory of this machine.
+    """
+    given = settings.get("store_bytes")
+    if given is None:
+        return int(memory_bytes() * STORE_FRACTION)
+    if not isinstance(given, int) or given < 1 << 20:
+        raise ConfigError(f"the object store must have at least {1 << 20:,} bytes, not {given!r}")
+    if given > memory_bytes():
+        raise ConfigError(f"the object store cannot have {given:,} bytes: this machine has {memory_bytes():,} in total")
+    return given
+
+
+@dataclass(slots=True, frozen=True)
+class SpillSettings:
+    """Where objects are written when the store is full."""
+
+    directory: str
+    bytes_max: int  # 0: nothing is written
+    compression: str
+
+
+def spill_settings(settings: dict[str, Any]) -> SpillSettings:
+    """Check the settings for spilling and return them. The directory is made if it does not exist.
+
+    Raises:
+        ConfigError: the directory cannot be written, or a value is invalid.
+    """
+    compression = settings.get("spill_compression") or "none"
+    if compression not in COMPRESSIONS:
+        raise ConfigError(f"spill_compression must be one of {', '.join(COMPRESSIONS)}, not {compression!r}")
+    bytes_max = settings.get("spill_bytes_max")
+    if bytes_max is not None and (not isinstance(bytes_max, int) or bytes_max < 0):
+        raise ConfigError(
+            f"spill_bytes_max must be a number of bytes, 0 to write nothing to disk, or None, not {bytes_max!r}"
+        )
+    if bytes_max is None:
+        bytes_max = SPILL_BYTES_MAX
+    given = settings.get("spill_directory")
+    if given:
+        if bytes_max and not _usable(given):
+            raise ConfigError(f"spill_directory must be a directory in which this user can create files, not {given!r}")
+        return SpillSettings(given, bytes_max, compression)
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    candidates = (f"{cache}/zmesh", f"/var/tmp/zmesh-{os.getuid()}")
+    usable = [path for path in candidates if os.path.isabs(path) and _usable(path)]  # "~" stays if there is no home
+    found = next((path for path in usable if not _system.is_in_memory(path)), next(iter(usable), ""))
+    return SpillSettings(found, bytes_max if found else 0, compression)
+
+
+def _usable(path: str) -> bool:
+    """Return whether this user can write files to a directory. It is made if it does not exist."""
+    try:
+        os.makedirs(path, 0o700, exist_ok=True)
+        os.close(_system.unnamed_file(path))  # access rights do not suffice: root cannot make files everywhere
+    except OSError:
+        return False
+    return True
+
+
+def memory_limit(settings: dict[str, Any]) -> int:
+    """Return how much memory the workers of a node may use together, in bytes; 0: no limit.
+
+    Raises:
+        ConfigError: it is not a number of bytes, or too small.
+    """
+    given = settings.get("memory_limit") or 0
+    if not isinstance(given, int) or given < 0:
+        raise ConfigError(f"memory_limit must be a number of bytes, not {given!r}")
+    if 0 < given < MEMORY_LIMIT_MIN:
+        text = f"memory_limit must be at least {MEMORY_LIMIT_MIN:,} bytes, which one worker needs, not {given:,}"
+        raise ConfigError(text)
+    return given
+
+
+def memory_shares(settings: dict[str, Any]) -> tuple[float, float]:
+    """Return the shares of memory above which a node starts no more tasks, and above which it kills tasks.
+
+    Raises:
+        ConfigError: they are not numbers above 0, or the first is larger.
+    """
+    steady, kill = settings.get("memory_steady_at", STEADY_AT), settings.get("memory_kill_at", KILL_AT)
+    if not (isinstance(steady, int | float) and isinstance(kill, int | float) and 0 < steady <= kill):
+        raise ConfigError(
+            f"memory_steady_at must be above 0 and at most memory_kill_at, but they are {steady!r} and {kill!r}"
+        )
+    return steady, kill

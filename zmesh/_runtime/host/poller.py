@@ -1,0 +1,60 @@
+"""The descriptors on which a node's loop sleeps, and the function that reads each."""
+
+import contextlib
+import select
+from collections.abc import Callable, Mapping
+
+from zmesh import _system
+
+Read = Callable[[int], None]
+
+
+class Poller:
+    """Descriptors and their readers. Loop thread only."""
+
+    def __init__(self) -> None:
+        self._poll = _system.new_poller()  # fast with thousands of descriptors; a worker has four
+        self._readers: dict[int, Read] = {}
+        self._owners: Mapping[int, object] = {}  # of the last `replace`
+
+    def __contains__(self, fd: int) -> bool:
+        return fd in self._readers
+
+    def add(self, fd: int, read: Read) -> None:
+        """Call `read` when this descriptor is readable. Replaces an earlier reader."""
+        self._readers[fd] = read
+        self._poll.register(fd, select.POLLIN)
+
+    def remove(self, fd: int) -> None:
+        """Stop watching a descriptor. Call this before closing it, as its number may be used again."""
+        del self._readers[fd]
+        with contextlib.suppress(OSError):
+            self._poll.unregister(fd)
+
+    def replace(self, owners: Mapping[int, object], read: Read) -> None:
+        """Let `read` read these descriptors in place of those of the last call.
+
+        Args:
+            owners: {descriptor: its socket}. ZeroMQ closes descriptors by itself, so a number may be in use again.
+        """
+        for fd, owner in self._owners.items():
+            if owners.get(fd) is not owner and self._readers.get(fd) == read:
+                self.remove(fd)
+        for fd, owner in owners.items():
+            if self._owners.get(fd) is not owner:
+                self.add(fd, read)
+        self._owners = owners
+
+    def read(self, fd: int) -> None:
+        """Call the reader of a descriptor."""
+        self._readers[fd](fd)
+
+    def wait(self, timeout_s: float | None) -> list[int]:
+        """Sleep until a descriptor is readable, or for `timeout_s` at most. Return the readable ones."""
+        return [fd for fd, _ in self._poll.poll(timeout_s)]
+
+    def dispatch(self, ready: list[int]) -> None:
+        """Call the readers of these descriptors. Those that an earlier reader has removed are skipped."""
+        for fd in ready:
+            if fd in self._readers:
+                self.read(fd)

@@ -1,0 +1,396 @@
+"""The run directory of a node: its sockets, record, lock and log. Only its user can open it. It ends with the node.
+
+    $XDG_RUNTIME_DIR/zmesh or /tmp/zmesh-<uid>     mode 0700, owned by the user, not a symlink
+        default/  or another name of `zmesh up`     lock, node.json, log, detached.log, and the sockets
+        p-<8 hex>/                                  the directory of a private node
+
+The node holds the lock (flock) as long as it lives. If the lock is free, the node was killed, and the next start cleans
+up. Other processes also take the lock for microseconds, to look or clean up, so a process that wants it tries for a
+while. A node is alive if its lock is held and the process in its record has the start time in the record.
+
+A node ends when its directory, lock or record is missing: programs and workers could not find it, and a second node of
+the same name would start. systemd-logind removes $XDG_RUNTIME_DIR when a user logs out for the last time.
+
+The directory itself is locked too. systemd-tmpfiles deletes files in /tmp that were not used for ten days, but skips
+locked directories.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import re
+import stat
+import time
+from typing import Any
+
+from zmesh import _system
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.versions import PROTOCOL_MAJOR, incompatible
+from zmesh.exceptions import AlreadyRunningError, ConfigError
+
+DETACHED_LOGS = ("detached.log", "detached.log.old")  # output of detached actors; the second is the older half
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
+_TMP = "/tmp"
+_PRIVATE = "p-"
+_OURS = (
+    "node.json",
+    "node.json.new",
+    "log",
+    "stacks",
+    "leave_report",
+    "leave_within",
+    *DETACHED_LOGS,
+)  # deleted with the sockets
+_LAST_WORDS_BYTES, _LAST_WORDS_LINES = 4096, 12
+_LOCK_WAIT_S = 0.2
+_LOCK_RETRY_S = 0.002
+
+
+def base() -> str:
+    """Return the directory with the run directories of all nodes of this user. It is made if it does not exist.
+
+    Raises:
+        ConfigError: it cannot be made, or other users can open it.
+    """
+    runtime = os.environ.get("XDG_RUNTIME_DIR", "")
+    path = os.path.join(runtime, "zmesh") if runtime and _is_ours(runtime) else f"{_TMP}/zmesh-{os.getuid()}"
+    try:
+        os.mkdir(path, 0o700)
+    except FileExistsError:
+        pass
+    except OSError as error:
+        raise ConfigError(f"the node's directory cannot be created: {error}. {remedy()}") from None
+    if not _is_ours(path):
+        owner = os.lstat(path).st_uid
+        text = f"{path} must be a directory that belongs to you and has mode 0700, not a symlink"
+        if owner == os.getuid():
+            raise ConfigError(f"{text}: remove it and try again")
+        other = "set XDG_RUNTIME_DIR to a directory of yours with mode 0700, for all programs and commands of this node"
+        raise ConfigError(f"{text}, but it belongs to the user with ID {owner}: {other}")
+    return path
+
+
+def remedy() -> str:
+    """Return the advice for a node that cannot write its files."""
+    place = os.environ.get("XDG_RUNTIME_DIR") or _TMP
+    return (
+        f"A node keeps its sockets and log in {place}: make that writable and free some space there, or set "
+        "XDG_RUNTIME_DIR to another directory"
+    )
+
+
+def _for_private_nodes() -> tuple[str, str]:
+    """Return (directory for private nodes, prefix of their names). If `base` cannot be used, this is /tmp."""
+    with contextlib.suppress(ConfigError):
+        top = base()
+        if os.access(top, os.W_OK):  # False on a read-only file system
+            return top, _PRIVATE
+    return _TMP, f"zmesh-{os.getuid()}-"
+
+
+def _is_ours(path: str) -> bool:
+    try:
+        found = os.lstat(path)
+    except OSError:
+        return False
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
+
+
+class RunDir:
+    """The run directory of a node. In the node itself, `locks` are the descriptors that hold its locks."""
+
+    def __init__(self, path: str, locks: tuple[int, ...] = ()) -> None:
+        self.path = path
+        self.locks = locks
+        self._leave_report = -1
+        longest = os.path.join(path, "0" * 16)
+        if len(longest.encode()) > _system.SOCKET_PATH_BYTES_MAX:
+            raise ConfigError(
+                f"the path of the socket {longest} is longer than {_system.SOCKET_PATH_BYTES_MAX} bytes: set "
+                "XDG_RUNTIME_DIR to a directory with a shorter path"
+            )
+
+    @classmethod
+    def create(cls, name: str | None) -> "RunDir":
+        """Make the directory of a new node and take its lock.
+
+        Args:
+            name: name of the node; None for a private node.
+
+        Raises:
+            AlreadyRunningError: a node of this name runs already.
+            ConfigError: the name is invalid, or the directory cannot be made.
+        """
+        if name is not None and is_address(name):
+            raise ConfigError(f"{name!r} is an address, not a name for a node: --host sets the address")
+        if name is not None and (not _NAME.fullmatch(name) or name.startswith((_PRIVATE, "."))):
+            text = "use 1 to 32 letters, digits, dots, dashes or underscores, and do not begin with a dot or `p-`"
+            raise ConfigError(f"{name!r} is not a valid name for a node: {text}")
+        top, private = _for_private_nodes() if name is None else (base(), _PRIVATE)
+        _sweep(top, private)
+        path = os.path.join(top, name if name is not None else f"{private}{os.urandom(4).hex()}")
+        while True:
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(path, 0o700)
+            try:
+                fd = _take_lock(path, _LOCK_WAIT_S)
+            except FileNotFoundError:
+                continue  # another process that cleans up has removed the directory
+            if fd is not None:
+                break
+            holder = _record(path)
+            pid = holder["pid"] if holder else "?"
+            raise AlreadyRunningError(
+                f"a node named {name!r} is already running (pid {pid}): stop it with `zmesh down` or use another --name"
+            )
+        _empty(path)
+        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
+        fcntl.flock(directory, fcntl.LOCK_SH)
+        return cls(path, (fd, directory))
+
+    def socket_of(self, peer: PeerID) -> str:
+        """Return the socket path of a process of this host. That of the node ends with zeros."""
+        return os.path.join(self.path, peer[NODE_ID_BYTES:].hex())
+
+    def segments_socket(self) -> str:
+        """Return the path of the socket that serves shared memory."""
+        return os.path.join(self.path, "segments")
+
+    def log_path(self) -> str:
+        """Return the path of the node's log."""
+        return os.path.join(self.path, "log")
+
+    def stacks_path(self) -> str:
+        """Return the path of the file into which its processes write their stacks (_runtime/host/stacks.py)."""
+        return os.path.join(self.path, "stacks")
+
+    def last_words(self) -> str:
+        """Return the end of the log of a node that has died, to append to a sentence; "" if the log is empty."""
+        try:
+            with open(self.log_path(), "rb") as file:
+                file.seek(max(0, os.fstat(file.fileno()).st_size - _LAST_WORDS_BYTES))
+                lines = file.read().decode(errors="replace").splitlines()[-_LAST_WORDS_LINES:]
+        except OSError:
+            return ""
+        begin = [f". The end of its log, {self.log_path()}:"] if lines else []
+        return "\n    ".join(begin + lines)
+
+    def write_record(self, record: dict[str, Any]) -> None:
+        """Write the record by which programs find the node, in one step."""
+        path = os.path.join(self.path, "node.json")
+        with open(path + ".new", "w") as file:
+            born = _system.start_ticks(record["pid"])
+            json.dump(record | {"path": self.path, "name": os.path.basename(self.path), "born": born}, file)
+        os.rename(path + ".new", path)
+
+    def write_leave_report(self, told: dict[str, Any]) -> None:
+        """Write facts for the process that stops this node: what it still does, or what became of its objects.
+
+        The file exists from the start, so that process can open it, and read it after the directory was removed. If the
+        disk is full, nothing is written.
+        """
+        with contextlib.suppress(OSError):
+            if self._leave_report < 0:
+                flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+                self._leave_report = os.open(os.path.join(self.path, "leave_report"), flags, 0o600)
+            os.ftruncate(self._leave_report, 0)
+            os.pwrite(self._leave_report, json.dumps(told).encode(), 0)
+
+    def is_found(self) -> bool:
+        """Return whether programs can still find this node. Only for the node itself."""
+        return self._is_ours() and os.path.exists(os.path.join(self.path, "node.json"))
+
+    def _is_ours(self) -> bool:
+        """Return whether the lock that this node holds is still the one in the directory, not that of a later node."""
+        try:
+            return os.path.samestat(os.fstat(self.locks[0]), os.lstat(os.path.join(self.path, "lock")))
+        except OSError:
+            return False
+
+    def leave_within(self) -> float | None:
+        """Return how many seconds this node has to end, if `zmesh down --within` said so."""
+        with contextlib.suppress(OSError, ValueError), open(os.path.join(self.path, "leave_within")) as file:
+            return float(file.read())
+        return None
+
+    def remove(self) -> None:
+        """Delete the directory if it still belongs to this node. The lock is released last."""
+        if self._is_ours():
+            _empty(self.path)
+            with contextlib.suppress(OSError):
+                os.unlink(os.path.join(self.path, "lock"))
+                os.rmdir(self.path)
+        for fd in (*self.locks, self._leave_report):
+            if fd >= 0:
+                os.close(fd)
+        self.locks, self._leave_report = (), -1
+
+
+def _take_lock(path: str, wait_s: float) -> int | None:
+    """Return a descriptor that holds the lock of a directory; None if another process holds it for `wait_s`.
+
+    Raises:
+        FileNotFoundError: the directory does not exist.
+    """
+    deadline = time.monotonic() + wait_s
+    lock = os.path.join(path, "lock")
+    while True:
+        fd = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.path.samestat(os.fstat(fd), os.lstat(lock)):
+                return fd
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                os.close(fd)
+                return None
+            time.sleep(_LOCK_RETRY_S)
+        except FileNotFoundError:
+            pass
+        os.close(fd)  # open it again, as its owner may have deleted the file, and then the lock would mean nothing
+
+
+def _is_held(path: str) -> bool:
+    try:
+        fd = os.open(os.path.join(path, "lock"), os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, so that several processes may look at once
+    except OSError:
+        return True
+    else:
+        return False
+    finally:
+        os.close(fd)
+
+
+def _empty(path: str) -> None:
+    """Delete the files of a node: sockets, record, logs, and what serving left. Leaves all others alone."""
+    served = os.path.join(path, "serve")  # see zmesh/serve/_server/listener.py
+    if os.path.isdir(served):
+        import shutil
+
+        shutil.rmtree(served, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        for entry in os.scandir(path):
+            if entry.name in _OURS or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode):
+                with contextlib.suppress(OSError):
+                    os.unlink(entry.path)
+
+
+def _sweep(top: str, private: str) -> None:
+    """Remove the directories of private nodes that were killed."""
+    for entry in os.scandir(top):
+        if not entry.name.startswith(private) or not _is_ours(entry.path):
+            continue
+        with contextlib.suppress(OSError):
+            fd = _take_lock(entry.path, 0.0)
+            if fd is not None:
+                RunDir(entry.path, (fd,)).remove()
+
+
+def _record(path: str) -> dict[str, Any] | None:
+    try:
+        with open(os.path.join(path, "node.json")) as file:
+            record: dict[str, Any] = json.load(file)
+            return record
+    except (OSError, ValueError):
+        return None
+
+
+def is_address(text: str) -> bool:
+    """Return whether a text is an address and not the name of a node: it has a colon, or is a numeric address."""
+    if ":" in text or not text or text.strip("0123456789."):
+        return ":" in text
+    import socket  # takes 3 ms to import, and few names have only digits
+
+    try:
+        return bool(socket.inet_pton(socket.AF_INET, text))
+    except OSError:
+        return False
+
+
+def find(name: str) -> dict[str, Any] | None:
+    """Return the record of the running node of this name (pid, node, path, name, private, version, ...), or None."""
+    with contextlib.suppress(ConfigError):  # without a base directory no node runs
+        return running(os.path.join(base(), name)) if _NAME.fullmatch(name) else None
+    return None
+
+
+def running(path: str) -> dict[str, Any] | None:
+    """Return the record of the node with this run directory; None if it does not run."""
+    record = _record(path) if _is_held(path) else None
+    return record if record is not None and record.get("born") == _system.start_ticks(record["pid"]) != 0 else None
+
+
+def protocol_of(record: dict[str, Any]) -> int:
+    """Return the major version of the protocol that a node speaks."""
+    return int(record.get("protocol", 1))
+
+
+def mismatch(record: dict[str, Any], who: str) -> str:
+    """Return why this release cannot work with a running node, and what to do; "" if it can.
+
+    Args:
+        who: "this program" or "this command".
+    """
+    if protocol_of(record) == PROTOCOL_MAJOR:
+        return ""
+    named = "" if record["name"] == "default" else f" --node {record['name']}"
+    both = incompatible(f"node {record['name']!r} (pid {record['pid']})", record["version"], who)
+    return f"{both}: stop the node with `zmesh down{named}` and start it again with this version"
+
+
+def absence(name: str) -> str:
+    """Return a sentence that no node of this name runs, and that the last one was killed, if so."""
+    text = f"no node named {name!r} of this user is running on this host"
+    path = os.path.join(base(), name)
+    last = _record(path) if _NAME.fullmatch(name) else None
+    return text if last is None else f"{text}: the last one (pid {last['pid']}) was killed, or crashed; see {path}/log"
+
+
+def was_killed(name: str, node: str) -> bool:
+    """Return whether a node was killed: it has left its record, which a node otherwise deletes when it ends."""
+    record = _record(os.path.join(base(), name))
+    return record is not None and record["node"] == node
+
+
+def open_leave_report(path: str) -> int | None:
+    """Open the leave report of the node with this run directory. Return its descriptor; None if it does not exist."""
+    try:
+        return os.open(os.path.join(path, "leave_report"), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+    except OSError:
+        return None
+
+
+def limit_leaving(path: str, seconds: float) -> None:
+    """Tell the node with this run directory how many seconds it has to end, before it is asked to."""
+    with contextlib.suppress(OSError), open(os.path.join(path, "leave_within"), "w") as file:
+        file.write(f"{seconds!r}")
+
+
+def read_leave_report(fd: int) -> dict[str, Any]:
+    """Return the leave report of a node that has ended, and close the descriptor; {} if the node was killed."""
+    try:
+        with open(fd) as file:
+            told: dict[str, Any] = json.load(file)
+            return {name: value for name, value in told.items() if name != "doing"}
+    except ValueError:
+        return {}
+
+
+def still_does(fd: int | None) -> str:
+    """Return what a node that was asked to end still does, from its leave report. Does not close the descriptor."""
+    with contextlib.suppress(ValueError):  # it is being written
+        told = json.loads(os.pread(fd, 1 << 16, 0)) if fd is not None else {}
+        if "doing" in told:
+            return str(told["doing"])
+    return "it gave no reason"
+
+
+def list_running() -> list[dict[str, Any]]:
+    """Return the records of all running nodes of this user, private ones included."""
+    found = [running(entry.path) for entry in os.scandir(base())]
+    return [record for record in found if record is not None]

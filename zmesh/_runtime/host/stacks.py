@@ -1,0 +1,62 @@
+"""Python stacks of a node and its workers, also if a process hangs or holds the GIL.
+
+On a signal, the node and its forks write the stacks of their threads into a file of the run directory. faulthandler
+does this without running Python code and without a tracer. If C code crashes, it writes the stack to stderr.
+"""
+
+import contextlib
+import faulthandler
+import os
+import sys
+import time
+
+from zmesh import _system
+from zmesh._runtime.host.rundir import RunDir
+
+WRITTEN_S = 0.5  # a process has this time to write its stacks
+QUIET_S = 0.02  # if nothing more was written for this time, they are complete
+
+
+def listen(run_dir: RunDir) -> None:
+    """Install the signal handlers in this process and its later forks. Main thread, before the first fork."""
+    file = os.open(run_dir.stacks_path(), os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    faulthandler.register(_system.STACK_SIGNAL, file, all_threads=True, chain=False)
+    # The C stack that Python 3.14 adds would push the Python stack out of the error, which has the last 4 KiB.
+    options = {"c_stack": False} if sys.version_info >= (3, 14) else {}
+    faulthandler.enable(2, all_threads=False, **options)  # each fork has a stderr of its own there
+
+
+def processes_of(node: int) -> list[tuple[int, str]]:
+    """Return (pid, "node", "forkserver" or "worker") for each process of a node that writes its stacks.
+
+    Args:
+        node: process ID of the node.
+    """
+    forkservers = _system.children_of(node)
+    workers = [pid for forkserver in forkservers for pid in _descendants(forkserver)]
+    found = [(node, "node"), *((pid, "forkserver") for pid in forkservers), *((pid, "worker") for pid in workers)]
+    return [(pid, what) for pid, what in found if _system.writes_stacks(pid)]
+
+
+def _descendants(pid: int) -> list[int]:
+    """Return what a process has started, and what that has: workers may come from a branch of the forkserver."""
+    return [one for child in _system.children_of(pid) for one in (child, *_descendants(child))]
+
+
+def read(run_dir: RunDir, pid: int) -> str:
+    """Return the stacks of one process, the innermost call first, or why there are none. Waits 0.5 s at most."""
+    if _system.is_stopped(pid):
+        return f"suspended by SIGSTOP or a debugger: `kill -CONT {pid}` resumes it"
+    with open(run_dir.stacks_path(), "rb") as file:
+        start = size = file.seek(0, os.SEEK_END)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, _system.STACK_SIGNAL)
+        deadline = time.monotonic() + WRITTEN_S
+        grown = deadline
+        while time.monotonic() < min(deadline, grown + QUIET_S):
+            time.sleep(0.002)
+            now = file.seek(0, os.SEEK_END)
+            if now > size:
+                size, grown = now, time.monotonic()
+        file.seek(start)
+        return file.read().decode(errors="replace").strip() or f"it wrote no stacks within {WRITTEN_S:g} s"

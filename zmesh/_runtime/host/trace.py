@@ -1,0 +1,105 @@
+"""`ZMESH_LOG=debug`: logs each message that a process receives, followed by the effects that it causes.
+
+    12.345678 program 71 < 0a1b2c3d  Done(results=[...], timings=[], kept=[])
+    12.345702 program 71   > Resolved(entries=[...])
+
+A program, its private node and their workers write to stderr of the program. A node of `zmesh up` and its workers write
+to the log of that node. Without the variable this module takes no time, as it changes no lists or methods.
+"""
+
+import contextlib
+import dataclasses
+import os
+from time import monotonic
+from typing import Any, TypeVar
+
+from zmesh import _system
+
+ITEMS_MAX = 6  # items shown of a list or dict
+TEXT_MAX = 400  # characters in a line
+
+Core = TypeVar("Core")
+
+_enabled = os.environ.get("ZMESH_LOG") == "debug"
+
+
+def _stderr_of(pid: int) -> int:
+    """Open stderr of a process for appending, as several processes write there."""
+    try:
+        return _system.open_stderr_of(pid)
+    except OSError:  # a socket, or closed
+        return 2
+
+
+_file = _stderr_of(os.getpid()) if _enabled else 2
+
+
+def write_to_program(pid: int) -> None:
+    """Let this node and its forks write to stderr of its program.
+
+    Args:
+        pid: process ID of the program; 0 for a node of `zmesh up`, whose stderr is its log.
+    """
+    global _file
+    if _enabled:
+        _file = _stderr_of(pid or os.getpid())
+
+
+def effects(who: str) -> list[Any]:
+    """Return the list for the effects of a core."""
+    return _Effects(who) if _enabled else []
+
+
+def follow(core: Core, who: str) -> Core:
+    """Return the core, which logs each message that it receives if ZMESH_LOG says so."""
+    if _enabled:
+        receive = core.receive  # type: ignore[attr-defined]  # all cores have it
+
+        def heard(peer: bytes, message: Any, now: float) -> None:
+            _write(f"{who} {os.getpid()} < {peer.hex()[-8:]}  {_text(message)}")
+            receive(peer, message, now)
+
+        core.receive = heard  # type: ignore[attr-defined]
+    return core
+
+
+class _Effects(list[Any]):
+    """A list that logs each effect that is added."""
+
+    def __init__(self, who: str) -> None:
+        super().__init__()
+        self._who = who
+
+    def append(self, effect: Any) -> None:
+        _write(f"{self._who} {os.getpid()}   > {_text(effect)}")
+        super().append(effect)
+
+    def extend(self, effects: Any) -> None:
+        for effect in effects:
+            self.append(effect)
+
+    def __iadd__(self, effects: Any) -> Any:  # type: ignore[misc]  # as a list does
+        self.extend(effects)
+        return self
+
+
+def _write(line: str) -> None:
+    """Write one line with one call, as several processes share the file."""
+    text = line if len(line) <= TEXT_MAX else line[:TEXT_MAX] + "..."
+    with contextlib.suppress(OSError):  # the reader may have ended
+        os.write(_file, f"{monotonic():.6f} {text}\n".encode(errors="replace"))
+
+
+def _text(value: Any) -> str:
+    """Describe a message in short: the ends of IDs, the sizes of other bytes, the first items of lists."""
+    if isinstance(value, bytes):
+        return value.hex()[-8:] if len(value) in (8, 16, 28) else f"<{len(value)} bytes>"
+    if dataclasses.is_dataclass(value):
+        fields = ", ".join(f"{one.name}={_text(getattr(value, one.name))}" for one in dataclasses.fields(value))
+        return f"{type(value).__name__}({fields})"
+    if isinstance(value, dict):
+        items = [f"{_text(key)}: {_text(item)}" for key, item in list(value.items())[:ITEMS_MAX]]
+        return "{" + ", ".join(items) + (", ..." if len(value) > ITEMS_MAX else "") + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_text, value[:ITEMS_MAX])) + (", ..." if len(value) > ITEMS_MAX else "") + "]"
+    return repr(value) if isinstance(value, str | int | float | None) else type(value).__name__

@@ -1,0 +1,1 @@
+"""`init(local=True)`: tasks and actors inline in this process. See docs/internals/local.md."""

@@ -1,0 +1,258 @@
+"""A mesh in one thread: the cores of a node and its workers, which run while the program waits.
+
+There are no other processes, sockets or threads: a message is a frame in a list. User code runs in the thread that
+called zmesh, above that call on the stack. So breakpoints, prints and profilers work as in any function.
+"""
+
+import logging
+import os
+import random
+import signal
+import threading
+from collections import deque
+from collections.abc import Callable
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._core import effects as fx
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Executing, Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.timers import Timers
+from zmesh._runtime.host.processes import WallClock
+from zmesh._runtime.network.local_sockets import ClientSockets, Deliver
+from zmesh._runtime.node.recordings import Recordings
+from zmesh._runtime.reactor.reactor import Reactor
+from zmesh._runtime.worker.blackbox import BlackBoxes
+from zmesh._runtime.worker.forkserver import WorkerStart
+from zmesh._wire.codec import decode, encode
+from zmesh._wire.ids import PeerID, node_peer
+from zmesh._wire.messages import UNIT
+
+if TYPE_CHECKING:
+    from zmesh._runtime.local.session import LocalSession
+    from zmesh._runtime.local.worker import LocalWorker
+
+NODE = b"inline\0\0"
+
+_log = logging.getLogger("zmesh.local")
+
+
+class LocalLinks(ClientSockets):
+    """Replaces the sockets of a client."""
+
+    def __init__(self, me: PeerID, mesh: "LocalMesh") -> None:  # without super().__init__(), which opens sockets
+        self.inbox: deque[tuple[PeerID, bytes]] = deque()
+        self.changed = False
+        self._me = me
+        self.mesh = mesh
+
+    @property
+    def touched(self) -> bool:
+        """Whether messages wait."""
+        return bool(self.inbox)
+
+    def send(self, to: PeerID, frame: bytes) -> None:
+        """Send a frame to a peer."""
+        self.mesh.post(self._me, to, frame)
+
+    def drain(self, deliver: Deliver) -> None:
+        """Deliver all messages that wait."""
+        while self.inbox:
+            deliver(*self.inbox.popleft())
+
+    take_seen = drain_touched = drain
+
+    def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
+        """As `drain`."""
+        self.drain(deliver)
+
+    def listen(self) -> None:
+        """Do nothing: all clients are connected."""
+
+    def connect(self, peer: PeerID) -> None:
+        """As `listen`."""
+
+    def disconnect(self, peer: PeerID) -> None:
+        """As `listen`."""
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Nothing is open."""
+
+
+class LocalClient:
+    """The program or a worker. Its reactor works as in a process of its own, but only when the mesh calls it."""
+
+    def __init__(self, links: LocalLinks, reactor: Reactor) -> None:
+        self.inbox = links.inbox
+        self._reactor = reactor
+
+    def run_until_idle(self) -> bool:
+        """Handle messages, timers and effects. Return whether there were any."""
+        reactor, now = self._reactor, monotonic()
+        with reactor.lock:
+            due = reactor.core.timers.next_deadline()
+            waiting = self.inbox or reactor.core.effects or reactor.dropped or reactor.unpinned
+            if not waiting and (due is None or due > now):
+                return False
+            Reactor.pump(reactor, now)
+        return True
+
+
+class Role:
+    """The core of the node."""
+
+    def __init__(
+        self,
+        mesh: "LocalMesh",
+        me: PeerID,
+        core: Any,
+        effects: list[fx.Effect],
+        timers: Timers,
+        handlers: dict[type[Any], Callable[[Any], None]],
+    ) -> None:
+        self.inbox: deque[tuple[PeerID, bytes]] = deque()
+        self._core = core
+        self._effects = effects
+        self._timers = timers
+        self._handlers = handlers | {
+            fx.Send: lambda effect: mesh.post(me, effect.to, encode(effect.message)),
+            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+        }
+
+    def run_until_idle(self) -> bool:
+        """As LocalClient.run_until_idle."""
+        self._timers.tick(monotonic())
+        found = bool(self.inbox or self._effects)
+        while self.inbox or self._effects:
+            effects, self._effects[:] = self._effects[:], []
+            for effect in effects:
+                handle = self._handlers.get(type(effect))
+                if handle is not None:  # other effects concern files and processes, which do not exist here
+                    handle(effect)
+            if self.inbox:
+                source, frame = self.inbox.popleft()
+                self._core.receive(source, decode(frame), monotonic())
+        return found
+
+
+class LocalMesh:
+    """One node with its workers.
+
+    Args:
+        program: the session of the program.
+        cpus: the number of CPUs that the node reports.
+    """
+
+    def __init__(self, program: "LocalSession", cpus: float) -> None:
+        self._program = program
+        self.lock = threading.RLock()  # guards the cores; not held while user code runs
+        self.entered: list[LocalWorker] = []  # workers whose code runs, innermost last
+        self.later: deque[Callable[[], None]] = deque()  # calls to make without the lock, e.g. of futures
+        self._workers: dict[PeerID, LocalWorker] = {}
+        self.patient = True  # see `hurry`
+        self._boxes = BlackBoxes(Limits().workers_max)
+        effects: list[fx.Effect] = []
+        timers = Timers()
+        self.node = NodeCore(
+            NODE,
+            {"CPU": round(cpus * UNIT)},
+            random.Random(0),
+            effects,
+            timers,
+            Limits(),
+            HostCalls(
+                pid=os.getpid(),
+                black_box=self._black_box,
+                label=lambda slot: self._boxes.label(slot)[0],
+                clock=WallClock(),
+                recorded=lambda *asked: recordings.look(*asked),
+            ),
+        )
+        recordings = Recordings(NODE, self._boxes, lambda: list(self.node.matchmaking.workers.values()))
+        handlers: dict[type[Any], Callable[[Any], None]] = {
+            fx.Spawn: self._spawn,
+            fx.KillProcess: lambda effect: self.end(effect.peer, signal.SIGKILL),
+        }
+        me = node_peer(NODE)
+        self._roles: dict[PeerID, LocalClient | Role] = {me: Role(self, me, self.node, effects, timers, handlers)}
+
+    def join(self, peer: PeerID, role: LocalClient | Role) -> None:
+        """Connect a client or the node to the mesh."""
+        self._roles[peer] = role
+
+    def post(self, source: PeerID, to: PeerID, frame: bytes) -> None:
+        """Send a frame. It is lost if the receiver has ended."""
+        if to in self._roles:
+            self._roles[to].inbox.append((source, frame))
+
+    # Running.
+
+    def hurry(self) -> None:
+        """From now on wait for nothing but what can run at once: the program ends."""
+        self.patient = False
+
+    def run_until_idle(self) -> None:
+        """Deliver messages until none is left. Runs no user code."""
+        with self.lock:
+            while any(role.run_until_idle() for role in list(self._roles.values())) or self._provide():
+                pass
+
+    def go_on(self) -> bool:
+        """Run one piece of user code, if any can run now. Return whether there was one."""
+        with self.lock:
+            for worker in self.entered:
+                worker.lend()
+            self.run_until_idle()
+            taken = (worker.take() for worker in list(self._workers.values()))
+            code = self.later.popleft() if self.later else next(filter(None, taken), None)
+        if code is not None:
+            code()
+        return code is not None
+
+    def run(self) -> None:
+        """Run user code until no piece can run now."""
+        while self.go_on():
+            pass
+
+    def is_stuck(self) -> bool:
+        """Whether nothing can happen any longer unless the program itself does something."""
+        return threading.active_count() == 1 and all(worker.is_stuck() for worker in self._workers.values())
+
+    def _provide(self) -> bool:
+        """Add resources to the node if a task lacks them, as all must run here. Return whether a task can start."""
+        matchmaking, resources = self.node.matchmaking, self.node.resources
+        helped = False
+        for demand in list(matchmaking.demands.values()):
+            if demand.lacks > 0 and not resources.fits(demand.needs):
+                resources.grow(demand.needs)
+                helped = helped or resources.fits(demand.needs)
+        if helped:
+            matchmaking.match(monotonic())
+        return helped
+
+    # Workers, which are no processes here.
+
+    def _black_box(self, slot: int) -> Executing | None:
+        box = self._boxes.read(slot)
+        if box is None:
+            return None
+        return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
+
+    def _spawn(self, effect: fx.Spawn) -> None:
+        from zmesh._runtime.local.worker import LocalWorker
+
+        links = LocalLinks(effect.peer, self)
+        self._boxes.clear(effect.slot)
+        worker = LocalWorker(self._program, self, WorkerStart(effect.peer, effect.slot, self._boxes), links)
+        self._workers[effect.peer] = worker
+        self.join(effect.peer, LocalClient(links, worker.reactor))
+
+    def end(self, peer: PeerID, status: int) -> None:
+        """Remove a worker. Code that it runs may finish, but its result is dropped."""
+        worker = self._workers.pop(peer, None)
+        if worker is not None:
+            del self._roles[peer]
+            self.node.worker_ended(peer, status, monotonic(), "", "")
+            self._boxes.clear(worker.slot)
+            self.later.append(worker.close)

@@ -1,0 +1,301 @@
+"""`init(local=True)`: the session of a program that runs its mesh in its own thread."""
+
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future
+from time import monotonic, sleep
+from typing import Any, TypeVar
+
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry, Spec, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._core.shapes import add_to
+from zmesh._core.timers import Timers
+from zmesh._options.actors import DEFAULT_NAMESPACE
+from zmesh._options.limits import STREAMING
+from zmesh._runtime.connect.shutdown import end_work
+from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.local.environments import LocalEnvironments
+from zmesh._runtime.local.mesh import NODE, LocalClient, LocalLinks, LocalMesh
+from zmesh._runtime.local.worker import LocalWorker
+from zmesh._runtime.reactor.reactor import Reactor
+from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.session.actors import Actors
+from zmesh._runtime.session.detached import Detached
+from zmesh._runtime.session.futures import Futures, settle
+from zmesh._runtime.session.groups import Groups
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import Session, set_current, unset_current
+from zmesh._runtime.session.streams import Streams
+from zmesh._runtime.session.tasks import Tasks
+from zmesh._runtime.session.values import Values
+from zmesh._runtime.store.client import Store
+from zmesh._wire.ids import local_peer
+from zmesh._wire.messages import Hello
+from zmesh.exceptions import LocalProtocolError, TaskError
+
+LOOK_S = 0.001  # how often a program checks for work while it waits for a time or for its other threads
+STUCK_S = 2.0  # a program that has waited so long for something that cannot happen gets an error
+AHEAD_MAX = 100  # items that a generator may be ahead of its reader, as it may be endless
+
+T = TypeVar("T")
+
+_log = logging.getLogger("zmesh.session")
+
+
+class LocalReactor(Reactor):
+    """Runs the mesh in the thread that waits, or that has just called zmesh."""
+
+    sockets: LocalLinks
+
+    def send_out(self, now: float) -> None:
+        """As `pump`."""
+        self.pump(now)
+
+    def pump(self, now: float, *, everything: bool = True, one: bool = False, some: bool = False) -> None:
+        """See Reactor.pump. The mesh runs as soon as this thread has released the lock."""
+        super().pump(now)
+        self.note_signal(0, None, lambda number, frame: self.sockets.mesh.run())
+
+    def wait(
+        self,
+        waiter: Waiter,
+        deadline: float | None,
+        *,
+        in_task: bool = False,
+        prepare: Callable[[], None] | None = None,
+    ) -> bool:
+        """Run the mesh until the waiter is satisfied. See Reactor.wait."""
+        if prepare is not None:
+            with self.lock:
+                prepare()
+        mesh = self.sockets.mesh
+        if not mesh.entered:
+            mesh.run()  # also work that the program does not wait for, such as the end of an actor
+        begun = monotonic()
+        while True:
+            self.check_usable()
+            mesh.run_until_idle()
+            if waiter.condition is not None and not waiter.satisfied:
+                with self.lock:
+                    waiter.satisfied = waiter.condition()
+            if waiter.satisfied:
+                return True
+            if mesh.go_on():
+                begun = monotonic()
+            elif not mesh.patient or (deadline is not None and monotonic() >= deadline):
+                return False
+            elif deadline is None and monotonic() - begun >= STUCK_S and mesh.is_stuck():
+                names = ", ".join(dict.fromkeys(task.spec.name for task in self.core.unresolved.all()))
+                text = "this would wait forever: in init(local=True) tasks run in this thread, and none can continue"
+                raise LocalProtocolError(f"{text}. Unfinished tasks: {names or 'none'}")
+            else:
+                sleep(LOOK_S)
+
+
+class LocalSession(Session):
+    """See Session. Tasks use this one, too.
+
+    Args:
+        cpus: the number of CPUs that the node reports.
+    """
+
+    reactor: LocalReactor
+    environments: LocalEnvironments
+    tasks: "LocalTasks"
+    values: "LocalValues"
+
+    def __init__(self, namespace: str | None, cpus: float) -> None:
+        me = local_peer(NODE, b"program\0")
+        self.mesh = LocalMesh(self, cpus)
+        core = ClientCore(me, [], Timers(), describe_status)
+        links = LocalLinks(me, self.mesh)
+        handlers: dict[type[Any], Callable[[Any], None]] = {
+            fx.Warn: lambda effect: _log.warning("%s", effect.text),
+            fx.UnhandledError: lambda effect: self.unseen.note(effect),
+        }
+        reactor = LocalReactor(core, links, handlers, None)
+        information = {"node": NODE.hex(), "pid": os.getpid(), "local": True}
+        namespace = namespace or DEFAULT_NAMESPACE
+        super().__init__(core, reactor, Store("", me, late=True), me, information, namespace=namespace)
+        self.values = LocalValues(self)
+        self.tasks = LocalTasks(self)
+        self.environments = LocalEnvironments(self, {}, far_workers=False)
+        self.groups = LocalGroups(self)
+        self.actors = Actors(self, namespace, LocalDetached)
+        self.futures = LocalFutures(self)
+        self.streams = LocalStreams(self)
+        self.mesh.join(me, LocalClient(links, reactor))
+        core.effects.append(fx.Send(core.node, Hello("driver", os.getpid(), {"namespace": namespace})))
+        self.mesh.run_until_idle()
+        set_current(self)
+
+    @property
+    def worker(self) -> LocalWorker | None:
+        """The worker that runs code now, or None."""
+        return self.mesh.entered[-1] if self.mesh.entered else None
+
+    def in_actor(self) -> Any:
+        """Return the actor that runs code now, or None."""
+        return None if self.worker is None else self.worker.actor
+
+    def in_task_thread(self) -> None:
+        """No CPU is lent."""
+
+    def own_handle(self) -> Entry:
+        """Return the entry of a handle of the actor that runs code now."""
+        oid = self.in_actor().id
+        actor = self.core.actors.known.get(oid)
+        if actor is None or actor.own is None:
+            return self.values.borrow(oid)
+        actor.own.refs += 1
+        return actor.own
+
+    def total_cpus(self) -> float:
+        """Return 1: tasks run one after the other."""
+        return 1.0
+
+    def go_on(self, future: "Future[T]") -> "Future[T]":
+        """Run the mesh until a future is done. An event loop of the program runs it later, step by step."""
+        loop = None if self.mesh.entered else asyncio._get_running_loop()
+
+        def look() -> None:
+            self.mesh.run()
+            if loop is not None and not future.done():
+                loop.call_later(LOOK_S, look)
+
+        look()
+        return future
+
+    def shutdown(self) -> None:
+        """End the mesh, without waiting for tasks that cannot continue."""
+        self.mesh.hurry()
+        try:
+            end_work(self)
+            self.mesh.run()
+        finally:
+            self.close()
+            self.environments.leave()
+            unset_current(self)
+
+
+class LocalValues(Values):
+    """See Values: nothing is shared with other processes."""
+
+    inline_bytes_max = sys.maxsize
+    _failed: tuple[Any, Any] = (None, None)  # (the last error of a task, pickled; its traceback)
+
+    def failed(self, error: Any, trace: Any) -> None:
+        """Note the error of a task, pickled, and its traceback."""
+        self._failed = error, trace
+
+    def read(self, entry: Entry) -> Any:
+        """See Values.read. The last error has the traceback of its task, so that a debugger finds the variables."""
+        try:
+            return super().read(entry)
+        except TaskError as error:
+            value, trace = self._failed
+            if value != entry.value:
+                raise
+            self._failed = (None, None)
+            raise error.with_traceback(trace) from error.__cause__
+
+    def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
+        """See Values.put. Makes no replicas, as there are no other hosts."""
+        return super().put(value)
+
+
+class LocalTasks(Tasks):
+    """See Tasks. Functions are not pickled, so tasks see what a test has patched."""
+
+    _session: LocalSession
+
+    def __init__(self, session: LocalSession) -> None:
+        super().__init__(session)
+        self.loaded: dict[bytes, tuple[Any, Any]] = {}  # {digest: (function, classes to retry)}
+
+    def register(
+        self,
+        function: Any,
+        name: str,
+        shape: dict[str, int],
+        num_returns: int,
+        options: dict[str, Any],
+        key: Any,
+        previous: Any = None,
+    ) -> tuple[Spec, None]:
+        """Keep the function itself. There is no excerpt, as nothing is pickled."""
+        digest = len(self.loaded).to_bytes(16, "big")
+        self.loaded[digest] = function, options.pop("retry_classes", ())
+        sent = options.setdefault("options", {})
+        if num_returns == STREAMING and "actor" not in sent:
+            sent.setdefault("backpressure", AHEAD_MAX)
+        for one in (shape, *options.get("fallbacks", ())):
+            self._session.mesh.node.resources.grow(one)
+        spec = self._core.new_spec(self._session.job, name, shape, num_returns=num_returns, digest=digest, **options)
+        return spec, None
+
+
+class LocalDetached(Detached):
+    """See Detached. The program owns detached actors itself, as they end with it."""
+
+    def create(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        called: tuple[str, str],
+        description: bytes,
+        *,
+        ordered: bool,
+        here: bool,
+    ) -> tuple[Entry, bytes, bool]:
+        """See Detached.create. The actor lives on without handles."""
+        del here
+        actors = self._session.actors
+        handle = actors.prepare(spec, args, kwargs, name=spec.name, ordered=ordered)
+        entry, known, made = actors.start_named(handle, called, description)
+        if made:
+            self._session.core.actors.keep(handle)
+        return entry, known, made
+
+
+class LocalGroups(Groups):
+    """See Groups."""
+
+    _session: LocalSession
+
+    def create(self, name: str, strategy: str, bundles: list[dict[str, int]], **lifetime: bool) -> bytes:
+        """See Groups.create. Adds the resources of the group to the node first."""
+        whole: dict[str, int] = {}
+        for bundle in bundles:
+            add_to(whole, bundle)
+        self._session.mesh.node.resources.grow(whole)
+        return super().create(name, strategy, bundles, **lifetime)
+
+
+class LocalFutures(Futures):
+    """See Futures. The thread that runs the mesh settles them."""
+
+    _session: LocalSession
+
+    def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
+        """See Futures.of. Runs the mesh."""
+        return self._session.go_on(super().of(ref, read=read))
+
+    def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
+        """Settle a future once the lock is released."""
+        self._session.mesh.later.append(lambda: settle(future, action))
+
+
+class LocalStreams(Streams):
+    """See Streams."""
+
+    _session: LocalSession
+
+    def item_future(self, task: Task, index: int) -> "Future[Entry | None]":
+        """See Streams.item_future. Runs the mesh."""
+        return self._session.go_on(super().item_future(task, index))

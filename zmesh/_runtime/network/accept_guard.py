@@ -1,0 +1,58 @@
+"""Prevents connections from other hosts from taking the last file descriptors of a node.
+
+A connection needs a descriptor before its other end is authenticated, and libzmq accepts all connections. When few are
+left, the node closes the oldest of the recent connections. If a member is among them, it connects again, and its link
+loses nothing. Closing the port for a while would make members believe that this node is dead.
+"""
+
+import contextlib
+import socket
+import threading
+from collections import deque
+from time import monotonic
+from typing import Any
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from zmesh._runtime.host import descriptors
+from zmesh._runtime.network.monitors import open_monitor
+
+LATELY_S = 4.0  # libzmq closes connections without authentication after 3 s, see HANDSHAKE_MS in mesh_sockets.py
+
+
+def guard(port: Any) -> None:
+    """Watch a socket that will be bound to a TCP port, in a thread that ends with the socket."""
+    events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
+    # A thread of its own, as a flood may take all descriptors while the loop is busy.
+    threading.Thread(target=_watch, args=(events,), name="zmesh-accept", daemon=True).start()
+
+
+def _watch(events: Any) -> None:
+    came: deque[tuple[float, int]] = deque()  # (time, descriptor), the oldest first; some may be closed
+    with contextlib.suppress(zmq.ZMQError):  # the context was terminated
+        while True:
+            event = parse_monitor_message(events.recv_multipart())
+            if event["event"] == zmq.EVENT_MONITOR_STOPPED:
+                break
+            now = monotonic()
+            if event["event"] == zmq.EVENT_ACCEPTED:
+                came.append((now, event["value"]))
+            while came and now - came[0][0] > LATELY_S:
+                came.popleft()
+            left, reserve = descriptors.free(), descriptors.reserve()
+            if left < reserve // 2:
+                for _ in range(min(len(came), reserve - left)):
+                    _hang_up(came.popleft()[1])
+    events.close()
+
+
+def _hang_up(fd: int) -> None:
+    """Shut down a connection from another host. If the descriptor is something else by now, leave it alone."""
+    with contextlib.suppress(OSError):
+        connection = socket.socket(fileno=fd)  # needs no further descriptor
+        try:
+            if connection.family in (socket.AF_INET, socket.AF_INET6):
+                connection.shutdown(socket.SHUT_RDWR)
+        finally:
+            connection.detach()

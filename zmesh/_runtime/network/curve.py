@@ -1,0 +1,125 @@
+"""Authentication: the CURVE key pairs of a mesh key, and the gate that decides which connections are accepted.
+
+The gate answers the ZAP requests of all sockets in one context. It denies unknown client keys and invalid requests.
+libzmq accepts every connection if ZAP is not answered, so each received frame must also carry the User-Id that the gate
+has given, which takes 0.35 us to check.
+
+Sources: RFC 27 (ZAP), RFC 26 (CurveZMQ); "fails open": curve_server.cpp of libzmq 4.3.5.
+"""
+
+from typing import Any
+
+import zmq
+from zmq.utils import z85
+
+from zmesh._base.dataclass import dataclass
+from zmesh.exceptions import ConfigError
+
+_DOMAIN = b"zmesh"
+_ZAP = "inproc://zeromq.zap.01"
+_DONTWAIT = int(zmq.DONTWAIT)
+_IN = int(zmq.POLLIN)
+_readable = zmq.backend.zmq_poll
+
+
+@dataclass(slots=True, frozen=True)
+class CurveKeys:
+    """Two key pairs in Z85, derived from one secret; see keyring.py."""
+
+    id: str
+    server_public: bytes
+    server_secret: bytes
+    client_public: bytes
+    client_secret: bytes
+
+    @property
+    def client_raw(self) -> bytes:
+        """The 32 bytes of the public client key, as in ZAP requests."""
+        raw: bytes = z85.decode(self.client_public)
+        return raw
+
+    def __repr__(self) -> str:
+        return f"<CurveKeys {self.id}>"
+
+
+def curve_keys(key_id: str, server_secret: bytes, client_secret: bytes) -> CurveKeys:
+    """Return the key pairs of two 32-byte secrets."""
+    server, client = (z85.encode(secret) for secret in (server_secret, client_secret))
+    return CurveKeys(key_id, zmq.curve_public(server), server, zmq.curve_public(client), client)
+
+
+def check_library() -> None:
+    """Check that libzmq can authenticate connections.
+
+    Raises:
+        ConfigError: it has no CURVE, or is older than 4.3.5.
+    """
+    if not zmq.has("curve") or zmq.zmq_version_info() < (4, 3, 5):
+        raise ConfigError(
+            f"a mesh needs libzmq 4.3.5 or later with CURVE, and this is {zmq.zmq_version()} "
+            f"{'with' if zmq.has('curve') else 'without'} it: run pip install --upgrade pyzmq"
+        )
+
+
+class Gate:
+    """Accepts connections with a client key of the mesh, and denies all others."""
+
+    def __init__(self, context: Any, keys: list[CurveKeys]) -> None:
+        self._accepted: dict[bytes, str] = {}  # {client key, 32 bytes: ID of the mesh key}
+        self.denied = 0
+        self._socket = context.socket(zmq.REP)
+        self._socket.linger = 0
+        self._socket.bind(_ZAP)
+        self.accept(keys)
+
+    def accept(self, keys: list[CurveKeys]) -> None:
+        """Accept the client keys of these, and no others. Connections with other ones end at their next frame."""
+        self._accepted = {key.client_raw: key.id for key in keys}
+
+    def fileno(self) -> int:
+        """Return the descriptor to sleep on."""
+        descriptor: int = self._socket.getsockopt(zmq.FD)
+        return descriptor
+
+    def serve(self) -> bool:
+        """Answer all waiting requests. Return False, as none is left."""
+        item = [(self._socket, _IN)]
+        while _readable(item, 0):
+            request = self._socket.recv_multipart(_DONTWAIT)
+            status, text, user = b"400", b"denied", b""
+            number = request[1] if len(request) > 1 else b""
+            if len(request) == 7 and request[0] == b"1.0" and request[2] == _DOMAIN and request[5] == b"CURVE":
+                key_id = self._accepted.get(request[6])
+                if key_id is not None:
+                    status, text, user = b"200", b"OK", key_id.encode()
+            if not user:
+                self.denied += 1
+            self._socket.send_multipart([b"1.0", number, status, text, user, b""], _DONTWAIT)
+        return False
+
+    def admits(self, frame: Any) -> bool:
+        """Return whether the key of the connection that a frame came over is still accepted."""
+        try:
+            known = frame.get("User-Id") in self._accepted.values()
+        except zmq.ZMQError:  # the gate has not answered for this connection
+            known = False
+        self.denied += not known
+        return known
+
+    def close(self) -> None:
+        """Close at once."""
+        self._socket.close()
+
+
+def secure_server(socket: Any, keys: CurveKeys) -> None:
+    """Give the server key to a socket before it is bound, and let it ask the gate about connections."""
+    socket.curve_server = True
+    socket.curve_secretkey = keys.server_secret
+    socket.zap_domain = _DOMAIN
+
+
+def secure_client(socket: Any, keys: CurveKeys) -> None:
+    """Give a socket the client key and the expected server key before it connects."""
+    socket.curve_serverkey = keys.server_public
+    socket.curve_publickey = keys.client_public
+    socket.curve_secretkey = keys.client_secret

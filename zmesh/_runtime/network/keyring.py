@@ -1,0 +1,360 @@
+"""The keys of a mesh on disk. With a key one can run any code on each node of the mesh.
+
+    $XDG_CONFIG_HOME/zmesh/<mesh>/keyring.json, or ~/.config/...     mode 0600, in a directory with mode 0700
+
+Each key is a secret of 32 bytes. The newest one is used to connect, and all are accepted, KEYS_MAX at most, so that the
+nodes of a mesh can change their key one after the other. All other keys are derived with HKDF-SHA256. A file that is
+damaged, or that other users can read, is refused. Secrets pass through files and pipes, never through argv, the
+environment or logs.
+
+Source: HKDF, RFC 5869.
+"""
+
+import base64
+import contextlib
+import datetime
+import errno
+import hashlib
+import hmac
+import json
+import os
+import re
+import secrets
+import shlex
+import shutil
+import stat
+from dataclasses import field
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._base.formats import check_format
+from zmesh._base.text import decode
+from zmesh._runtime.host.processes import from_here
+from zmesh.exceptions import ConfigError
+
+SECRET_BYTES = 32
+CLUSTER_BYTES = 8
+KEYS_MAX = 3
+FILE_BYTES_MAX = 64 * 1024
+
+FORMAT = 1  # of the file and of the exported text
+
+_TEXT = f"zmesh-key-{FORMAT}:"
+_CHECKSUM_BYTES = 4
+
+
+class Secret:
+    """Bytes that never appear in a repr, a pickle or a traceback."""
+
+    __slots__ = ("_value",)
+    __hash__ = None  # type: ignore[assignment]  # a dict would not compare secrets in constant time
+
+    def __init__(self, value: bytes) -> None:
+        self._value = value
+
+    def reveal(self) -> bytes:
+        """Return the bytes."""
+        return self._value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Secret) and hmac.compare_digest(self._value, other._value)
+
+    def __repr__(self) -> str:
+        return "<secret>"
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a secret cannot be pickled")
+
+
+def hkdf(secret: bytes, info: bytes, nbytes: int, salt: bytes = b"") -> bytes:
+    """Return `nbytes` derived from a secret for the purpose `info`. Source: RFC 5869, 2.2 and 2.3."""
+    pseudo_random = hmac.digest(salt or bytes(32), secret, "sha256")
+    block, output, count = b"", b"", 1
+    while len(output) < nbytes:
+        block = hmac.digest(pseudo_random, block + info + bytes([count]), "sha256")
+        output += block
+        count += 1
+    return output[:nbytes]
+
+
+@dataclass(slots=True, frozen=True)
+class Key:
+    """One key of a mesh. `id` is its public name, `created` the time in ISO 8601."""
+
+    secret: Secret
+    created: str
+
+    @property
+    def id(self) -> str:
+        """A public name, from which the secret cannot be computed."""
+        return hkdf(self.secret.reveal(), b"zmesh key id", 4).hex()
+
+    @property
+    def server_secret(self) -> Secret:
+        """The CURVE server secret of all nodes."""
+        return self.derive("curve server", 32)
+
+    @property
+    def client_secret(self) -> Secret:
+        """The CURVE client secret of all peers."""
+        return self.derive("curve client", 32)
+
+    def derive(self, label: str, nbytes: int) -> Secret:
+        """Return a secret for the purpose `label`."""
+        return Secret(hkdf(self.secret.reveal(), b"zmesh " + label.encode(), nbytes))
+
+    @classmethod
+    def new(cls) -> "Key":
+        """Make a new key."""
+        now = datetime.datetime.now(datetime.UTC).isoformat(timespec="microseconds")
+        return cls(Secret(secrets.token_bytes(SECRET_BYTES)), now)
+
+
+def _check_format(found: Any, what: str) -> None:
+    """Raise ConfigError for a newer format, and ValueError for a value that is not a format version."""
+    if type(found) is not int or found < 1:
+        raise ValueError(found)
+    check_format(found, FORMAT, what)
+
+
+def keyring_path(mesh: str = "default", key_file: str | None = None) -> str:
+    """Return the path of the keyring of a mesh.
+
+    Raises:
+        ConfigError: There is no `key_file`, and the user has no home directory.
+    """
+    if key_file:
+        return from_here(os.path.expanduser(key_file))
+    config = os.environ.get("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")
+    if not os.environ.get("XDG_CONFIG_HOME") and config.startswith("~"):
+        raise ConfigError(
+            "this user has no home directory for the key: set HOME or XDG_CONFIG_HOME, or pass --key-file"
+        )
+    return from_here(os.path.join(config, "zmesh", mesh, "keyring.json"))
+
+
+def _make_private(directory: str) -> None:
+    """Make a directory and its parents, each with mode 0700."""
+    if not os.path.isdir(directory):
+        _make_private(os.path.dirname(directory))
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(directory, 0o700)
+
+
+def _check_directories(path: str) -> None:
+    """Check that other users cannot replace a key file. Groups are trusted, as many systems have one for each user.
+
+    Raises:
+        ConfigError: all users can write to a directory above the file, and it has no sticky bit.
+    """
+    directory = os.path.dirname(os.path.realpath(path))
+    while True:
+        if os.stat(directory).st_mode & (stat.S_IWOTH | stat.S_ISVTX) == stat.S_IWOTH:
+            raise ConfigError(
+                f"other users could replace the key file {path}, as they can write to {directory}: run chmod o-w "
+                f"{directory}"
+            )
+        if directory == "/":
+            return
+        directory = os.path.dirname(directory)
+
+
+@dataclass(slots=True, frozen=True)
+class Keyring:
+    """The keys of one mesh, newest first. `cluster` is the ID of the mesh, which stays when keys change."""
+
+    path: str
+    cluster: bytes
+    keys: tuple[Key, ...] = field(repr=False)
+
+    # Files.
+
+    @classmethod
+    def load(cls, path: str) -> "Keyring":
+        """Read a keyring.
+
+        Raises:
+            ConfigError: it does not exist or is damaged, or other users can read or replace it.
+        """
+        try:
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
+        except FileNotFoundError:
+            there = f" --key-file {shlex.quote(path)}"
+            with contextlib.suppress(ConfigError):
+                there = "" if path == keyring_path() else there
+            make = (
+                f"`zmesh key create{there}` creates one, and `zmesh key import{there}` imports the key of another host"
+            )
+            raise ConfigError(f"there is no key for a mesh at {path}: {make}") from None
+        except OSError as error:
+            link = "it is a symbolic link. Use the path of the file itself"
+            why = link if error.errno == errno.ELOOP else error.strerror
+            raise ConfigError(f"the key file {path} cannot be opened: {why}") from None
+        try:
+            found = os.fstat(fd)
+            if not stat.S_ISREG(found.st_mode) or found.st_uid != os.getuid():
+                raise ConfigError(f"the key file {path} must be a regular file that belongs to you")
+            if found.st_mode & 0o077:
+                mode = f"mode {found.st_mode & 0o777:04o}"
+                raise ConfigError(f"other users can read the key file {path} ({mode}): run chmod 600 {path}")
+            data = os.read(fd, FILE_BYTES_MAX)
+        finally:
+            os.close(fd)
+        _check_directories(path)
+        return cls._parse(path, data)
+
+    @classmethod
+    def _parse(cls, path: str, data: bytes) -> "Keyring":
+        try:
+            content = json.loads(decode(data, path, warn=lambda _: None))
+            _check_format(content["version"], path)
+            cluster = bytes.fromhex(content["cluster"])
+            keys = tuple(Key(Secret(bytes.fromhex(one["secret"])), str(one["created"])) for one in content["keys"])
+        except ConfigError:
+            raise
+        except (ValueError, KeyError, TypeError, RecursionError):
+            text = (
+                f"{path} is damaged or not a keyring of zmesh: import the key again with `zmesh key import --force`, "
+                "or remove the file and create a new key"
+            )
+            raise ConfigError(text) from None
+        return cls(path, cluster, keys)._checked()
+
+    def _checked(self) -> "Keyring":
+        """Return this keyring if it is valid."""
+        if len(self.cluster) != CLUSTER_BYTES or not 1 <= len(self.keys) <= KEYS_MAX:
+            raise ConfigError(f"{self.path} must have the ID of a mesh and 1 to {KEYS_MAX} keys: import the key again")
+        if any(len(key.secret.reveal()) != SECRET_BYTES for key in self.keys):
+            raise ConfigError(f"{self.path} has a key that is not {SECRET_BYTES} bytes long: import the key again")
+        if len({key.id for key in self.keys}) != len(self.keys):
+            raise ConfigError(f"{self.path} has the same key twice: import the key again")
+        return self
+
+    @classmethod
+    def create(cls, path: str) -> "Keyring":
+        """Make the keyring of a new mesh.
+
+        Raises:
+            ConfigError: the file exists, or other users can write to its directory.
+        """
+        ring = cls._new(path)
+        ring._write(path, replace=False)
+        return ring
+
+    @classmethod
+    def _new(cls, path: str) -> "Keyring":
+        return cls(path, secrets.token_bytes(CLUSTER_BYTES), (Key.new(),))
+
+    @classmethod
+    def load_or_create(cls, path: str) -> "Keyring":
+        """Read the keyring, or make it if its directory does not exist. If two processes make it at once, both use one.
+
+        Raises:
+            ConfigError: the directory exists without the file. A new key would be a new mesh, so none is made.
+        """
+        directory, name = os.path.split(path)
+        if not os.path.lexists(directory):
+            made = f"{directory}.{secrets.token_hex(4)}"
+            cls._new(path)._write(os.path.join(made, name), replace=False)
+            try:
+                os.rename(made, directory)  # so that the directory appears with the key in it
+            except OSError:  # another process has made it
+                shutil.rmtree(made)
+        elif not os.path.lexists(path):
+            remedy = "copy it from another host with `zmesh key import`, or create a new mesh with `zmesh key create`"
+            raise ConfigError(f"the key of your mesh is missing in {directory}: {remedy}")
+        return cls.load(path)
+
+    def save(self) -> None:
+        """Write the file, in one step."""
+        self._write(self.path, replace=True)
+
+    def _write(self, path: str, *, replace: bool) -> None:
+        try:
+            self._write_file(path, replace=replace)
+        except OSError as error:
+            text = f"cannot write the key to {self.path}: {error.strerror}. Choose another file with --key-file"
+            raise ConfigError(f"{text}, or set HOME or XDG_CONFIG_HOME") from None
+
+    def _write_file(self, path: str, *, replace: bool) -> None:
+        directory = os.path.dirname(path)
+        _make_private(directory)
+        keys = [{"id": key.id, "secret": key.secret.reveal().hex(), "created": key.created} for key in self.keys]
+        content = json.dumps({"version": FORMAT, "cluster": self.cluster.hex(), "keys": keys}, indent=1)
+        temporary = os.path.join(directory, f".{os.path.basename(path)}.{secrets.token_hex(4)}")
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        try:
+            with os.fdopen(fd, "w") as file:
+                file.write(content)
+                file.flush()
+                os.fsync(fd)
+            if replace:
+                os.rename(temporary, path)
+            else:
+                os.link(temporary, path)
+        except FileExistsError:
+            raise ConfigError(
+                f"a key already exists at {self.path}: to replace it in the whole mesh, use `zmesh key rotate`"
+            ) from None
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(temporary)
+        parent = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(parent)
+        finally:
+            os.close(parent)
+
+    # Changes.
+
+    def rotated(self) -> "Keyring":
+        """Return a keyring with a new key in front, without the oldest if there are more than KEYS_MAX."""
+        return Keyring(self.path, self.cluster, (Key.new(), *self.keys)[:KEYS_MAX])
+
+    def finished(self) -> "Keyring":
+        """Return a keyring with the newest key only: peers that have only older ones can no longer connect."""
+        return Keyring(self.path, self.cluster, self.keys[:1])
+
+    def merged(self, other: "Keyring") -> "Keyring":
+        """Return a keyring with the keys of both, newest first.
+
+        Raises:
+            ConfigError: `other` belongs to another mesh.
+        """
+        if other.cluster != self.cluster:
+            text = f"{self.path} has the key of another mesh ({self.cluster.hex()}, not {other.cluster.hex()})"
+            raise ConfigError(f"{text}: `zmesh key export | ssh HOST zmesh key import --force` replaces it")
+        known = {key.id: key for key in (*self.keys, *other.keys)}
+        newest = sorted(known.values(), key=lambda key: key.created, reverse=True)
+        return Keyring(self.path, self.cluster, tuple(newest[:KEYS_MAX]))
+
+    # Text.
+
+    def export(self) -> str:
+        """Return the keys as one line of text, for another host."""
+        keys = [[key.secret.reveal().hex(), key.created] for key in self.keys]
+        data = json.dumps([self.cluster.hex(), keys], separators=(",", ":")).encode()
+        return _TEXT + base64.urlsafe_b64encode(data + hashlib.sha256(data).digest()[:_CHECKSUM_BYTES]).decode()
+
+    @classmethod
+    def from_text(cls, path: str, text: str) -> "Keyring":
+        """Return the keyring that `export` wrote.
+
+        Raises:
+            ConfigError: the text is not from `export`, or is incomplete.
+        """
+        text = re.sub(r"[\s\ufeff\u200b]", "", text).strip("\"'`")  # mail and chat programs wrap and quote it
+        if named := re.match(r"zmesh-key-([1-9][0-9]{0,5}):", text):
+            _check_format(int(named[1]), "this key")
+        try:
+            prefix, coded = text[: len(_TEXT)], text[len(_TEXT) :]
+            raw = base64.b64decode(coded, altchars=b"-_", validate=True)
+            data, checksum = raw[:-_CHECKSUM_BYTES], raw[-_CHECKSUM_BYTES:]
+            if prefix != _TEXT or hashlib.sha256(data).digest()[:_CHECKSUM_BYTES] != checksum:
+                raise ValueError
+            cluster, keys = json.loads(data)
+            found = tuple(Key(Secret(bytes.fromhex(secret)), str(created)) for secret, created in keys)
+            return cls(path, bytes.fromhex(cluster), found)._checked()
+        except (ValueError, TypeError, RecursionError):
+            text = f"this is not a key: a key is one line that begins with {_TEXT}, as `zmesh key export` prints it"
+            raise ConfigError(text) from None

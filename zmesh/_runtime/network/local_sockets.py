@@ -1,0 +1,397 @@
+"""The ZeroMQ sockets between processes of one host. Those between hosts are in mesh_sockets.py.
+
+All links are ipc:// in a private directory, which other users cannot open. A client binds a ROUTER, to which thieves
+connect, and connects to its node and its victims with DEALERs. Sending never waits, and nothing is lost while both ends
+live: credit limits the flow, not high-water marks. Not thread-safe: the owner holds a lock.
+
+A message is one frame. Messages to and from other hosts go through the node, with the PeerID of the receiver or sender
+in front.
+
+Source: traps and settings in docs/internals/network.md.
+"""
+
+import contextlib
+import select
+from collections.abc import Callable, Container
+from typing import Any
+
+import zmq
+
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+
+# Plain integers, as calculating with zmq's enum flags takes 2 us each time, five times in a round trip.
+_IN = int(zmq.POLLIN)
+_DONTWAIT = int(zmq.DONTWAIT)
+_MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
+_DEALER, _ROUTER = int(zmq.DEALER), int(zmq.ROUTER)
+_ROUTING_ID, _RECONNECT_IVL = int(zmq.ROUTING_ID), int(zmq.RECONNECT_IVL)
+_HANDOVER, _MANDATORY = int(zmq.ROUTER_HANDOVER), int(zmq.ROUTER_MANDATORY)
+_SNDHWM, _RCVHWM, _LINGER = int(zmq.SNDHWM), int(zmq.RCVHWM), int(zmq.LINGER)
+_readable = zmq.backend.zmq_poll  # says whether there is a frame, in half the time of EVENTS
+_send = zmq.backend.Socket.send  # without the checks for draft sockets that zmq.Socket.send adds
+
+# pyzmq's low-level class. zmq.Socket adds enums, warnings and weak sets; running its code would copy some 80 pages in
+# each forked worker.
+_Socket = zmq.backend.Socket
+_MORE_FOLLOWS = int(zmq.RCVMORE)
+FD, _BLOCKY, _MAX_SOCKETS = int(zmq.FD), int(zmq.BLOCKY), int(zmq.MAX_SOCKETS)
+
+SOCKETS_MAX = 16_384  # limit for a node, which has a link to each member; libzmq's default is 1,023
+# Limit for a client, which may have a link to each actor of its host, among at most 4,096 workers. libzmq fills a table
+# of this size at once, in each worker.
+CLIENT_SOCKETS_MAX = 4_352
+FEW_SOCKETS = 8  # up to so many are read one by one
+SOME_FRAMES = 32  # frames read from a socket before the reader checks whether it has what it waits for
+ALL_FRAMES = 1 << 30
+CLOSE_LINGER_MS = 500  # time for the last results of a process that ends to be sent
+
+_ADOPTED = b"adopted"
+
+Deliver = Callable[[PeerID, bytes], None]
+
+
+def _tune(socket: Any) -> Any:
+    socket.set(_SNDHWM, 0)
+    socket.set(_RCVHWM, 0)
+    socket.set(_LINGER, CLOSE_LINGER_MS)
+    return socket
+
+
+def _receive_all(socket: Any) -> list[bytes]:
+    """Return the frames of one message."""
+    frames = [socket.recv(_DONTWAIT)]
+    while socket.get(_MORE_FOLLOWS):
+        frames.append(socket.recv(_DONTWAIT))
+    return frames
+
+
+class ClientSockets:
+    """The sockets of a driver or worker. There are none before `open`.
+
+    Args:
+        node: PeerID of the node.
+        path_of: returns the ipc path of a peer on this host.
+    """
+
+    def __init__(self, node: PeerID, path_of: Callable[[PeerID], str]) -> None:
+        self._me: PeerID = b""
+        self._here = node[:NODE_ID_BYTES]
+        self._node = node
+        self._path_of = path_of
+        self._context: Any = None
+        self.changed = True  # `descriptors` has changed since it was last called
+        self._poll: select.poll | None = None  # over all sockets; None after a change
+        self._by_fd: dict[int, tuple[PeerID, Any]] = {}  # {descriptor: (peer, socket)}; the ROUTER's peer is b""
+        self._touched: dict[int, tuple[PeerID, Any]] = {}  # those that may hold a frame whose event was consumed
+        self._seen: dict[int, bool] = {}  # {descriptor: True} that a poll found readable; it may be closed by now
+        self._links: dict[PeerID, tuple[int, Any]] = {}  # {node or victim: (descriptor, DEALER)}
+        self._direct_links: Container[NodeID] = ()  # nodes of other hosts with a direct link
+        self._send_over: Callable[[PeerID, bytes], None] = lambda to, frame: None  # sends over a direct link
+        self._before_close: Callable[[], None] = lambda: None  # closes adopted sockets
+        self._router: Any = None
+        self._router_fd = -1
+        self._dialled_us: dict[PeerID, bool] = {}  # {peer: True} that has connected to the ROUTER, which answers it
+
+    def open(self, me: PeerID) -> None:
+        """Connect to the node.
+
+        Args:
+            me: PeerID of this process: the routing id of every link that it dials.
+        """
+        self._me = me
+        self._context = new_context(sockets_max=CLIENT_SOCKETS_MAX)
+        self._dial(self._node)
+
+    def _dial(self, peer: PeerID) -> None:
+        link = _tune(_Socket(self._context, _DEALER))
+        link.set(_ROUTING_ID, self._me)
+        # A dead peer never comes back, so dialling it again would only wake the I/O thread.
+        link.set(_RECONNECT_IVL, -1)
+        link.connect(f"ipc://{self._path_of(peer)}")
+        fd = link.get(FD)
+        self._links[peer] = (fd, link)
+        self._by_fd[fd] = (peer, link)
+        self.changed, self._poll = True, None
+
+    def listen(self) -> None:
+        """Bind the ROUTER to which thieves connect. A worker does this with the first task that it submits."""
+        if self._router is None:
+            router = _tune(_Socket(self._context, _ROUTER))
+            router.set(_HANDOVER, 1)
+            router.set(_MANDATORY, 1)
+            router.bind(f"ipc://{self._path_of(self._me)}")
+            self._router = router
+            self._router_fd = router.get(FD)
+            self._by_fd[self._router_fd] = (b"", router)
+            self.changed, self._poll = True, None
+
+    def take_direct_links(
+        self, nodes: Container[NodeID], send: Callable[[PeerID, bytes], None], close: Callable[[], None]
+    ) -> None:
+        """Send messages for some nodes over direct links.
+
+        Args:
+            nodes: nodes with a direct link; changes as links open and close.
+            send: sends a frame to a peer on one of these nodes.
+            close: closes the sockets of the direct links; called before these sockets are closed.
+        """
+        self._direct_links, self._send_over, self._before_close = nodes, send, close
+
+    def connect(self, peer: PeerID) -> None:
+        """Open a link to a peer of this host. Messages to other hosts go through the node.
+
+        Does nothing if the peer has connected to this process: two connections would not keep messages in order.
+        """
+        if peer in self._links or peer in self._dialled_us:
+            return
+        if peer[:NODE_ID_BYTES] == self._here:
+            self._dial(peer)
+
+    def disconnect(self, peer: PeerID) -> None:
+        """Close the link to a victim. Queued messages are still sent."""
+        self._dialled_us.pop(peer, None)
+        fd, link = self._links.pop(peer, (-1, None))
+        if link is not None:
+            del self._by_fd[fd]
+            self._touched.pop(fd, None)
+            self._seen.pop(fd, None)
+            link.close()
+            self.changed, self._poll = True, None
+
+    def send(self, to: PeerID, frame: bytes) -> None:
+        """Send one frame. If the peer is dead, it is lost; the core learns of the death from the node."""
+        found = self._links.get(to)
+        if found is not None:
+            fd, link = found
+            self._touched[fd] = (to, link)
+            try:
+                link.send(frame, _DONTWAIT)
+            except zmq.Again:
+                return  # the peer has closed the link, which is not dialled again
+        elif to[:NODE_ID_BYTES] != self._here:
+            if to[:NODE_ID_BYTES] in self._direct_links:
+                self._send_over(to, frame)
+            else:
+                self.send_by_node(to, frame)
+        elif self._router is not None:
+            self._touched[self._router_fd] = (b"", self._router)
+            try:
+                self._router.send(to, _MORE)
+                self._router.send(frame, _DONTWAIT)
+            except zmq.ZMQError:
+                pass
+
+    def send_by_node(self, to: PeerID, frame: bytes) -> None:
+        """Let the node forward a frame. If the node is dead, it is lost."""
+        fd, link = self._links[self._node]
+        self._touched[fd] = (self._node, link)
+        try:
+            link.send(to, _MORE)
+            link.send(frame, _DONTWAIT)
+        except zmq.Again:
+            return  # as in `send`
+
+    @property
+    def context(self) -> Any:
+        """The context of all sockets of this process."""
+        return self._context
+
+    def adopt(self, fd: int, drain: Callable[[], None]) -> None:
+        """Also watch a socket of another owner: `drain` reads it."""
+        self._by_fd[fd] = (_ADOPTED, drain)
+        self._touched[fd] = (_ADOPTED, drain)
+        self.changed, self._poll = True, None
+
+    def disown(self, fd: int) -> None:
+        """Stop watching an adopted socket, as it is closed."""
+        self._by_fd.pop(fd, None)
+        self._touched.pop(fd, None)
+        self._seen.pop(fd, None)
+        self.changed, self._poll = True, None
+
+    def touch(self, fd: int) -> None:
+        """Note that the owner of an adopted socket has sent on it, which may have consumed its event."""
+        found = self._by_fd.get(fd)
+        if found is not None:
+            self._touched[fd] = found
+
+    def ready(self, fd: int) -> None:
+        """Note that a poll found a descriptor readable, so that `drain_touched` reads it. Takes no lock."""
+        self._seen[fd] = True
+
+    def take_seen(self, deliver: Deliver) -> None:
+        """Read one frame of each socket that a poll found readable. They count as touched, as more may be there."""
+        seen = self._seen
+        while seen:
+            fd, _ = seen.popitem()
+            found = self._by_fd.get(fd)
+            if found is None:
+                continue
+            peer, socket = self._touched[fd] = found
+            try:
+                if peer is _ADOPTED:
+                    socket()
+                    continue
+                if peer == self._node:
+                    *source, frame = _receive_all(socket)
+                    sender = source[0] if source else peer
+                elif peer:
+                    sender, frame = peer, socket.recv(_DONTWAIT)
+                else:
+                    sender = socket.recv(_DONTWAIT)
+                    frame = socket.recv(_DONTWAIT)
+                    self._dialled_us[sender] = True
+            except zmq.Again:
+                continue
+            deliver(sender, frame)
+
+    def take_some(self, deliver: Deliver, *, of_all: bool) -> None:
+        """Read some frames of each touched socket. Those that have more stay touched.
+
+        Args:
+            of_all: read all sockets.
+        """
+        of_all = of_all and not self._poll_many()
+        self.take_seen(deliver)
+        touched = dict(self._by_fd if of_all else self._touched)
+        self._touched.clear()
+        for fd, (peer, socket) in touched.items():
+            if not self._drain(peer, socket, deliver, SOME_FRAMES) and fd in self._by_fd:
+                self._touched[fd] = (peer, socket)
+
+    def drain_touched(self, deliver: Deliver) -> None:
+        """Read all touched and readable sockets to their end. The others still have their events."""
+        self.take_seen(deliver)
+        touched = self._touched
+        while touched:
+            _, (peer, socket) = touched.popitem()
+            self._drain(peer, socket, deliver)
+
+    @property
+    def touched(self) -> bool:
+        """Whether a socket may hold a frame whose event was consumed, so that it must be read before sleeping.
+
+        Those that turn out to have none are touched no longer. Mostly that is so, and it saves a round of the reactor.
+        """
+        touched = self._touched
+        while touched:
+            fd, found = touched.popitem()
+            if found[0] is _ADOPTED or found[1].closed or _readable([(found[1], _IN)], 0):
+                touched[fd] = found
+                return True
+        return False
+
+    def drain(self, deliver: Deliver) -> None:
+        """Read all sockets to their end."""
+        if not self._poll_many():
+            self._touched.clear()
+            self._seen.clear()
+            for peer, socket in list(self._by_fd.values()):
+                self._drain(peer, socket, deliver)
+        self.drain_touched(deliver)  # reading an adopted socket may have touched another one
+
+    def _poll_many(self) -> bool:
+        """If there are many sockets, find the readable ones with one system call and return True."""
+        if len(self._by_fd) <= FEW_SOCKETS:
+            return False
+        if self._poll is None:
+            self._poll = select.poll()
+            for fd in self._by_fd:
+                self._poll.register(fd, select.POLLIN)
+        for fd, _ in self._poll.poll(0):
+            self._seen[fd] = True
+        return True
+
+    def _drain(self, peer: PeerID, socket: Any, deliver: Deliver, frames_max: int = ALL_FRAMES) -> bool:
+        """Read `frames_max` frames of a socket at most. Return whether none is left."""
+        if peer is _ADOPTED:
+            socket()
+            return True
+        item = [(socket, _IN)]
+        for _ in range(frames_max):
+            if socket.closed or not _readable(item, 0):
+                return True
+            if peer == self._node:
+                *source, frame = _receive_all(socket)
+                deliver(source[0] if source else peer, frame)
+            elif peer:
+                deliver(peer, socket.recv(_DONTWAIT))
+            else:
+                sender = socket.recv(_DONTWAIT)
+                self._dialled_us[sender] = True
+                deliver(sender, socket.recv(_DONTWAIT))
+        return False
+
+    def descriptors(self) -> list[int]:
+        """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
+        self.changed = False
+        return list(self._by_fd)
+
+    def close(self, linger_ms: int = CLOSE_LINGER_MS) -> None:
+        """Close everything. Waits `linger_ms` at most until queued messages are sent."""
+        self._before_close()
+        for peer, socket in self._by_fd.values():
+            if peer is not _ADOPTED:
+                socket.close(linger_ms)
+        self._context.term()
+
+
+def new_context(io_threads: int = 1, sockets_max: int = SOCKETS_MAX) -> Any:
+    """Return a context whose sockets do not prevent a process from ending."""
+    context = zmq.Context(io_threads=io_threads)
+    context.set(_BLOCKY, 0)
+    context.set(_MAX_SOCKETS, sockets_max)
+    return context
+
+
+class NodeSocket:
+    """The node's ROUTER, to which all clients of the host connect."""
+
+    def __init__(self, path: str) -> None:
+        self._context = new_context()
+        self._router = _tune(self._context.socket(zmq.ROUTER))
+        self._router.router_handover = True
+        self._router.router_mandatory = True
+        self._router.bind(f"ipc://{path}")
+
+    def fileno(self) -> int:
+        """Return the descriptor to sleep on: edge-triggered, so drain before each sleep."""
+        descriptor: int = self._router.getsockopt(zmq.FD)
+        return descriptor
+
+    def send(self, to: PeerID, frame: bytes) -> None:
+        """Send one frame. If the client is dead, it is lost."""
+        with contextlib.suppress(zmq.ZMQError):
+            _send(self._router, to, _MORE)
+            _send(self._router, frame, _DONTWAIT)
+
+    def relay(self, to: PeerID, source: PeerID, frame: bytes) -> None:
+        """Forward a frame from a peer on another host to a client."""
+        with contextlib.suppress(zmq.ZMQError):
+            _send(self._router, to, _MORE)
+            _send(self._router, source, _MORE)
+            _send(self._router, frame, _DONTWAIT)
+
+    def drain(self, deliver: Deliver, forward: Callable[[PeerID, PeerID, bytes], None], frames_max: int = 1024) -> bool:
+        """Read `frames_max` frames at most. Return whether more may be waiting.
+
+        Args:
+            deliver: called with (client, frame) for the node itself.
+            forward: called with (client, receiver, frame) for other hosts.
+        """
+        router = self._router
+        item = [(router, _IN)]
+        for _ in range(frames_max):
+            if not _readable(item, 0):
+                return False
+            parts = router.recv_multipart(_DONTWAIT)
+            if len(parts) == 2:
+                deliver(parts[0], parts[1])
+            elif len(parts) == 3:
+                forward(parts[0], parts[1], parts[2])
+        return True
+
+    def close(self) -> None:
+        """Close at once."""
+        self._router.close(linger=0)
+        self._context.term()

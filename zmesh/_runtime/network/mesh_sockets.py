@@ -1,0 +1,548 @@
+"""The sockets between nodes: TCP with CURVE, on three consecutive ports.
+
+    P      ROUTER, control: parcels of the links between nodes, and membership messages. Peers connect with DEALERs
+    P + 1  XPUB, gossip: what this node publishes
+    P + 2  ROUTER, object transfer, in bulk.py
+
+Each bound socket has the server key of the mesh and a ZAP domain, each connecting one the client key; curve.py decides
+which keys may connect. Loop thread only. Never waits. A message without a connection is dropped, as
+_core/links/reliable_link.py sends it again.
+
+Source: settings, docs/internals/network.md.
+"""
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable
+from typing import Any
+
+import zmq
+from zmq.utils.monitor import parse_monitor_message
+
+from zmesh._core.effects import Address
+from zmesh._core.links.direct_links import LINK_NAME
+from zmesh._runtime.host.machine import why_unreachable
+from zmesh._runtime.network import first_release
+from zmesh._runtime.network.curve import CurveKeys, Gate, secure_client, secure_server
+from zmesh._runtime.network.link_frames import (
+    WORD,
+    ReceivedFrames,
+    ack_head,
+    hear,
+    letter_head,
+    parcel_head,
+    read_letter,
+)
+from zmesh._runtime.network.monitors import open_monitor
+from zmesh._runtime.network.tcp import (
+    DONTWAIT,
+    HANDSHAKE_MS,
+    POLLIN,
+    cannot_listen,
+    endpoint,
+    listen,
+    readable,
+    rebind,
+    send,
+    take_edge,
+    tune,
+)
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID
+
+CONTROL_BYTES_MAX = 4 * 1024 * 1024  # limit of a frame, also before authentication; fragments are 1 MiB
+GOSSIP_BYTES_MAX = 64 * 1024
+DRAIN_FRAMES_MAX = 1024  # frames read from one socket before the others have their turn
+OTHER_KEY = (
+    "it has another key, or the port is wrong: use the address that `zmesh status` shows on that host, and copy the "
+    "key with `zmesh key export` and `zmesh key import`"
+)
+SHUT_OUT = 3  # after this number of failed handshakes in a row, the key is wrong
+LATER_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
+
+_recv = zmq.backend.Socket.recv  # without the checks for draft sockets that zmq.Socket adds
+ROUTING_ID = b"\x01"  # precedes a NodeID, as a routing ID must not begin with a zero
+# Random bytes after the NodeID, so that each connection of a node has an ID of its own. If two had the same, the ROUTER
+# would stop reading the first, and libzmq would never close its descriptor if data is left on it.
+DIAL_BYTES = 4
+GUEST_ID = b"\x02"  # precedes the NodeID of a guest, which accepts no connections
+DIRECT_LINK_ID = LINK_NAME  # precedes the token of a direct link; both together are the name of the link
+_KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
+SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; then the oldest is closed
+
+
+class Dialled:
+    """A connection that this node has dialled, and its state according to its monitor."""
+
+    __slots__ = ("address", "attempt", "connected", "failures", "fd", "kind", "later", "monitor", "refused", "socket")
+
+    def __init__(self, socket: Any, address: Address) -> None:
+        self.socket = socket
+        self.fd: int = socket.getsockopt(zmq.FD)
+        self.address = address
+        self.kind = ROUTING_ID  # how its routing ID begins
+        self.monitor = open_monitor(
+            socket,
+            zmq.EVENT_HANDSHAKE_SUCCEEDED
+            | zmq.EVENT_DISCONNECTED
+            | zmq.EVENT_CLOSED
+            | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+            | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+            | zmq.EVENT_HANDSHAKE_FAILED_AUTH,
+        )
+        self.connected = False
+        self.refused = False  # the node has refused connections since it was last connected
+        self.attempt = 0  # number of keys that were tried before
+        self.failures = 0  # failed handshakes in a row
+        self.later: list[bytes] = []  # membership messages to send when it is connected
+
+    def events(self) -> bool:
+        """Read the events of the connection. Return whether it was made again."""
+        anew = False
+        while True:
+            try:
+                event = parse_monitor_message(self.monitor.recv_multipart(DONTWAIT))["event"]
+            except zmq.Again:
+                return anew
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                anew = self.connected = True
+
+    def close(self) -> None:
+        """Close at once."""
+        self.socket.disable_monitor()
+        self.monitor.close()
+        self.socket.close(linger=0)
+
+
+class MeshSockets:
+    """Control and gossip of one node.
+
+    Args:
+        me: NodeID of this node.
+        host, port: address or name to bind, and the base port P.
+        keys: all keys of the mesh, newest first. This node uses the first as server key until `rekey`, and connects to
+            each node with the key which that node uses. The gate says which client keys are accepted.
+        heard: the functions to call with received messages.
+    """
+
+    def __init__(
+        self, context: Any, gate: Gate, me: NodeID, host: str, port: int, keys: list[CurveKeys], heard: ReceivedFrames
+    ) -> None:
+        self._context = context
+        self._gate = gate
+        self._me = me
+        self._host, self._port = host, port
+        self._keys = {key.id: key for key in keys}
+        self._key = keys[0]  # the server key of this node
+        self._known_by: dict[NodeID, str] = {}  # {member: ID of its server key}
+        self._heard = heard
+        self._addresses: dict[NodeID, Address] = {}  # {member: its address}; dialled with the first message
+        self._nodes: dict[NodeID, Dialled] = {}  # control connections
+        self._seeds: dict[Address, Dialled] = {}  # control connections to addresses with an unknown NodeID
+        self._heard_from: dict[NodeID, Dialled] = {}  # gossip subscriptions
+        self._guests: dict[NodeID, bytes] = {}  # {guest that has dialled this node: ID of its connection}
+        self._relays: dict[NodeID, NodeID] = {}  # {guest: the member that it has dialled}
+        self._monitored: dict[int, tuple[NodeID, Dialled]] = {}  # {descriptor of a monitor: (node, its connection)}
+        self._subscriptions: dict[int, Dialled] = {}  # {descriptor: subscription}
+        self._of_first_release = b""  # the last node of that release that has asked to join
+        self.changed = True  # `descriptors` has changed since it was last called
+        self._looks: dict[
+            int, Callable[[], bool]
+        ] = {}  # {descriptor: function that reads it; True if more may be there}
+        self._touched: dict[
+            int, bool
+        ] = {}  # {descriptor: True} if it was readable, or sending may have consumed its event
+        self.owners: dict[int, object] = {}  # {descriptor: its socket}, as of the last call of `descriptors`
+        self._router: Any = None
+        self._pub: Any = None
+        self.bind()
+
+    # Binding.
+
+    def bind(self) -> None:
+        """Bind both ports.
+
+        Raises:
+            ConfigError: a port is in use, or this machine does not have the address.
+        """
+        router = tune(self._context.socket(zmq.ROUTER), self._host, CONTROL_BYTES_MAX)
+        router.router_mandatory = True
+        router.router_handover = True
+        router.sndhwm = router.rcvhwm = 0  # the links limit the number of unacknowledged messages
+        pub = tune(self._context.socket(zmq.XPUB), self._host, GOSSIP_BYTES_MAX)
+        pub.xpub_verbose = True
+        pub.sndhwm = 256
+        try:
+            for socket, port in ((router, self._port), (pub, self._port + 1)):
+                secure_server(socket, self._key)
+                listen(socket, self._host, port)
+        except zmq.ZMQError as error:
+            router.close()
+            pub.close()
+            raise cannot_listen(self._host, port, error) from None
+        self._router, self._pub = router, pub
+        self._pub_fd: int = pub.getsockopt(zmq.FD)
+        self._router_fd: int = router.getsockopt(zmq.FD)
+        self.changed = True
+
+    def take_keys(self, keys: list[CurveKeys]) -> None:
+        """Replace the keys of the mesh."""
+        self._keys = {key.id: key for key in keys}
+
+    def rekey(self, key: CurveKeys) -> None:
+        """Use another server key on the same ports. All connections are made again; links lose nothing."""
+        self._router.close(linger=0)
+        self._pub.close(linger=0)
+        self._key = key
+        rebind(self.bind)
+
+    def _key_of(self, node: NodeID, attempt: int = 0) -> CurveKeys:
+        """Return the server key of a node. If that is unknown, each attempt uses the next key."""
+        known = self._keys.get(self._known_by.get(node, ""))
+        keys = list(self._keys.values())
+        return known or keys[attempt % len(keys)]
+
+    # Dialling.
+
+    def _dial(
+        self, table: dict[Any, Dialled], key: Any, node: NodeID, address: Address, kind: bytes = ROUTING_ID
+    ) -> Dialled:
+        host, port = address
+        socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
+        socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
+        socket.immediate = True
+        socket.connect_timeout = HANDSHAKE_MS
+        socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
+        attempt = table[key].attempt + 1 if key in table else 0
+        self._hang_up(table, key)
+        secure_client(socket, self._key_of(node, attempt))
+        dialled = table[key] = Dialled(socket, address)
+        dialled.attempt, dialled.kind = attempt, kind
+        with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
+            socket.connect(endpoint(host, port))
+        self._monitored[dialled.monitor.getsockopt(zmq.FD)] = (node, dialled)
+        self.changed = True
+        return dialled
+
+    def _dial_seed(self, address: Address, kind: bytes) -> Dialled:
+        if len(self._seeds) >= SEEDS_MAX:
+            self._hang_up(self._seeds, next(iter(self._seeds)))
+        return self._dial(self._seeds, address, b"", address, kind)
+
+    def _hang_up(self, table: dict[Any, Dialled], key: Any) -> None:
+        dialled = table.pop(key, None)
+        if dialled is not None:
+            self._monitored.pop(dialled.monitor.getsockopt(zmq.FD), None)
+            self._subscriptions.pop(dialled.socket.getsockopt(zmq.FD), None)
+            dialled.close()
+            self.changed = True
+
+    def knows(self, node: NodeID, address: Address, key_id: str, relay: NodeID = b"") -> None:
+        """Note the address and server key of a node, or the relay of a guest."""
+        if relay:
+            self._relays[node] = relay
+            if relay != self._me:
+                self._guests.pop(node, None)
+            return
+        self._addresses[node] = address
+        same_key = self._known_by.get(node) == key_id
+        self._known_by[node] = key_id
+        dialled, heard = self._nodes.get(node), self._heard_from.get(node)
+        if dialled is not None and (dialled.address != address or not same_key):
+            self._hang_up(self._nodes, node)
+            self._to(node)  # the link sends unacknowledged messages again when it is connected
+        if heard is not None and not same_key:
+            self.unsubscribe(node)
+            self.subscribe(node, address)
+
+    def forgets(self, node: NodeID) -> None:
+        """Close the connection to a dead node."""
+        self._addresses.pop(node, None)
+        self._known_by.pop(node, None)
+        self._relays.pop(node, None)
+        self._guests.pop(node, None)
+        self._hang_up(self._nodes, node)
+
+    def redial(self, node: NodeID) -> None:
+        """Close the connection to a node, and make a new one."""
+        self._hang_up(self._nodes, node)
+        self._to(node)
+
+    def _to(self, node: NodeID) -> Dialled | None:
+        """Return the connection to a node, and dial if there is none; None if its address is unknown."""
+        dialled = self._nodes.get(node)
+        if dialled is None and node in self._addresses and node != self._me:
+            dialled = self._dial(self._nodes, node, node, self._addresses[node])
+        return dialled
+
+    def subscribe(self, node: NodeID, address: Address) -> None:
+        """Receive what a node publishes."""
+        known = self._heard_from.get(node)
+        if known is not None and known.address == address:
+            return
+        self._hang_up(self._heard_from, node)
+        socket = tune(self._context.socket(zmq.SUB), address[0], GOSSIP_BYTES_MAX)
+        socket.rcvhwm = 1024
+        socket.subscribe(b"")
+        secure_client(socket, self._key_of(node))
+        dialled = self._heard_from[node] = Dialled(socket, address)
+        with contextlib.suppress(zmq.ZMQError):
+            socket.connect(endpoint(address[0], address[1] + 1))
+        self._subscriptions[socket.getsockopt(zmq.FD)] = dialled
+        self._monitored[dialled.monitor.getsockopt(zmq.FD)] = (node, dialled)
+        self.changed = True
+
+    def unsubscribe(self, node: NodeID) -> None:
+        """Stop receiving what a node publishes."""
+        self._hang_up(self._heard_from, node)
+
+    # Sending.
+
+    def publish(self, frame: bytes) -> None:
+        """Publish a membership message."""
+        self._touched[self._pub_fd] = True
+        with contextlib.suppress(zmq.ZMQError):
+            self._pub.send(self._me + frame, DONTWAIT)
+        for guest in list(self._guests):
+            self.send(guest, WORD, frame)
+
+    def tell(self, node: NodeID, address: Address, frame: bytes) -> None:
+        """Send a membership message to a node, or to an address if the node is not a member."""
+        if node in self._guests or node in self._relays:
+            self.send(node, WORD, frame)
+            return
+        dialled = self._to(node) if node in self._addresses else None
+        if dialled is None:  # a seed, or a node that is not a member
+            kind = first_release.SEED_ID if node and node == self._of_first_release else ROUTING_ID
+            dialled = self._seeds.get(address)
+            if dialled is None or dialled.kind != kind:  # a node of another release may have had this address
+                dialled = self._dial_seed(address, kind)
+        if not self._send(dialled, (WORD, frame)):
+            dialled.later = [*dialled.later[-LATER_MAX + 1 :], frame]
+
+    def post(self, link: bytes, epoch: int, seq: int, ack: int, more: bool, ids: bytes, frame: bytes) -> bool:
+        """Send a parcel over a link. Return whether there was a connection. `ids` are those of sender and receiver."""
+        return self._send_over_link(link, (parcel_head(epoch, seq, ack, more, ids), frame))
+
+    def post_ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> bool:
+        """Send an acknowledgement over a link. Return whether there was a connection."""
+        return self._send_over_link(link, (ack_head(epoch, ack, missing),))
+
+    def send(self, node: NodeID, *frames: Any) -> bool:
+        """Send a message to a node, through its relay if it is a guest. Return whether there was a connection."""
+        if node in self._guests or node in self._relays:
+            return self._pass_on(node, (letter_head(self._me, node), *frames))
+        dialled = self._to(node)
+        return dialled is not None and self._send(dialled, frames)
+
+    def _pass_on(self, to: NodeID, letter: tuple[Any, ...], *, far: bool = True) -> bool:
+        """Forward a letter to a guest of this node, or with `far` to a member or the relay of a guest."""
+        connection = self._guests.get(to)
+        if connection is None:
+            dialled = self._to(self._relays.get(to, to)) if far else None
+            return dialled is not None and self._send(dialled, letter)
+        sent = self._answer(connection, letter)
+        if not sent:
+            del self._guests[to]  # the guest registers again when it connects
+        return sent
+
+    def _answer(self, connection: bytes, frames: tuple[Any, ...]) -> bool:
+        self._touched[self._router_fd] = True
+        try:
+            send(self._router, connection, *frames)
+        except zmq.ZMQError:
+            return False
+        return True
+
+    def _send_over_link(self, link: bytes, frames: tuple[bytes, ...]) -> bool:
+        if len(link) == NODE_ID_BYTES:
+            return self.send(link, *frames)
+        return self._answer(link, frames)  # a driver, which has dialled this node
+
+    def _send(self, dialled: Dialled, frames: tuple[bytes, ...]) -> bool:
+        """Send frames. Return False if there is no connection or its pipe is full; then nothing was sent."""
+        self._touched[dialled.fd] = True
+        try:
+            send(dialled.socket, *frames)
+        except zmq.ZMQError:
+            return False
+        return True
+
+    # Receiving.
+
+    def descriptors(self) -> list[int]:
+        """Return the descriptors to sleep on: edge-triggered, so drain before each sleep."""
+        self.changed = False
+        looks: dict[int, Callable[[], bool]] = {
+            self._gate.fileno(): self._gate.serve,
+            self._router.getsockopt(zmq.FD): self._drain_control,
+            self._pub.getsockopt(zmq.FD): self._drain_subscribers,
+        }
+        owners: dict[int, object] = dict(zip(looks, (self._gate, self._router, self._pub), strict=True))
+        for dialled in (*self._nodes.values(), *self._seeds.values()):
+            looks[dialled.fd], owners[dialled.fd] = functools.partial(take_edge, dialled.socket), dialled.socket
+        for fd, dialled in self._subscriptions.items():
+            looks[fd], owners[fd] = functools.partial(self._drain_subscription, dialled), dialled.socket
+        for fd, (node, dialled) in self._monitored.items():
+            looks[fd], owners[fd] = functools.partial(self._drain_monitor, node, dialled), dialled.monitor
+        # Messages may have arrived on a new socket before the loop sleeps on it.
+        self._touched |= {fd: True for fd, owner in owners.items() if self.owners.get(fd) is not owner}
+        self._looks, self.owners = looks, owners
+        return list(looks)
+
+    def ready(self, fd: int) -> None:
+        """Note that a descriptor is readable."""
+        self._touched[fd] = True
+
+    def drain(self) -> bool:
+        """Read the sockets that may have messages. Return whether more may be waiting."""
+        touched, self._touched = self._touched, {}
+        for fd in touched:
+            look = self._looks.get(fd)
+            if look is not None and look():
+                self._touched[fd] = True
+        return bool(self._touched)
+
+    def _drain_control(self) -> bool:
+        item = [(self._router, POLLIN)]
+        for _ in range(DRAIN_FRAMES_MAX):
+            if not readable(item, 0):
+                return False
+            frame = _recv(self._router, DONTWAIT, False)
+            frames = [frame.bytes]
+            while frame.more:
+                frame = _recv(self._router, DONTWAIT, False)
+                frames.append(frame.bytes)
+            if self._gate.admits(frame):
+                self._received(frames)
+        return True
+
+    def _received(self, frames: list[bytes]) -> None:
+        sender, *rest = frames
+        kind, node = sender[:1], sender[1:]
+        if kind != DIRECT_LINK_ID and len(node) == NODE_ID_BYTES + DIAL_BYTES:
+            node = node[:NODE_ID_BYTES]
+        if kind == first_release.SEED_ID and rest[:1] == [WORD]:  # its request to join gets a refusal
+            kind, self._of_first_release = ROUTING_ID, node
+        if kind == GUEST_ID and (refusal := first_release.refusal_of(sender, rest, self._me)) is not None:
+            self._answer(sender, (WORD, refusal))
+        elif len(node) != NODE_ID_BYTES or kind not in _KINDS or not rest:
+            self._heard.bad(f"{len(frames)} frames from {sender[:20].hex()}")
+        elif (ids := read_letter(rest[0])) is not None and kind != DIRECT_LINK_ID:
+            self._letter(sender, *ids, rest)
+        elif kind != GUEST_ID:
+            hear(self._heard, self._me, node if kind == ROUTING_ID else sender, rest)
+
+    def _letter(self, sender: bytes, source: NodeID, to: NodeID, letter: list[bytes]) -> None:
+        """Handle or forward a message from or for a guest. An empty one asks for the ID of this node."""
+        from_guest = sender[:1] == GUEST_ID
+        if from_guest and sender[1 : 1 + NODE_ID_BYTES] != source:
+            self._heard.bad(f"a guest that calls itself {source.hex()}")
+            return
+        if from_guest:
+            self._guests[source] = sender
+        if from_guest and len(letter) == 1:
+            self._answer(sender, (letter_head(self._me, source),))
+        elif to == self._me and len(letter) > 1:
+            hear(self._heard, self._me, source, letter[1:])
+        elif to != self._me:
+            self._pass_on(to, tuple(letter), far=from_guest)
+
+    def _drain_subscription(self, dialled: Dialled) -> bool:
+        item = [(dialled.socket, POLLIN)]
+        for _ in range(DRAIN_FRAMES_MAX):
+            if dialled.socket.closed or not readable(item, 0):
+                return False
+            frames = dialled.socket.recv_multipart(DONTWAIT)
+            if len(frames) == 1 and len(frames[0]) > NODE_ID_BYTES:
+                self._heard.word(frames[0][:NODE_ID_BYTES], frames[0][NODE_ID_BYTES:])
+        return True
+
+    def _drain_subscribers(self) -> bool:
+        """Read and ignore the messages by which nodes subscribe."""
+        item = [(self._pub, POLLIN)]
+        while readable(item, 0):
+            self._pub.recv_multipart(DONTWAIT)
+        return False
+
+    def _drain_monitor(self, node: NodeID, dialled: Dialled) -> bool:
+        item = [(dialled.monitor, POLLIN)]
+        while not dialled.monitor.closed and readable(item, 0):
+            event = parse_monitor_message(dialled.monitor.recv_multipart(DONTWAIT))["event"]
+            if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+                dialled.connected, dialled.refused, dialled.failures = True, False, 0
+                take_edge(dialled.socket)
+                self._touched[dialled.fd] = True  # that may have been the only event of a subscription's messages
+                later, dialled.later = dialled.later, []
+                for frame in later:
+                    self._send(dialled, (WORD, frame))
+                if self._nodes.get(node) is dialled:
+                    self._heard.up(node)
+            elif event == zmq.EVENT_DISCONNECTED:
+                if node and dialled.connected:
+                    self._heard.down(node, False)
+                dialled.connected = False
+            elif event == zmq.EVENT_CLOSED:  # the node refused a new connection
+                if not dialled.connected and not dialled.refused:
+                    dialled.refused = True
+                    if node:
+                        self._heard.down(node, True)
+            else:
+                dialled.failures += 1
+                if not node and len(self._keys) > 1 and self._seeds.get(dialled.address) is dialled:
+                    self._dial_again(dialled)
+        return False
+
+    def connected(self, node: NodeID) -> bool:
+        """Return whether the connection to a node is up."""
+        dialled = self._nodes.get(node)
+        return dialled is not None and dialled.connected
+
+    def link_to(self, node: NodeID) -> str:
+        """Return the state of the connection to a member: "connected", "unused", or why it is down."""
+        dialled = self._nodes.get(node) or self._heard_from.get(node)
+        if dialled is None:
+            return "unused"
+        if dialled.connected:
+            return "connected"
+        if dialled.failures:
+            return "it has another key"
+        return "no node is listening there, or a firewall drops the packets" if dialled.refused else "no answer"
+
+    def seed_is_connected(self) -> bool:
+        """Return whether the handshake with any seed has succeeded."""
+        return any(dialled.connected for dialled in self._seeds.values())
+
+    def shut_out(self, seeds: list[Address]) -> bool:
+        """Return whether the handshake with each seed has failed SHUT_OUT times."""
+        found = [self._seeds.get(seed) for seed in seeds]
+        return all(one is not None and not one.connected and one.failures >= SHUT_OUT for one in found)
+
+    def _dial_again(self, dialled: Dialled) -> None:
+        """Dial a seed again with the next key, as it has refused the last one."""
+        failures, later = dialled.failures, dialled.later
+        again = self._dial(self._seeds, dialled.address, b"", dialled.address)
+        again.failures, again.later = failures, later
+
+    def state_of(self, seeds: list[Address]) -> str:
+        """Return the state of the connections to seeds. May take seconds."""
+        found = []
+        for seed in seeds:
+            dialled = self._seeds.get(seed)
+            if dialled is None:
+                found.append("not dialled")
+            elif dialled.connected:
+                found.append("connected, but received no response")
+            elif dialled.failures:
+                found.append(OTHER_KEY)
+            else:
+                found.append(why_unreachable(*seed) or "no connection")
+        return "; ".join(dict.fromkeys(found))
+
+    def close(self) -> None:
+        """Close everything at once."""
+        for table in (self._nodes, self._seeds, self._heard_from):
+            for key in list(table):
+                self._hang_up(table, key)
+        self._router.close(linger=0)
+        self._pub.close(linger=0)

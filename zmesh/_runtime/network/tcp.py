@@ -1,0 +1,106 @@
+"""Binding, options and sending that all ZeroMQ sockets between hosts share."""
+
+import errno
+import os
+import random
+from collections.abc import Callable
+from time import monotonic, sleep
+from typing import Any
+
+import zmq
+
+from zmesh._runtime.host import addresses, descriptors
+from zmesh._runtime.network import accept_guard
+from zmesh.exceptions import ConfigError
+
+HANDSHAKE_MS = 3000  # a connection without a handshake is closed after this time
+UNSENT_MS = (
+    10_000  # a connection whose data is not acknowledged for this time is dead. Source: TCP_USER_TIMEOUT, tcp(7)
+)
+KEEPALIVE_IDLE_S = 30  # an idle connection is probed after this time, ...
+KEEPALIVE_S = 10  # ... and is dead if the probe is not answered within this time
+RECONNECT_MS = 100  # a random time of up to the same length is added, as libzmq adds none if a maximum is set
+RECONNECT_MAX_MS = 2000
+# Connections that wait to be accepted: fewer if they could take the last descriptors.
+BACKLOG, BACKLOG_MIN = 1024, 16
+REBIND_S = 2.0
+DONTWAIT = int(zmq.DONTWAIT)
+POLLIN = int(zmq.POLLIN)
+readable = zmq.backend.zmq_poll  # also consumes the event of the socket's descriptor
+_MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
+_send = zmq.backend.Socket.send
+
+
+def send(socket: Any, *frames: bytes) -> None:
+    """Send one message without waiting.
+
+    Raises:
+        ZMQError: there is no connection, or its pipe is full; nothing was sent.
+    """
+    for frame in frames[:-1]:
+        _send(socket, frame, _MORE)
+    _send(socket, frames[-1], DONTWAIT)
+
+
+def take_edge(socket: Any) -> bool:
+    """Let a socket process its connection events. Otherwise a send may miss a new connection. Return False."""
+    if not socket.closed:
+        readable([(socket, POLLIN)], 0)
+    return False
+
+
+def endpoint(host: str, port: int) -> str:
+    """Return the ZeroMQ address of a TCP port; IPv6 in brackets."""
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
+def cannot_listen(host: str, port: int, error: zmq.ZMQError) -> ConfigError:
+    """Return the error for a port that could not be bound."""
+    if error.errno == errno.EADDRINUSE:
+        why = f"port {port} is in use, and P, P + 1 and P + 2 must be free. Pass another --port, or omit it"
+    elif error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
+        why = "this machine does not have this address. Pass one of its addresses with --host"
+    else:
+        why = f"port {port}: {os.strerror(error.errno or 0)}. Check --host and --port"
+    return ConfigError(f"cannot listen on {host}: {why}")
+
+
+def listen(socket: Any, host: str, port: int) -> None:
+    """Bind a socket to a TCP port, with protection against floods of connections."""
+    socket.backlog = min(BACKLOG, max(BACKLOG_MIN, descriptors.reserve() // 16))
+    accept_guard.guard(socket)
+    socket.bind(endpoint(host, port))
+
+
+def rebind(bind: Callable[[], None]) -> None:
+    """Bind a port again that was closed a moment ago. The I/O thread of ZeroMQ frees it a little later.
+
+    Raises:
+        ConfigError: it is still not free after REBIND_S.
+    """
+    deadline = monotonic() + REBIND_S
+    while True:
+        try:
+            bind()
+            return
+        except ConfigError:
+            if monotonic() >= deadline:
+                raise
+            sleep(0.005)
+
+
+def tune(socket: Any, host: str, bytes_max: int) -> Any:
+    """Set the options that all sockets between hosts have in common, before they bind or connect."""
+    socket.linger = 0
+    socket.ipv6 = addresses.needs_ipv6(host)
+    socket.maxmsgsize = bytes_max
+    socket.handshake_ivl = HANDSHAKE_MS
+    socket.tcp_maxrt = UNSENT_MS
+    # ZeroMQ's heartbeats stay off: if a connection breaks while its input is stopped, the next heartbeat aborts the
+    # process. Source: stream_engine_base.cpp of libzmq 4.3.5, timer_event; zeromq/libzmq#4841.
+    socket.reconnect_ivl = RECONNECT_MS + random.randrange(RECONNECT_MS)
+    socket.reconnect_ivl_max = RECONNECT_MAX_MS + random.randrange(RECONNECT_MS)
+    socket.tcp_keepalive = 1
+    socket.tcp_keepalive_idle = KEEPALIVE_IDLE_S
+    socket.tcp_keepalive_intvl = KEEPALIVE_S
+    return socket

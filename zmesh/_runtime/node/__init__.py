@@ -1,0 +1,1 @@
+"""The node process: one thread that carries out what the core of a node decides. See docs/internals/node.md."""

@@ -1,0 +1,603 @@
+"""The node process: one thread, one poller. Lends workers to programs, keeps shared objects, watches processes.
+
+It never runs user code and never unpickles anything, and no local task passes through it. All its decisions are made in
+_core/roles/node.py; this file handles sockets, pipes, pidfds and signals.
+"""
+
+import contextlib
+import os
+import queue
+import random
+import signal
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh import _system
+from zmesh._core import effects as fx
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.records import Executing, Limits
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.timers import Timers
+from zmesh._runtime.autoscaling.commands import Commands
+from zmesh._runtime.autoscaling.pool_commands import run_for_pool
+from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
+from zmesh._runtime.host import addresses, descriptors, machine, trace
+from zmesh._runtime.host.poller import Poller
+from zmesh._runtime.host.processes import WallClock, open_pidfd
+from zmesh._runtime.host.rundir import RunDir
+from zmesh._runtime.node.history import History
+from zmesh._runtime.node.job_logs import JobLogs
+from zmesh._runtime.node.log import say
+from zmesh._runtime.node.memory import MemoryGauge
+from zmesh._runtime.node.recordings import Recordings
+from zmesh._runtime.node.stack_reader import StackReader
+from zmesh._runtime.node.table_sizes import table_sizes
+from zmesh._runtime.node.worker_processes import WorkerProcesses
+from zmesh._runtime.store.server import SegmentServer
+from zmesh._runtime.store.spill_files import SpillDisk
+from zmesh._runtime.worker.blackbox import BlackBoxes
+from zmesh._runtime.worker.forkserver import ForkServer
+from zmesh._version import __version__
+from zmesh._wire.codec import checked, encode
+from zmesh._wire.gossip import GUEST_ADDRESS
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages import Trim
+from zmesh._wire.messages.store import Unmap
+from zmesh._wire.versions import PROTOCOL_MAJOR
+from zmesh.exceptions import ConfigError, NotRunningError, RemoteProtocolError, UnknownWordError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.monitoring.dashboard import DashboardProcess
+    from zmesh._runtime.node.mesh import Mesh
+
+LEAVE_S = 62.0  # a node that is told to stop has ended after this time, unless it is given another
+# Half of that, without the end, is for tasks of other hosts, and half for members to copy objects that lie only here.
+GOODBYE_S = 1.1  # in this time membership says three times that this node leaves
+END_S = GOODBYE_S + 0.9
+WORKERS_END_S = 0.5  # when a guest's program has ended, its workers on other hosts have so long to drop their refs
+TELL_S = 0.1  # time for the last messages of a guest to arrive
+GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
+JOIN_TIMEOUT_S = 10.0
+JOIN_BUSY_S = 40.0  # a node waits so much longer to join if a member has accepted its connection
+TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
+DIRECTORY_LOOK_S = 2.0
+UNKNOWN_MAX = 256
+LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
+
+
+class Node:
+    """The main loop of a node, and what it handles. Loop thread only.
+
+    Args:
+        settings: what zmesh.init or `zmesh up` was given; see _runtime/host/machine.py for the defaults.
+        run_dir: its directory, locked.
+        forks: the forkserver, started before any socket or thread.
+        boxes: the workers' black boxes, mapped before the forkserver was forked.
+        driver: process ID of the program that a private node serves, else 0.
+    """
+
+    def __init__(
+        self,
+        node_id: NodeID,
+        settings: dict[str, Any],
+        run_dir: RunDir,
+        forks: ForkServer,
+        boxes: BlackBoxes,
+        driver: int,
+    ) -> None:
+        # Imported here, after the forkserver was forked: workers must not inherit a ZeroMQ context.
+        from zmesh._runtime.network.local_sockets import NodeSocket
+
+        self._mesh: Mesh | None = None  # a private node has none: no other host can find it
+        self.node_id = node_id
+        self._me = node_peer(self.node_id)
+        self.record = {"pid": os.getpid(), "node": self.node_id.hex(), "private": bool(driver), "version": __version__}
+        self.record |= {"protocol": PROTOCOL_MAJOR, "path": run_dir.path, "name": os.path.basename(run_dir.path)}
+        self.record["warning"] = descriptors.warning()
+        self._run_dir = run_dir
+        self._forks = forks
+        self._boxes = boxes
+        self._timers = Timers()
+        self._effects: list[fx.Effect] = trace.effects("node")
+        total = machine.total_resources(settings)
+        self._python = "" if settings.get("guest") and settings.get("any_python") else machine.python_minor()
+        # Closing the last descriptor of 1 GB takes 180 ms. So a thread does it: the loop must not wait.
+        self._closing: queue.SimpleQueue[int] = queue.SimpleQueue()
+        threading.Thread(target=_close_all, args=(self._closing,), name="zmesh-close", daemon=True).start()
+        self._segments = self._make_store(settings)
+        self._store_timer, self._store_due = 0, 0.0
+        self._trimmed_s = 0.0
+        self._ticked_s = monotonic()
+        core = NodeCore(
+            self.node_id,
+            total,
+            random.Random(self.node_id),
+            self._effects,
+            self._timers,
+            Limits(workers_max=boxes.slots if total else 0, preload=settings.get("preload") or ()),
+            self._host_calls(),
+            memory_monitor=MemoryMonitor(*machine.memory_shares(settings)),
+        )
+        self.core = trace.follow(core, "node")
+        self._socket = NodeSocket(run_dir.socket_of(node_peer(self.node_id)))
+        self._watch = Poller()
+        self._stacks = StackReader(self.node_id, run_dir, self._watch)
+        self._pidfds: dict[PeerID, int] = {}  # of drivers; workers are reaped by the forkserver
+        self._workers = WorkerProcesses(
+            self.core,
+            self._effects,
+            self._timers,
+            self._watch,
+            forks,
+            boxes,
+            MemoryGauge(machine.memory_limit(settings)),
+            settings.get("preload") or (),
+            settings["libraries"],
+            self._make_recordings(settings),
+        )
+        self._unknown: set[str] = set()  # unknown message codes that were logged
+        self._running = True
+        self._handlers = self._handlers_of_effects()
+        if not driver or settings.get("guest"):
+            self._open_to_others(settings)
+        self._watch_all(driver)
+        self._dashboard = _dashboard(settings, self.record, self._watch, self._timers)
+        self._commands = Commands(self._watch, self._timers)
+        self._notice = settings.get("leave_when")
+        self._leave_s = settings.get("leave_within") or LEAVE_S
+        self._reasons: list[str] = []  # why it ends, if it was not told to
+        self._directory_timer = self._timers.set(monotonic() + DIRECTORY_LOOK_S, self._look_at_directory)
+
+    def _host_calls(self) -> HostCalls:
+        return HostCalls(
+            pid=os.getpid(),
+            python=self._python,
+            black_box=self._black_box,
+            label=lambda slot: self._boxes.label(slot)[0],
+            reserve=self._segments.reserve,
+            release=self._segments.release,
+            segment_state=self._segments.ledger.state,
+            has_segments=lambda peer: bool(self._segments.segments_of(peer)),
+            address=lambda: self._mesh.address if self._mesh is not None and not self._mesh.guest else None,
+            announce=self._announce,
+            members=lambda: self._mesh.describe(monotonic()) if self._mesh is not None else [],
+            clock=WallClock(),
+            guests=lambda: self._mesh.guests() if self._mesh is not None else {},
+            stacks=lambda pid, then: self._stacks.read(pid, then),
+            is_stopped=_system.is_stopped,
+            recorded=lambda *asked: self._workers.recordings.look(*asked),
+            keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
+            tables=lambda: table_sizes(self, ("zmesh._core.", "zmesh._runtime.")),
+        )
+
+    def _watch_all(self, driver: int) -> None:
+        """Watch sockets, pipes, signals, and the program of a private node."""
+        self._watch.add(self._socket.fileno(), lambda fd: None)
+        for disk in self._segments.disk_filenos():
+            self._watch.add(disk, lambda fd: self._segments.disk_done())
+        self._watch_segments()
+        self._wake_read, wake_write = _system.nonblocking_pipe()
+        signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, self._on_signal)
+        self._watch.add(self._wake_read, self._on_wake)
+        self._driver_fd = -1
+        if driver:
+            fd = open_pidfd(driver)
+            if fd is None:
+                raise ConfigError(f"the program that started this private node (process {driver}) has exited")
+            self._driver_fd = fd
+            self._watch.add(fd, self._driver_ended)
+
+    def _make_store(self, settings: dict[str, Any]) -> SegmentServer:
+        spill = machine.spill_settings(settings)
+        gauge, steady_at = MemoryGauge(), machine.memory_shares(settings)[0]
+        return SegmentServer(
+            self._run_dir.segments_socket(),
+            machine.store_bytes(settings),
+            close=self._closing.put,
+            disk=SpillDisk(spill.directory, spill.compression) if spill.bytes_max else None,
+            disk_bytes_max=spill.bytes_max,
+            unmap=self._unmap,
+            has_memory=lambda: gauge.read(0) < steady_at,
+        )
+
+    def _make_recordings(self, settings: dict[str, Any]) -> Recordings:
+        """Return what watchers ask. The load of a private node is measured only then."""
+        gauge, ledger = MemoryGauge(machine.memory_limit(settings)), self._segments.ledger
+        history = History(
+            self._timers, lambda: gauge.read(0), lambda: ledger.used_bytes / max(1, ledger.capacity_bytes)
+        )
+        if not settings["driver"]:
+            history.start()
+        logs = JobLogs(machine.spill_settings(settings).directory)
+        return Recordings(
+            self.node_id,
+            self._boxes,
+            lambda: list(self.core.matchmaking.workers.values()),
+            logs,
+            history,
+            lambda: {peer: one.pid for peer, one in self.core.clients.here.items() if one.kind in ("driver", "owner")},
+            self._traffic,
+        )
+
+    def _traffic(self) -> dict[str, int]:
+        """Return how many bytes went to other hosts, came from them, and lie on disk."""
+        told = {"spilled": self._segments.ledger.disk_bytes, "resends": self.core.links.resends}
+        return told if self._mesh is None else told | self._mesh.copies.traffic
+
+    def _handlers_of_effects(self) -> dict[type[Any], Callable[[Any], None]]:
+        return {
+            fx.Send: self._send,
+            fx.DropSegments: lambda effect: self._segments.drop(effect.segments),
+            fx.DropUnused: self._drop_unused,
+            fx.Warn: lambda effect: say(f"zmesh node: {effect.text}"),
+            fx.LeaveNow: lambda effect: None if self.core.foreign_work.draining else self._stop(),  # it leaves already
+            fx.RunCommand: lambda effect: run_for_pool(effect, self._commands, self.core.pools, say),
+            **self._workers.handlers,
+        }
+
+    def _open_to_others(self, settings: dict[str, Any]) -> None:
+        """Become a member of a mesh."""
+        from zmesh._runtime.network.keyring import Keyring, keyring_path
+        from zmesh._runtime.node.mesh import Mesh
+
+        if settings.get("guest"):
+            settings = settings | dict(zip(("host", "port"), GUEST_ADDRESS, strict=True))
+        else:
+            settings = addresses.resolve(settings)
+        if settings.get("alone"):
+            first = "--join names only this host, so this node starts a new mesh"
+            self.record["warning"] = f"{first}. {descriptors.warning()}".removesuffix(". ")
+        path = keyring_path("default", settings.get("key_file"))
+        # A node that joins a mesh needs its key, and a file that is named must exist. A new key would not fit; after a
+        # typo in the name it would start another mesh.
+        old = settings.get("join") or settings.get("key_file")
+        keyring = Keyring.load(path) if old else Keyring.load_or_create(path)
+        self._mesh = Mesh(
+            settings,
+            keyring,
+            self.core,
+            self._effects,
+            self._timers,
+            random.Random(os.urandom(16)),
+            self._segments,
+            self._socket.relay,
+            self._arrived,
+        )
+        self._handlers |= self._mesh.handlers
+        self.record |= {"host": self._mesh.address[0], "port": self._mesh.address[1], "keyring": path}
+        self._mesh.start(monotonic())
+
+    def _announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
+        if self._mesh is not None:
+            self._mesh.announce(load, now, urgent)
+
+    def _arrived(self, source: PeerID, frame: bytes) -> None:
+        """Handle a message from another host to this node."""
+        try:
+            message = checked(frame)
+        except RemoteProtocolError as error:
+            self._complain(source, error)
+            return
+        self.core.receive(source, message, monotonic())
+
+    def _complain(self, source: PeerID, error: RemoteProtocolError) -> None:
+        if isinstance(error, UnknownWordError):  # a later release may send many of these
+            if str(error) in self._unknown or len(self._unknown) >= UNKNOWN_MAX:
+                return
+            self._unknown.add(str(error))
+        say(f"zmesh node: {source.hex()}: {error}")
+
+    def _forward(self, source: PeerID, to: PeerID, frame: bytes) -> None:
+        """Forward a message of a client of this host to a peer that only the node can reach."""
+        if self._is_client(source) and len(to) == PEER_ID_BYTES:
+            self.core.forward(source, to, frame, monotonic())
+
+    def _is_client(self, peer: PeerID) -> bool:
+        """Whether a PeerID can belong to another process of this host."""
+        ours = len(peer) == PEER_ID_BYTES and peer[:NODE_ID_BYTES] == self.node_id
+        return ours and peer != self._me
+
+    def _send(self, effect: fx.Send) -> None:
+        frame = encode(effect.message)
+        if effect.to[:NODE_ID_BYTES] == self.node_id:
+            self._socket.send(effect.to, frame)
+        else:
+            self.core.forward(self._me, effect.to, frame, monotonic())
+
+    def _on_signal(self, number: int, frame: Any) -> None:
+        del number, frame
+        self._running = False
+
+    def _on_wake(self, fd: int) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.read(fd, 512)
+
+    def _driver_ended(self, fd: int) -> None:
+        self._watch.remove(fd)  # it stays readable, and a guest still has to say goodbye
+        self._stop()
+
+    def _stop(self) -> None:
+        self._running = False
+
+    # The loop.
+
+    def run(self) -> None:
+        """Serve until told to stop, or until the program of a private node has ended."""
+        if self._dashboard is not None:
+            self._dashboard.start(monotonic())
+        if self._notice:
+            TerminationNotice(self._notice, self._commands, self._timers, self._stop).ask(monotonic())
+        while self._running and not self._broken:
+            self._work()
+            self._sleep()
+        broken = self._broken
+        if not broken:
+            self._leave()
+            broken = self._broken
+        self._close()
+        if broken:  # the directory stays, as after every crash
+            raise SystemExit(f"zmesh node: {broken}, so this node is stopping")
+        self._run_dir.remove()
+
+    @property
+    def _broken(self) -> str:
+        """Why this node cannot go on, or ""."""
+        if self._forks.died:
+            return "the process that starts workers was killed"
+        return self._mesh.forlorn if self._mesh is not None else ""
+
+    def _leave(self) -> None:
+        """Finish tasks of other hosts, have objects copied that exist only here, and leave."""
+        self._timers.cancel(self._directory_timer)
+        ending = self._reasons + self.core.status.ending()
+        pools = self.core.pools
+        if self._mesh is not None and self._mesh.guest:
+            self._leave_as_guest(self._mesh)
+            return
+        if self._mesh is None or not (self.core.remote_nodes.totals or pools.abandoned()):
+            if ending:
+                self._run_dir.write_leave_report({"notes": ending})
+            return
+        self._running = True
+        part_s = max(0.0, (self._run_dir.leave_within() or self._leave_s) - END_S) / 2
+        doing = f"it finishes tasks of other hosts, for up to {part_s:g} s"
+        if pools.abandoned():
+            doing = f"it stops the hosts of its pools, for up to {2 * part_s:g} s"
+        self._run_dir.write_leave_report({"doing": doing})
+        self.core.leave(part_s, monotonic())
+        self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), part_s)
+        pools.hurry(monotonic())
+        if self.core.remote_nodes.totals:
+            doing = f"other hosts copy the objects that only it stores, for up to {part_s:g} s"
+            self._run_dir.write_leave_report({"doing": doing})
+        self.core.evacuation.leave()
+        self._serve_until(lambda: self.core.evacuation.done and not pools.stopping(), part_s)
+        held, actors = self.core.directory.held_elsewhere(), self.core.actors.directory
+        leave_report = self.core.evacuation.report(sum(actors.describe(one)[0] == "dead" for one in held))
+        if hosts := pools.abandoned():
+            leave_report.notes.append(f"no node is left that could stop these hosts of pools: {', '.join(hosts)}")
+        for note in leave_report.notes:
+            say(f"zmesh node: {note}")
+        self._run_dir.write_leave_report(
+            {"moved": leave_report.moved, "lost": leave_report.lost, "notes": ending + leave_report.notes}
+        )
+        self._mesh.leave(monotonic())
+        self._serve_until(lambda: False, GOODBYE_S)
+
+    def _leave_as_guest(self, mesh: "Mesh") -> None:
+        """Give objects that others still hold to other hosts, and leave."""
+        self._running, held = True, self.core.directory.held_elsewhere
+        self._serve_until(lambda: mesh.connected, GOODBYE_S)
+        self._serve_until(lambda: not held(), WORKERS_END_S)
+        if held():
+            self.core.directory.tell_small()
+            self.core.replicas.leave(held())
+            self._serve_until(lambda: False, TELL_S)
+            self._serve_until(lambda: self.core.replicas.complete, (LEAVE_S - END_S) / 2)
+        mesh.leave(monotonic())
+        self._serve_until(lambda: False, GUEST_GOODBYE_S)
+
+    def _serve_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        deadline = monotonic() + seconds
+        wake = self._timers.set(deadline, lambda now: None)
+        while True:
+            self._work()
+            if condition() or monotonic() >= deadline or not self._running or self._forks.died:
+                break
+            self._sleep()
+        self._timers.cancel(wake)
+
+    def join(self, give_up_s: float | None) -> None:
+        """Serve until this node is a member of the mesh.
+
+        Args:
+            give_up_s: how long to try. By default JOIN_TIMEOUT_S, and longer if a member is connected but busy.
+
+        Raises:
+            ConfigError: the mesh refused this node, or no member answered in time.
+            NotRunningError: this is a guest, and no member answered in time.
+        """
+        mesh = self._mesh
+        if mesh is None:
+            return
+        started = monotonic()
+        self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, give_up_s or JOIN_TIMEOUT_S)
+        if mesh.joined is None and mesh.seed_is_connected and not give_up_s:
+            self._serve_until(lambda: mesh.joined is not None, JOIN_BUSY_S)
+        if mesh.refused or not mesh.joined:
+            self._run_dir.remove()  # else it would look as if this node had been killed
+        if mesh.refused:
+            raise ConfigError(f"the mesh refused this node: {mesh.refused}")
+        if not mesh.joined:
+            why = mesh.why_not_joined(monotonic() - started)
+            raise NotRunningError(why) if mesh.guest else ConfigError(why)
+        self.record["relay"] = mesh.relay.hex()
+
+    def _work(self) -> None:
+        """Run due timers, handle all messages that have arrived, and carry out effects."""
+        mesh = self._mesh
+        more = True
+        while more:  # under overload this never ends, and heartbeats must still go out
+            self._tick()
+            more = mesh is not None and mesh.drain(monotonic())
+            more = self._socket.drain(self._deliver, self._forward) or more
+            more = bool(self._effects) or more
+            self._carry_out()
+            self._look_at_store()
+            if mesh is not None and mesh.changed:
+                self._watch.replace(mesh.descriptors(), mesh.ready)
+                more = True
+
+    def _tick(self) -> None:
+        now = monotonic()
+        late_s = now - max(self._timers.soonest_s, self._ticked_s)
+        self._ticked_s = now
+        if self._mesh is not None and late_s > LAG_S:
+            self._mesh.lagged(late_s)
+        self._timers.tick(now)
+        self._carry_out()
+
+    def _sleep(self) -> None:
+        """Sleep until the next deadline, or until a descriptor is ready."""
+        deadline = self._timers.next_deadline()
+        self._watch.dispatch(self._watch.wait(None if deadline is None else max(0.0, deadline - monotonic())))
+
+    def _deliver(self, peer: PeerID, frame: bytes) -> None:
+        if not self._is_client(peer):
+            return
+        try:
+            message = checked(frame)
+        except UnknownWordError as error:
+            self._complain(peer, error)
+            return
+        except RemoteProtocolError as error:
+            self.core.expel(peer, str(error), monotonic())
+            self._carry_out()
+            return
+        self.core.receive(peer, message, monotonic())
+        if peer not in self._workers and peer not in self._pidfds:
+            self._note(peer)
+        self._carry_out()
+
+    def _note(self, peer: PeerID) -> None:
+        """Watch the process of a new client."""
+        pid = self.core.clients.pid_of(peer)
+        fd = open_pidfd(pid) if pid else None
+        if fd is not None:
+            self._pidfds[peer] = fd
+            self._watch.add(fd, lambda _: self._client_ended(peer))
+
+    def _carry_out(self) -> None:
+        while self._effects:
+            effects, self._effects[:] = self._effects[:], []
+            for effect in effects:
+                self._handlers[type(effect)](effect)
+
+    def _black_box(self, slot: int) -> Executing | None:
+        box = self._boxes.read(slot)
+        if box is None:
+            return None
+        return Executing(box.owner, box.seq, box.attempt, box.job, box.over, box.start_s, box.caller, box.call)
+
+    def _look_at_directory(self, now: float) -> None:
+        if self._run_dir.is_found():
+            self._directory_timer = self._timers.set(now + DIRECTORY_LOOK_S, self._look_at_directory)
+            return
+        text = f"its directory {self._run_dir.path} was deleted, so programs cannot find this node, and it is stopping"
+        self._reasons.append(f"{text}. If logout deletes it, run `loginctl enable-linger` once")
+        say(f"zmesh node: {self._reasons[0]}")
+        self._stop()
+
+    def _client_ended(self, peer: PeerID) -> None:
+        self._watch_no_more(peer)
+        self.core.client_ended(peer, monotonic())
+
+    def _watch_no_more(self, peer: PeerID) -> None:
+        """Stop watching a driver that has ended or disconnected. Its process may live on and connect again."""
+        self._workers.job_ended(peer)
+        fd = self._pidfds.pop(peer, None)
+        if fd is not None:
+            self._watch.remove(fd)
+            os.close(fd)
+
+    def _drop_unused(self, effect: fx.DropUnused) -> None:
+        in_use = dict.fromkeys(self.core.segments_in_use())
+        for producer in effect.producers:
+            self._watch_no_more(producer)
+            self._segments.drop_unused_of(producer, in_use)
+
+    # Shared memory.
+
+    def _watch_segments(self) -> None:
+        for fd in self._segments.filenos():
+            if fd not in self._watch:
+                self._watch.add(fd, self._on_segments)
+
+    def _on_segments(self, fd: int) -> None:
+        self._segments.handle(fd)
+        if self._segments.listens(fd):
+            self._watch_segments()
+        elif not self._segments.serves(fd):
+            self._watch.remove(fd)
+
+    def _look_at_store(self) -> None:
+        """Ask processes to free memory if a request waits for room, and set a timer for when it has waited too long."""
+        segments, ledger = self._segments, self._segments.ledger
+        self.core.status.store_changed(ledger.used_bytes, ledger.capacity_bytes, ledger.disk_bytes)
+        if ledger.wants_trim and monotonic() - self._trimmed_s >= TRIM_S:
+            ledger.trimmed()
+            self._trimmed_s = monotonic()
+            if self._mesh is not None:
+                self._mesh.copies.trim()
+            for peer in (*self._pidfds, *self._workers):
+                self._socket.send(peer, encode(Trim()))
+            self._carry_out()
+        due = segments.due()
+        if due is not None and (not self._store_timer or due < self._store_due):
+            self._timers.cancel(self._store_timer)
+            self._store_timer, self._store_due = self._timers.set(due, self._look_later), due
+
+    def _look_later(self, now: float) -> None:
+        del now
+        self._store_timer = 0
+        self._segments.look()
+
+    def _unmap(self, peer: PeerID, segments: list[int]) -> None:
+        """Ask a process, or the bulk thread of this node, to unmap segments."""
+        if peer != self._me:
+            self._socket.send(peer, encode(Unmap(segments)))
+        elif self._mesh is not None:
+            self._mesh.copies.unmap(segments)
+
+    def _close(self) -> None:
+        self._commands.close()
+        if self._dashboard is not None:
+            self._dashboard.end()
+        self._forks.close()
+        if self._mesh is not None:
+            self._mesh.close()
+        self._socket.close()
+        self._segments.close()
+
+
+def _dashboard(
+    settings: dict[str, Any], record: dict[str, Any], watch: Poller, timers: Timers
+) -> "DashboardProcess | None":
+    """Return the dashboard that `zmesh up --dashboard` asks for, and put its address into the record."""
+    if settings.get("dashboard") is None:
+        return None
+    from zmesh._runtime.monitoring.dashboard import DashboardProcess
+
+    made = DashboardProcess(record["name"], settings["dashboard"], watch, timers, say)
+    record["dashboard"] = made.address
+    return made
+
+
+def _close_all(descriptors: "queue.SimpleQueue[int]") -> None:
+    while True:
+        os.close(descriptors.get())

@@ -1,0 +1,473 @@
+"""Connects a node to other nodes: membership, the sockets between hosts, and copies of objects of other hosts.
+
+It carries out the effects of the cores that concern other hosts, and passes what arrives from there to the cores. A
+private node has none. Loop thread only.
+"""
+
+import os
+import platform
+import random
+from collections.abc import Callable
+from time import monotonic
+from typing import Any
+
+from zmesh._core import effects as fx
+from zmesh._core.effects import Address
+from zmesh._core.links.direct_links import LINK_NAME_BYTES, Parcel
+from zmesh._core.members.limits import GossipLimits
+from zmesh._core.members.membership import Membership
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.roles.status import labels, natural
+from zmesh._core.timers import Timers
+from zmesh._runtime.host import machine
+from zmesh._runtime.network.curve import CurveKeys, Gate, check_library, curve_keys
+from zmesh._runtime.network.first_release import Probe
+from zmesh._runtime.network.guest_sockets import NOBODY, GuestSockets
+from zmesh._runtime.network.keyring import Keyring
+from zmesh._runtime.network.link_frames import BULK, ReceivedFrames
+from zmesh._runtime.network.local_sockets import new_context
+from zmesh._runtime.network.mesh_sockets import MeshSockets
+from zmesh._runtime.network.tcp import endpoint
+from zmesh._runtime.node.fetched_copies import FetchedCopies
+from zmesh._runtime.node.log import say
+from zmesh._runtime.store.server import SegmentServer
+from zmesh._version import __version__
+from zmesh._wire.gossip import ALIVE, GOSSIP_CODEC, Row
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.messages.nodes import IT_LEFT
+from zmesh._wire.versions import FIRST_VERSION, PROTOCOL_MAJOR, different_release
+from zmesh.exceptions import ConfigError, RemoteProtocolError, UnknownWordError
+
+STATES = ("alive", "suspect", "dead", "leaving", "left")
+KEYRING_LOOK_S = 2.0
+PROBE_S = 0.5
+KEY_CHOICE_S = 0.05  # members that come within this time lead to one choice of a key, as each choice reads all members
+KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
+LOAD_S = 0.5  # the load in heartbeats is at most so old
+
+
+class Mesh:
+    """Membership, sockets and copies of one node.
+
+    Args:
+        settings: "host", "port", "advertise", "join", "name"; see _runtime/host/machine.py. "guest": for how many
+            seconds a node that accepts no connections looks for a relay.
+        keyring: the keys of the mesh (_runtime/network/keyring.py).
+        relay: passes a frame that arrived to a client of this host: (to, source, frame).
+        deliver: passes one to this node's core: (source, frame).
+
+    Raises:
+        ConfigError: a port is taken, an address does not belong to this host, or libzmq is too old.
+    """
+
+    def __init__(
+        self,
+        settings: dict[str, Any],
+        keyring: Keyring,
+        core: NodeCore,
+        effects: list[fx.Effect],
+        timers: Timers,
+        rng: random.Random,
+        segments: SegmentServer,
+        relay: Callable[[PeerID, PeerID, bytes], None],
+        deliver: Callable[[PeerID, bytes], None],
+    ) -> None:
+        check_library()
+        self._core = core
+        self._effects = effects
+        self._timers = timers
+        self._segments = segments
+        self._relay = relay
+        self._deliver = deliver
+        self._me = node_peer(core.node)
+        self.joined: bool | None = None  # once the first member answered, or refused
+        self.refused = ""
+        self._probe: Probe | None = None
+        self._load_s = 0.0
+        self._versions: dict[str, bool] = {}  # {other version of Python: True} once a warning was logged
+        host, port = settings["host"], settings["port"]
+        self.address = machine.parse_address(settings["advertise"], port) if settings.get("advertise") else (host, port)
+        self._host, self._port = host, port
+        self._keyring = keyring
+        self._keyring_looked_s = 0.0
+        self._keyring_mtime = _mtime(keyring.path)
+        self._keys = keys = _curve(keyring)
+        self._key = keys[0]  # by which other nodes know this one
+        self._key_timer = 0
+        self._context = new_context(io_threads=1)
+        self._gate = Gate(self._context, keys)
+        self._seeds: list[Address] = [(seed_host, seed_port) for seed_host, seed_port in settings.get("join") or ()]
+        self.guest = bool(settings.get("guest"))
+        self._sockets = self._open(settings)
+        self.copies = FetchedCopies(
+            core,
+            effects,
+            timers,
+            segments,
+            host,
+            0 if self.guest else port + 2,
+            keys,
+            lambda node, frames: self._sockets.send(node, BULK, *frames),
+        )
+        self._bulk = self.copies.bulk
+        meta = {
+            "total": dict(core.resources.total),
+            "version": __version__,
+            "protocol": PROTOCOL_MAJOR,
+            "python": platform.python_version() if core.host.python else "",
+            "numpy": machine.numpy_version(),
+            "pid": os.getpid(),
+            "key": self._key.id,
+            "keys": [key.id for key in keys],
+        }
+        meta |= {"relay": NOBODY} if self.guest else {}
+        row = Row(core.node, 0, ALIVE, settings["name"] or "", self.address[0], self.address[1], meta)
+        limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None  # its relay tells the others
+        self.membership = Membership(
+            row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.foreign_work.load_changed
+        )
+        self.handlers = self._handlers_of_effects()
+
+    def _open(self, settings: dict[str, Any]) -> MeshSockets | GuestSockets:
+        node, keys = self._core.node, self._keys
+        heard = ReceivedFrames(
+            self._parcel,
+            self._ack,
+            self._word,
+            lambda node, frames: self._bulk.heard(node, frames),
+            self._up,
+            self._down,
+            self._bad,
+        )
+        if not self.guest:
+            return MeshSockets(self._context, self._gate, node, self._host, self._port, keys, heard)
+        return GuestSockets(
+            self._context, node, self._seeds, keys, heard, self._timers, settings["guest"], self._relay_found
+        )
+
+    def _handlers_of_effects(self) -> dict[type[Any], Callable[[Any], None]]:
+        core = self._core
+        return {
+            fx.Publish: lambda effect: self._sockets.publish(GOSSIP_CODEC.encode(effect.message)),
+            fx.Subscribe: lambda effect: self._sockets.subscribe(effect.node, effect.address),
+            fx.Unsubscribe: lambda effect: self._sockets.unsubscribe(effect.node),
+            fx.SendGossip: self._tell,
+            fx.Joined: self._on_joined,
+            fx.MemberUp: self._member_up,
+            fx.MemberDown: self._member_down,
+            fx.Post: self._post,
+            fx.PostAck: self._post_ack,
+            fx.Redial: lambda effect: self._sockets.redial(effect.node),
+            fx.Relay: self._relayed,
+            fx.LinkEnded: lambda e: core.link_ended(e.node, "it declared this host dead", monotonic()),
+            **self.copies.handlers,
+        }
+
+    def start(self, now: float) -> None:
+        """Join the mesh, or start a new one. A guest first finds a relay."""
+        if not self.guest:
+            self.membership.start(now, self._seeds)
+        if self._seeds:
+            self._timers.set(now + PROBE_S, self._probe_seeds)
+
+    def _probe_seeds(self, now: float) -> None:
+        """While no seed replies, find out whether one is of the first release, which ignores requests to join."""
+        if self.joined is None and self._probe is None:
+            self._probe = Probe(self._context, {endpoint(*seed): seed for seed in self._seeds}, self._keys)
+        elif self.joined is None and self._probe is not None and self._probe.has_reply():
+            self.joined, self.refused = False, different_release(__version__, FIRST_VERSION)
+        if self.joined is None:
+            self._timers.set(now + PROBE_S, self._probe_seeds)
+        elif self._probe is not None:
+            self._probe.close()
+
+    def _relay_found(self, relay: NodeID) -> None:
+        first = self.membership.me.relay == NOBODY
+        self.membership.set_relay(relay, monotonic())
+        if first:
+            self.membership.start(monotonic(), self._seeds)
+
+    @property
+    def relay(self) -> NodeID:
+        """The member that relays messages to this node, if it is a guest; else b""."""
+        return self.membership.me.relay
+
+    @property
+    def connected(self) -> bool:
+        """Whether this guest has a relay now."""
+        return isinstance(self._sockets, GuestSockets) and not self._sockets.why
+
+    @property
+    def forlorn(self) -> str:
+        """Why this guest gives up, after it has found no relay for too long; else ""."""
+        return self._sockets.forlorn if isinstance(self._sockets, GuestSockets) else ""
+
+    @property
+    def shut_out(self) -> bool:
+        """Whether every member that this node asked has another key."""
+        return bool(self._seeds) and self._sockets.shut_out(self._seeds)
+
+    @property
+    def seed_is_connected(self) -> bool:
+        """Whether a member that this node asked to join has accepted its connection."""
+        return isinstance(self._sockets, MeshSockets) and self._sockets.seed_is_connected()
+
+    def why_not_joined(self, timeout_s: float) -> str:
+        """Return the error text of a failed attempt to join."""
+        if self.guest:
+            return f"could not join the mesh: {self._sockets.state_of(self._seeds)}"
+        seeds = ", ".join(f"{host}:{port}" for host, port in self._seeds)
+        overloaded = "That member may be overloaded. " if self.seed_is_connected else ""
+        return (
+            f"could not join the mesh at {seeds} in {timeout_s:.0f} s: {self._sockets.state_of(self._seeds)}. "
+            f"{overloaded}Members must also be able to connect to this host, at {self.address[0]}, ports "
+            f"{self.address[1]} to {self.address[1] + 2}: check --host, --advertise and the firewall"
+        )
+
+    # The loop.
+
+    @property
+    def changed(self) -> bool:
+        """Whether the list of descriptors has changed."""
+        return self._sockets.changed
+
+    def descriptors(self) -> dict[int, object]:
+        """Return {descriptor to sleep on: its owner}. They are edge-triggered, so call `drain` before each sleep."""
+        fds = self._sockets.descriptors()
+        known = self._sockets.owners if isinstance(self._sockets, MeshSockets) else {}
+        return {fd: known.get(fd) or object() for fd in fds} | {self._bulk.fileno(): self._bulk}
+
+    def ready(self, fd: int) -> None:
+        """Handle a descriptor that became readable."""
+        if fd == self._bulk.fileno():
+            self._bulk.answers()
+        else:
+            self._sockets.ready(fd)
+
+    def drain(self, now: float) -> bool:
+        """Handle messages from other hosts. Return whether more may be waiting."""
+        if now - self._load_s >= LOAD_S:
+            self._load_s = now
+            self.membership.set_load(self._core.status.load(), now, urgent=False)
+        if now - self._keyring_looked_s >= KEYRING_LOOK_S:
+            self._keyring_looked_s = now
+            self._look_at_keyring(now)
+        return self._sockets.drain()
+
+    def announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
+        """Spread this node's load by gossip."""
+        self._load_s = now
+        self.membership.set_load(load, now, urgent=urgent)
+
+    # Membership.
+
+    def _tell(self, effect: fx.SendGossip) -> None:
+        self._sockets.tell(effect.node, effect.address, GOSSIP_CODEC.encode(effect.message))
+
+    def _word(self, node: NodeID, frame: bytes) -> None:
+        try:
+            message = GOSSIP_CODEC.decode(frame)
+        except UnknownWordError:  # of a later release, which must do without a reply
+            return
+        except RemoteProtocolError as error:
+            self._bad(f"from {node.hex()}: {error}")
+            return
+        self.membership.receive(node, message, monotonic())
+
+    def _on_joined(self, effect: fx.Joined) -> None:
+        self.joined, self.refused = not effect.refused, effect.refused
+
+    def _member_up(self, effect: fx.MemberUp) -> None:
+        row = effect.row
+        total = row.meta.get("total")
+        if row.node == self._core.node or total is None:
+            return
+        key_id = row.meta.get("key", "")
+        self._sockets.knows(row.node, (row.host, row.port), key_id, row.relay)
+        self._bulk.member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
+        self._choose_key_soon()
+        python = row.meta.get("python", "")
+        minor = ".".join(python.split(".")[:2])
+        if self._core.host.is_foreign(minor) and minor not in self._versions:
+            self._versions[minor] = True
+            say(
+                f"zmesh node: {row.name or row.node.hex()} runs Python {python}, this node "
+                f"{platform.python_version()}: neither runs tasks of the other, as functions pickled by "
+                "one may fail to load in the other"
+            )
+        self._core.member_up(row.node, total, monotonic(), minor)
+        if row.relay:  # a guest may have found another relay
+            self._core.links.reconnected(row.node, monotonic())
+
+    def _member_down(self, effect: fx.MemberDown) -> None:
+        member = self.membership.members.get(effect.node)
+        if effect.why != IT_LEFT and member is not None and not member.row.relay:
+            where = machine.format_address(*member.row.address)
+            say(f"zmesh node: node {effect.node.hex()} at {where} is considered dead: {effect.why}")
+        self._core.member_down(effect.node, effect.why, monotonic())
+        self._sockets.forgets(effect.node)
+        self._bulk.gone(effect.node)
+        self._choose_key_soon()
+
+    # Keys.
+
+    def _look_at_keyring(self, now: float) -> None:
+        """Use keys that were rotated or imported while this node runs. An invalid file changes nothing."""
+        mtime = _mtime(self._keyring.path)
+        if mtime == self._keyring_mtime:
+            return
+        self._keyring_mtime = mtime
+        try:
+            ring = Keyring.load(self._keyring.path)
+            if ring.cluster != self._keyring.cluster:
+                raise ConfigError(f"{ring.path} now holds the key of another mesh: restart the node to join that one")
+        except ConfigError as error:
+            say(f"zmesh node: still uses its old keys: {error}")
+            return
+        self._keyring = ring
+        self._keys = _curve(ring)
+        self._gate.accept(self._keys)
+        self._sockets.take_keys(self._keys)
+        self._choose_key(now)
+        self._tell_keys(now)
+        self._bulk.take_keys(self._keys)
+
+    def _choose_key_soon(self) -> None:
+        if not self._key_timer:
+            self._key_timer = self._timers.set(monotonic() + KEY_CHOICE_S, self._choose_key)
+
+    def _choose_key(self, now: float) -> None:
+        """Choose the newest key that every living member has, so that all can connect while a new one is copied."""
+        self._timers.cancel(self._key_timer)
+        self._key_timer = 0
+        theirs = [row.meta.get("keys", ()) for row in self.membership.living() if row.node != self._core.node]
+        shared = [key for key in self._keys if all(key.id in ids for ids in theirs)]
+        key = (shared or self._keys)[0]
+        if key.id != self._key.id:
+            # Announced before the switch: afterwards only members that know the new key can hear this node.
+            self._key = key
+            self._tell_keys(now)
+            self._timers.set(now + KEY_NOTICE_S, lambda then: self._switch(key, then))
+
+    def _switch(self, key: CurveKeys, now: float) -> None:
+        if key is self._key:
+            self._sockets.rekey(key)
+            self._bulk.rekey(key)
+            self.membership.sync(now)
+
+    def _tell_keys(self, now: float) -> None:
+        ids = {"key": self._key.id, "keys": [key.id for key in self._keys]}
+        self.membership.set_meta(self.membership.me.meta | ids, now)
+
+    def _up(self, node: NodeID) -> None:
+        self._core.links.reconnected(node, monotonic())
+
+    def _down(self, node: NodeID, refused: bool) -> None:
+        self.membership.link_down(node, refused, monotonic())
+
+    def _bad(self, what: str) -> None:
+        say(f"zmesh node: ignored an invalid message: {what}")
+
+    def describe(self, now: float) -> list[dict[str, Any]]:
+        """Return members as `zmesh status` shows them, this one first. Leaves out guests and replaced dead nodes."""
+        membership = self.membership
+        others = [member.row for member in membership.members.values() if not member.row.relay]
+        rows = [membership.me, *(row for row in others if row.alive or not membership.members.replaced(row))]
+        loads = {row.node: membership.members[row.node].load for row in rows[1:]}
+        loads[membership.me.node] = self._core.status.load()
+        return [
+            {
+                "node": row.node.hex(),
+                "name": row.name,
+                "state": STATES[row.state],
+                "address": machine.format_address(row.host, row.port),
+                "total": natural(row.meta.get("total", {})),
+                "labels": labels(row.meta.get("total", {})),
+                "available": loads[row.node].get("available", {}),
+                "store": loads[row.node].get("store", []),
+                "workers": loads[row.node].get("workers", 0),
+                "backlog": sum(workers for _, workers, _ in loads[row.node].get("backlog", ())),
+                "work": loads[row.node].get("work", []),
+                "stalled": loads[row.node].get("stalled", []),
+                "kept": loads[row.node].get("kept", {}),
+                "groups": loads[row.node].get("groups", []),
+                "busy": loads[row.node].get("busy", 1),
+                "version": row.meta.get("version", ""),
+                "python": row.meta.get("python", ""),
+                "numpy": row.meta.get("numpy", ""),
+                "pid": row.meta.get("pid"),
+                "key": row.meta.get("key", ""),
+                "link": "" if row.node == membership.me.node else self._sockets.link_to(row.node),
+            }
+            for row in rows
+        ]
+
+    def guests(self) -> dict[NodeID, dict[str, Any]]:
+        """Return the guests whose messages this node passes on, with their loads."""
+        members, relay = self.membership.members, self.membership.me.node
+        guests = [one for one in members.values() if one.row.relay == relay and one.alive] if members.guests else []
+        return {one.row.node: one.load for one in guests}
+
+    # Links.
+
+    def _post(self, effect: fx.Post) -> None:
+        e = effect
+        sent = self._sockets.post(e.node, e.epoch, e.seq, e.ack, e.more, e.source + e.to, e.frame)
+        if not sent and len(e.node) == LINK_NAME_BYTES:
+            self._core.offered_links.unsent(e, monotonic())
+
+    def _post_ack(self, effect: fx.PostAck) -> None:
+        e = effect
+        if not self._sockets.post_ack(e.node, e.epoch, e.ack, e.missing) and len(e.node) == LINK_NAME_BYTES:
+            self._core.offered_links.unsent(e, monotonic())
+
+    def _parcel(self, link: bytes, parcel: Parcel) -> None:
+        if len(link) == NODE_ID_BYTES:
+            self._core.links.receive(link, *parcel, monotonic())
+        elif len(link) == LINK_NAME_BYTES:
+            self._core.offered_links.parcel(link, parcel, monotonic())
+
+    def _ack(self, link: bytes, epoch: int, ack: int, missing: bool) -> None:
+        if len(link) == NODE_ID_BYTES:
+            self._core.links.acknowledged(link, epoch, ack, missing, monotonic())
+        elif len(link) == LINK_NAME_BYTES:
+            self._core.offered_links.acknowledged(link, epoch, ack, missing, monotonic())
+
+    def _relayed(self, effect: fx.Relay) -> None:
+        to, source = effect.to, effect.source
+        if to == self._me:
+            self._deliver(source, effect.frame)
+        elif to[:NODE_ID_BYTES] == self._core.node:
+            self._relay(to, source, effect.frame)
+        else:
+            self._core.forward(source, to, effect.frame, monotonic())
+
+    # The end.
+
+    def lagged(self, seconds: float) -> None:
+        """Tell membership that the loop ran late, so that it does not suspect others for this node's delay."""
+        self.membership.lagged(seconds, monotonic())
+
+    def leave(self, now: float) -> None:
+        """Tell the others that this node leaves."""
+        self.membership.leave(now)
+
+    def close(self) -> None:
+        """Close everything at once."""
+        if self._probe is not None:
+            self._probe.close()
+        self._bulk.close()
+        self._sockets.close()
+        self._gate.close()
+        self._context.term()
+
+
+def _curve(ring: Keyring) -> list[CurveKeys]:
+    return [curve_keys(key.id, key.server_secret.reveal(), key.client_secret.reveal()) for key in ring.keys]
+
+
+def _mtime(path: str) -> int:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0

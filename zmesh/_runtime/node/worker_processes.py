@@ -1,0 +1,175 @@
+"""The worker processes of a node: forked, read, watched and reaped. _core/scheduling/ decides how many there are."""
+
+import contextlib
+import errno
+import os
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from time import monotonic
+from typing import Any
+
+from zmesh import _system
+from zmesh._core import effects as fx
+from zmesh._core.output.lines import Text
+from zmesh._core.roles.node import NodeCore
+from zmesh._core.scheduling.workers import STARTING
+from zmesh._core.timers import Timers
+from zmesh._options.environments import start_variables
+from zmesh._runtime.host import descriptors
+from zmesh._runtime.host.poller import Poller
+from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.node.log import say
+from zmesh._runtime.node.memory import MemoryGauge
+from zmesh._runtime.node.recordings import Recordings
+from zmesh._runtime.output.pipes import Outputs
+from zmesh._runtime.worker.blackbox import BlackBoxes
+from zmesh._runtime.worker.forkserver import Ended, ForkServer, Started
+from zmesh._runtime.worker.templates import Templates
+from zmesh._wire.ids import PeerID
+
+MEMORY_LOOK_S = 0.5
+MEMORY_IDLE_LOOK_S = 2.0  # while no task runs
+FILES_LATER = 2  # that a worker takes of its node once it runs: a connection, and a channel to the store
+
+
+class WorkerProcesses:
+    """The workers of one node. Loop thread only.
+
+    Args:
+        forks: the forkserver.
+        boxes: the workers' black boxes.
+        gauge: tells how much memory is in use.
+        preload: modules that all workers have from their start.
+        libraries: those that the forkserver has imported.
+        recordings: keeps what they ran and printed.
+    """
+
+    def __init__(
+        self,
+        core: NodeCore,
+        effects: list[fx.Effect],
+        timers: Timers,
+        watch: Poller,
+        forks: ForkServer,
+        boxes: BlackBoxes,
+        gauge: MemoryGauge,
+        preload: Sequence[str],
+        libraries: Sequence[str],
+        recordings: Recordings,
+    ) -> None:
+        self._core = core
+        self._timers = timers
+        self._boxes = boxes
+        self._gauge = gauge
+        self._memory_timer = 0
+        self.recordings = recordings
+        self._slots: dict[PeerID, int] = {}
+        self._oom_kills = _system.oom_kills()
+        self._outputs = Outputs(watch, timers, self._function, self._wrote, effects)
+        self._templates = Templates(forks, timers, watch, self._on_reports, libraries)
+        self._templates.prepare_for_all(preload)
+        watch.add(forks.fileno(), self._on_reports)
+        self.handlers: dict[type[Any], Callable[[Any], None]] = {
+            fx.Spawn: self._spawn,
+            fx.Prepare: lambda effect: self._templates.prepare(effect.template),
+            fx.KillProcess: lambda effect: self._templates.kill(effect.peer),
+            fx.ReadOutput: self._outputs.read_on,
+            fx.FlushOutput: self._outputs.flush,
+        }
+
+    def __contains__(self, peer: PeerID) -> bool:
+        return peer in self._slots
+
+    def __iter__(self) -> Iterator[PeerID]:
+        return iter(self._slots)
+
+    def job_ended(self, job: PeerID) -> None:
+        """Note that a program of this host has ended, so that branches for its workers may end."""
+        self._templates.job_ended(job)
+
+    # Starting.
+
+    def _spawn(self, effect: fx.Spawn) -> None:
+        if not self._memory_timer:
+            self._memory_timer = self._timers.set(monotonic() + MEMORY_LOOK_S, self._look_at_memory)
+        self._slots[effect.peer] = effect.slot
+        try:
+            self._boxes.clear(effect.slot)
+            if self._look_at_files() and len(self._slots) > 1:  # one can always work
+                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+            self._templates.spawn(effect, lambda forks: self._fork(forks, effect))
+        except OSError as error:
+            self._not_started(effect.peer, error)
+
+    def _fork(self, forks: ForkServer, effect: fx.Spawn) -> None:
+        try:
+            pipes = forks.spawn(effect.peer, effect.slot, start_variables(effect.environment))
+        except OSError as error:
+            self._not_started(effect.peer, error)
+        else:
+            self._outputs.open(effect.peer, *pipes)
+
+    def _not_started(self, peer: PeerID, error: OSError) -> None:
+        self._templates.not_started(peer)
+        self._ended(Ended(peer, 0, (error.errno or 1) << 8))
+
+    # What becomes of them.
+
+    def _function(self, peer: PeerID) -> str:
+        """Return the name of the function that a worker runs or ran last."""
+        return self._boxes.label(self._slots[peer])[0]
+
+    def _wrote(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
+        """A worker has printed lines: keep them, and send them to its program."""
+        worker = self._core.matchmaking.workers.get(peer)
+        if worker is not None and worker.job:
+            self.recordings.printed(worker, stream, texts, monotonic())
+        return self._core.outputs.wrote(peer, stream, texts)
+
+    def _on_reports(self, fd: int) -> None:
+        for report in self._templates.reports(fd):
+            if isinstance(report, Started):
+                self._core.job_workers.started(report.peer, report.pid)
+            else:
+                self._ended(report)
+
+    def _ended(self, report: Ended) -> None:
+        tail = self._outputs.close(report.peer)
+        if not report.pid and not self._core.memory_monitor.short:
+            say(f"zmesh node: no worker could be started: {os.strerror(report.status >> 8)}")
+        kills = _system.oom_kills()
+        reason = "oom" if report.status == signal.SIGKILL and kills > self._oom_kills else ""
+        self._oom_kills = kills
+        self._record_end(report, reason, tail)
+        self._core.worker_ended(report.peer, report.status, monotonic(), tail, reason)
+        with contextlib.suppress(OSError):  # `ulimit -f` has kept the slot from being created
+            self._boxes.clear(self._slots.pop(report.peer))
+
+    def _record_end(self, report: Ended, reason: str, tail: str) -> None:
+        worker = self._core.matchmaking.workers.get(report.peer)
+        if worker is not None and report.pid:
+            worker.pid = report.pid
+            code, _, how = describe_status(report.status)
+            why = worker.reason or reason or ("signal" if code is None else "exit")
+            self.recordings.ended(worker, why, worker.detail or how, tail, monotonic())
+
+    # Memory and files. Looked at while there are workers: only they can be told to use less.
+
+    def _look_at_memory(self, now: float) -> None:
+        self._look_at_files()
+        pids = [worker.pid for worker in self._core.matchmaking.workers.values() if worker.pid]
+        anonymous = sum(map(_system.anonymous_bytes, pids)) if self._gauge.limit_bytes else 0
+        self._core.job_workers.memory(self._gauge.read(anonymous), self._usage, now)
+        workers = self._core.matchmaking.workers.values()
+        wait_s = MEMORY_LOOK_S if any(map(self._core.matchmaking.executes, workers)) else MEMORY_IDLE_LOOK_S
+        self._memory_timer = self._timers.set(now + wait_s, self._look_at_memory) if self._slots else 0
+
+    def _usage(self, pid: int, slot: int) -> tuple[int, str, bool]:
+        return _system.anonymous_bytes(pid), *self._boxes.label(slot)
+
+    def _look_at_files(self) -> str:
+        """Have the core know whether this process may open few more files; returns why it should not, or ""."""
+        starting = sum(worker.state == STARTING for worker in self._core.matchmaking.workers.values())
+        short = descriptors.short(starting * FILES_LATER)
+        self._core.job_workers.short_of_files(short, monotonic())
+        return short

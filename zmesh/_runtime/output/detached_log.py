@@ -1,0 +1,42 @@
+"""The log of a node's detached actors. It has their output, as their program has ended and cannot print it."""
+
+import contextlib
+import os
+
+from zmesh._core.effects import Show, UnhandledError
+from zmesh._core.output.screen import Screen
+from zmesh._runtime.host.rundir import DETACHED_LOGS
+from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
+
+LOG_BYTES_MAX = 4 << 20  # then a new file is begun, and the file before the last one is deleted
+
+
+class DetachedLog:
+    """A log of two files at most, since the run directory is in memory.
+
+    Args:
+        directory: run directory of the node.
+    """
+
+    def __init__(self, directory: str, bytes_max: int = LOG_BYTES_MAX) -> None:
+        self._path, self._old = (os.path.join(directory, name) for name in DETACHED_LOGS)
+        self._bytes_max = bytes_max
+        self._screen = Screen()
+
+    def show(self, effect: Show) -> None:
+        """Write output of a worker."""
+        texts = [self._screen.show((effect.worker, effect.stream, label), text) for label, text in effect.texts]
+        self.write("".join(texts) + self._screen.end())
+
+    def note(self, effect: UnhandledError) -> None:
+        """Write why an actor could not be made."""
+        UnhandledErrorReport(lambda text: self.write(f"{text}\n")).note(effect)
+
+    def write(self, text: str) -> None:
+        """Append whole lines. What cannot be written is lost."""
+        with contextlib.suppress(OSError):
+            with open(self._path, "a", encoding="utf-8", errors="replace") as file:
+                file.write(text)
+                full = file.tell() >= self._bytes_max
+            if full:
+                os.replace(self._path, self._old)

@@ -1,0 +1,168 @@
+"""Prints the output of tasks in a thread of its own, so that only this thread waits for a slow reader."""
+
+import contextlib
+import io
+import os
+import queue
+import select
+import stat
+import sys
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, TextIO
+
+from zmesh import _system
+from zmesh._core import effects as fx
+from zmesh._core.output.screen import Screen, Terminal
+from zmesh._runtime.program import notebook
+
+_BYTES_A_CHARACTER = 4  # of UTF-8, at most
+LOOK_MS = 200  # a thread that waits for its reader checks this often whether it was closed
+
+
+class Printer:
+    """Prints output in the order in which it is given.
+
+    Args:
+        shown: called in the printing thread with each effect whose output was printed.
+    """
+
+    def __init__(self, shown: Callable[[fx.Show], None]) -> None:
+        self._shown = shown
+        self._queue: queue.SimpleQueue[fx.Show | None] = queue.SimpleQueue()
+        self._screens: dict[Any, Screen] = {}  # {file or terminal: its last lines}
+        self.begun = False  # the last line of a stream is unfinished
+        self._change = threading.Condition()
+        self._left = 0
+        self.printed = 0  # number of printed effects
+        self._thread: threading.Thread | None = None
+        self._over = False
+        notebook.watch()
+
+    def put(self, effect: fx.Show) -> None:
+        """Queue output for printing. Any thread. Does not wait."""
+        with self._change:
+            self._left += 1
+        self._queue.put(effect)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="zmesh-print", daemon=True)
+            self._thread.start()
+
+    def wait(self, until: float | None = None) -> bool:
+        """Wait until all is printed, or until `until` (monotonic seconds). Return whether all is printed."""
+        with self._change:
+            return self._change.wait_for(lambda: not self._left, None if until is None else until - monotonic())
+
+    def end_line(self, until: float | None = None) -> None:
+        """End an unfinished line of a task, as the program may print now. Waits like `wait`."""
+        if self.begun:
+            for stream in (1, 2):
+                self.put(fx.Show(stream, [], b"", b""))
+            self.wait(until)
+
+    @property
+    def busy(self) -> bool:
+        """Whether some output is not printed yet."""
+        return self._left > 0
+
+    def close(self) -> None:
+        """End the thread. Output that is not printed yet is dropped."""
+        self._over = True
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        while (effect := self._queue.get()) is not None and not self._over:
+            stream = sys.stdout if effect.stream == 1 else sys.stderr
+            # The program may have closed its stdout, or the reader of it may have ended. Then the text is dropped.
+            with contextlib.suppress(OSError, ValueError):
+                self._show(stream, effect)
+            self.begun = any(screen.last for screen in self._screens.values())
+            with self._change:
+                self._left -= 1
+                self.printed += 1
+                self._change.notify_all()
+            if effect.texts:
+                self._shown(effect)
+
+    def _show(self, stream: TextIO | None, effect: fx.Show) -> None:
+        """Print an effect; one without texts ends an unfinished line."""
+        if stream is None:
+            return
+        screen = self._screen(stream, effect)
+        is_new_line = screen.last is None
+        texts = [screen.show((effect.worker, effect.stream, label), text) for label, text in effect.texts]
+        text = "".join(texts) if texts else screen.end()
+        if text and is_new_line and isinstance(screen, Terminal):
+            text = f"\x1b[K{text}"  # a line of progress may stand behind the cursor. Source: ECMA-48, "erase in line"
+        tqdm = _tqdm_with_bars() if isinstance(screen, Terminal) else None
+        if text and tqdm is not None:
+            with tqdm.external_write_mode(stream):  # its bars go, and come back below the text
+                self._print(stream, text + screen.end())
+        else:
+            self._print(stream, text)
+
+    def _screen(self, stream: TextIO, effect: fx.Show) -> Screen:
+        """Return what stands on the last line where a stream goes."""
+        place: Any = effect.stream
+        columns = None
+        with contextlib.suppress(AttributeError, OSError, ValueError):  # a notebook, or a test that captures
+            found = os.fstat(stream.fileno())
+            place = found.st_dev, found.st_ino  # both streams may go to one
+            columns = os.get_terminal_size(stream.fileno()).columns
+        screen = self._screens.get(place)
+        if screen is None:
+            screen = self._screens[place] = Screen() if columns is None else Terminal(columns)
+        return screen
+
+    def _print(self, stream: TextIO, text: str) -> None:
+        """Print text without waiting in `write`: that would lock the stream, and Python could not end."""
+        context = notebook.cell().context
+        if context is not None and not isinstance(
+            stream, io.TextIOWrapper
+        ):  # IPython in a terminal has a TextIOWrapper
+            # Some versions of ipykernel print the output of a thread under the cell that started the thread, unless its
+            # context names another cell. Only one thread at a time can be in a context, so this one gets a copy.
+            context.copy().run(_write, stream, text)
+            return
+        if not text.isascii() and getattr(stream, "errors", None) == "strict":  # print unknown characters as escapes
+            text = text.encode(stream.encoding, "backslashreplace").decode(stream.encoding)
+        try:
+            poll = select.poll()
+            poll.register(stream.fileno(), select.POLLOUT)
+        except (AttributeError, OSError, ValueError):  # a test that captures
+            _write(stream, text)
+            return
+        size = 1 if text.isascii() else _BYTES_A_CHARACTER
+        at = 0
+        while at < len(text):
+            while not poll.poll(LOOK_MS):
+                if self._over:
+                    return
+            end = at + _room(stream.fileno()) // size
+            if end < len(text):
+                end = text.rfind("\n", at, end) + 1 or end  # whole lines, as other threads print too
+            _write(stream, text[at:end])
+            at = end
+
+
+def _tqdm_with_bars() -> Any:
+    """Return the class tqdm if the program shows bars of it now, else None."""
+    tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
+    return tqdm if getattr(tqdm, "_instances", ()) else None
+
+
+def _write(stream: TextIO, text: str) -> None:
+    stream.write(text)
+    stream.flush()
+
+
+def _room(fd: int) -> int:
+    """Return how many bytes can be written without waiting to a descriptor that `poll` says is ready."""
+    mode = os.fstat(fd).st_mode
+    if stat.S_ISREG(mode):
+        return sys.maxsize
+    if not stat.S_ISFIFO(mode):
+        return select.PIPE_BUF
+    # Pages of a pipe may be half full, since a write may begin a new page.
+    return max(select.PIPE_BUF, _system.pipe_capacity(fd) - 2 * _system.unread_bytes(fd))

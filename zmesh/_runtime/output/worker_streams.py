@@ -1,0 +1,150 @@
+"""stdout and stderr of a worker: pipes to its node, into which tasks print whole lines.
+
+The node knows from the black box which function runs. If a pipe is not empty when another function begins, the worker
+writes a mark into it. So all output has the name of its function, also that of C libraries and of processes that a task
+has started. An unfinished line is written when it is flushed, with a mark behind it.
+"""
+
+import contextlib
+import ctypes
+import io
+import os
+import sys
+from threading import get_ident
+from time import monotonic, sleep
+from typing import Any
+
+from zmesh import _system
+from zmesh._core.output.lines import mark
+from zmesh._core.output.writers import Writers
+
+UNFINISHED_BYTES_MAX = 64 * 1024  # a longer unfinished line is written at once
+LINGER_S = 60.0  # longest wait for the node to read the pipes; a process that the task started may write without end
+LOOK_S = 0.001
+_IOLBF = 1  # line buffering, see setvbuf(3)
+
+_libc = ctypes.CDLL(None)
+_setvbuf = _libc.setvbuf
+_setvbuf.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int, ctypes.c_size_t]
+_c_stdout = ctypes.c_void_p.in_dll(_libc, _system.C_STDOUT)
+
+
+def _buffer_by_line() -> None:
+    """Make C's stdout and `sys.__stdout__` write each line at once. Both buffer whole blocks when they are a pipe."""
+    if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.write_through:  # else PYTHONUNBUFFERED
+        sys.__stdout__.reconfigure(line_buffering=True)
+        _setvbuf(_c_stdout, None, _IOLBF, 0)
+
+
+class _Lines(io.RawIOBase):
+    """Raw stream for stdout or stderr. Each line is written by one call, so that lines of threads do not mix."""
+
+    def __init__(self, fd: int, output: "WorkerOutput") -> None:
+        self._fd = fd
+        self._output = output
+
+    def writable(self) -> bool:
+        """Return True."""
+        return True
+
+    def fileno(self) -> int:
+        """Return the descriptor of the pipe."""
+        return self._fd
+
+    def write(self, data: Any) -> int:
+        """Take all of `data`; blocks while the pipe is full."""
+        unfinished, key = self._output.unfinished, (self._fd, get_ident())
+        text = unfinished.pop(key, b"") + bytes(data)
+        if not text.endswith(b"\n") and len(text) < UNFINISHED_BYTES_MAX:
+            ended, newline, rest = text.rpartition(b"\n")
+            unfinished[key] = rest
+            text = ended + newline
+        if text:
+            self._output.write(self._fd, text)
+        if b"\r" in unfinished.get(key, b""):  # a progress bar; Python's own streams also flush here
+            self.flush()
+        return len(data)
+
+    def flush(self) -> None:
+        """Write the unfinished line of this thread, and let the program print it."""
+        text = self._output.unfinished.pop((self._fd, get_ident()), None)
+        if text:
+            self._output.write(self._fd, text)
+            self._output.have_shown(self._fd)
+
+
+class WorkerOutput:
+    """stdout and stderr of a worker.
+
+    Args:
+        writers: noted there when something is written.
+    """
+
+    def __init__(self, writers: Writers) -> None:
+        self._writers = writers
+        self._pipes: list[int] = []
+        self._stdout: io.TextIOWrapper | None = None
+        self._stderr: io.TextIOWrapper | None = None
+        self._function = ""  # the function that runs or ran last
+        self.unfinished: dict[tuple[int, int], bytes] = {}  # {(descriptor, thread): its unfinished line}
+
+    def open(self) -> None:
+        """Replace sys.stdout and sys.stderr of this process."""
+        self._pipes = [os.dup(1), os.dup(2)]  # a task may redirect descriptors 1 and 2
+        self._stdout = self._stderr = None
+        self.restore()
+        _buffer_by_line()
+
+    def restore(self) -> None:
+        """Undo what a task did to sys.stdout and sys.stderr: else what the next ones print would not be seen."""
+        if not self._pipes:  # not opened: in local mode tasks have the streams of the program
+            return
+        if sys.stdout is not self._stdout or self._stdout.closed:
+            if self._stdout is None or self._stdout.closed:
+                self._stdout = self._stream(1)
+            sys.stdout = self._stdout
+        if sys.stderr is not self._stderr or self._stderr.closed:
+            if self._stderr is None or self._stderr.closed:
+                self._stderr = self._stream(2)
+            sys.stderr = self._stderr
+
+    def _stream(self, fd: int) -> io.TextIOWrapper:
+        lines: Any = _Lines(fd, self)
+        return io.TextIOWrapper(lines, encoding="utf-8", errors="backslashreplace", write_through=True)
+
+    def write(self, fd: int, text: bytes) -> None:
+        """Write all of `text`. Waits while the pipe is full."""
+        self._writers.note()
+        view = memoryview(text)
+        while view:
+            view = view[os.write(fd, view) :]
+
+    def finish_lines(self, thread: int | None = None) -> None:
+        """Write the unfinished lines of a thread, by default the calling one, whose task or call has ended."""
+        thread = thread or get_ident()
+        for key in [key for key in list(self.unfinished) if key[1] == thread]:
+            text = self.unfinished.pop(key)
+            with contextlib.suppress(OSError):  # it was closed
+                self.write(key[0], text)
+
+    def have_shown(self, fd: int) -> None:
+        """Let the program print an unfinished line that was written."""
+        os.write(self._pipes[fd - 1], mark(self._function, self._function))
+
+    def switch(self, function: str) -> None:
+        """Note that another function begins. Called before the black box names it."""
+        for pipe in self._pipes:
+            if self._function and _system.unread_bytes(pipe):
+                os.write(pipe, mark(self._function, function))
+        self._function = function
+
+    def linger(self) -> None:
+        """Wait until the node has read the output of this process, which is about to end.
+
+        Otherwise many short-lived workers would leave more and more output to a program that prints slowly.
+        """
+        for _, thread in list(self.unfinished):
+            self.finish_lines(thread)
+        until = monotonic() + LINGER_S
+        while any(map(_system.unread_bytes, self._pipes)) and monotonic() < until:
+            sleep(LOOK_S)

@@ -1,0 +1,165 @@
+"""The directories of a program, and which of them its workers use, on this host or another.
+
+Workers on the same host import from the same paths as the program. On another host a path may be missing, or belong to
+another program. Then a package with the files beside the script takes its place (_options/environments.py).
+"""
+
+import contextlib
+import os
+import stat
+import sys
+from typing import Any
+
+from zmesh import _system
+from zmesh._options.limits import is_text
+from zmesh._runtime.host.machine import numpy_version, python_minor
+from zmesh._runtime.host.processes import current_directory, import_path
+from zmesh._runtime.program import extensions, ray_mode, state
+
+
+def job_config() -> dict[str, Any]:
+    """Return what workers take over from this program, with the version of Python, which must be the same."""
+    return program_place() | {"python": python_minor(), "numpy": numpy_version()}
+
+
+def program_place() -> dict[str, Any]:
+    """Return the current directory, import path, umask and process state of this program, for its workers."""
+    here, paths = current_directory(), import_path()
+    return {
+        "cwd": _sent(here),
+        "sys_path": [*map(_sent, paths)],
+        "owners": {_sent(path): _owner_of(path) for path in (here, *paths)},
+        "files": _system.file_view_id(),
+        "umask": _system.umask(),
+        **state.process_state(),
+        **ray_mode.state(),
+    }
+
+
+def _sent(path: str) -> str | bytes:
+    """Return a path as a message can hold it: as bytes, if it is no UTF-8."""
+    return path if is_text(path) else os.fsencode(path)
+
+
+def _owner_of(path: str) -> int:
+    try:
+        return os.stat(path).st_uid
+    except OSError:
+        return -1
+
+
+def program_root() -> str:
+    """Return the directory with the files of this program, which other hosts get a copy of.
+
+    This is the working directory if the script lies in it, or if there is no script, as in a notebook or with `python
+    -m`. Otherwise it is the directory of the script. "" if the directory was deleted, and for the command `zmesh`,
+    unless that imports from it.
+    """
+    here = current_directory()
+    if "zmesh_cli.main" in sys.modules:
+        return here if here in import_path() else ""
+    main = sys.modules.get("__main__")
+    script = os.path.abspath(getattr(main, "__file__", None) or "")
+    started_by_path = getattr(main, "__spec__", None) is None and os.path.isfile(script)
+    if not started_by_path or is_below(script, sys.prefix):  # the script of an installed command, such as pytest
+        return here
+    there = os.path.dirname(script)
+    return here if here and is_below(there, here) and here not in (os.sep, os.path.expanduser("~")) else there
+
+
+def is_below(path: str, root: str) -> bool:
+    """Return whether an absolute path is `root` or lies in it."""
+    return path == root or path.startswith(os.path.join(root, ""))
+
+
+class ProgramFiles:
+    """The directories that a worker has taken over from its program. Main thread only."""
+
+    def __init__(self) -> None:
+        self._files = _system.file_view_id()  # for all workers that are forked with this
+        self._told: dict[str, Any] = {}
+        self._added: list[str] = []  # paths that were added to sys.path
+        self._copy: tuple[str, str] | None = None  # (directory of the program, its copy on this host)
+        self.elsewhere = False  # the program runs on another host or in another container
+
+    def take_over(self, told: dict[str, Any]) -> None:
+        """Use the directory and import path of the program, as far as this host has them.
+
+        Args:
+            told: what `program_place` returned in the program.
+        """
+        sys.path[:] = [path for path in sys.path if path not in self._added]
+        owners = {os.fsdecode(path): owner for path, owner in told.get("owners", {}).items()}
+        paths = [*map(os.fsdecode, told["sys_path"])]
+        self._told, self._added = told | {"cwd": os.fsdecode(told["cwd"]), "sys_path": paths, "owners": owners}, []
+        self.elsewhere = told.get("files", "") != self._files
+        os.umask(told.get("umask", 0o077))
+        state.take_over(told, elsewhere=self.elsewhere)
+        if not self.elsewhere:
+            extensions.take_over(told.get("extensions", {}))
+        self._import_first([path for path in paths if self._may_use(path)])
+        if self._copy is not None:
+            self.put_in_place(*self._copy)
+        ray_mode.take_over(told)
+        self.return_home()
+
+    def return_home(self) -> None:
+        """Go to the working directory of the program."""
+        here = self._told["cwd"]
+        root, copy = self._copy or ("", "")
+        if copy and is_below(here, root):
+            here = copy + here[len(root) :]
+        elif not self._may_use(here):
+            return
+        with contextlib.suppress(OSError):  # if it was removed, the errors about relative paths say so
+            os.chdir(here)
+
+    def _may_use(self, path: str) -> bool:
+        return not self.elsewhere or is_trusted(path, self._told.get("owners", {}).get(path, -1))
+
+    def lacks(self, root: str) -> bool:
+        """Return whether this host does not have the directory of the program, or must not import from it."""
+        return not self._may_use(root)
+
+    def put_in_place(self, root: str, unpacked: str) -> None:
+        """Use a copy of the program's directory instead of the original."""
+        self._copy = root, unpacked
+        moved = [unpacked + path[len(root) :] for path in self._told["sys_path"] if is_below(path, root)]
+        self._import_first([*moved, unpacked])
+        self.return_home()
+
+    def _import_first(self, paths: list[str]) -> None:
+        self._added += [path for path in paths if path not in sys.path]
+        sys.path[:] = list(dict.fromkeys([*paths, *sys.path]))
+
+
+def is_trusted(path: str, owner: int) -> bool:
+    """Return whether code may be imported from a directory that a program on another host has named.
+
+    The directory and all above it must belong to this user, to root or to `owner`, and other users must not be able to
+    write to them. Otherwise any user of this host could put modules there for the program of another user.
+
+    Args:
+        path: the directory.
+        owner: ID of the user that owns the directory on the host of the program; -1 if unknown.
+    """
+    path = os.path.realpath(path)
+    try:
+        found = os.stat(path)
+        if found.st_mode & stat.S_IWOTH:
+            return False
+        while found.st_uid in (0, os.getuid(), owner):
+            if path == os.sep:
+                return True
+            path = os.path.dirname(path)
+            found = os.stat(path)
+            if found.st_mode & stat.S_IWOTH and not found.st_mode & stat.S_ISVTX:
+                return False
+    except OSError:
+        pass
+    return False
+
+
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to an installed package."""
+    return f"{os.sep}site-packages{os.sep}" in path or f"{os.sep}dist-packages{os.sep}" in path

@@ -1,0 +1,92 @@
+"""Gives each worker its own random numbers, although it is a fork of a process that has already imported modules."""
+
+import contextlib
+import gc
+import os
+import random
+import sys
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from zmesh._runtime.program.files import is_installed
+
+# Modules that draw an ID when imported which workers may share: it only labels log records or telemetry.
+HARMLESS_IDS = ("opentelemetry.", "transformers.utils.hub")
+
+_unseeded: list[Any] = []  # generators that imports have created without a seed
+
+
+def reseed() -> None:
+    """Seed the global generators of `random`, NumPy and torch, and those that imports created without a seed."""
+    random.seed()
+    numpy_random, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
+    if numpy_random is not None:
+        numpy_random.seed([random.getrandbits(32) for _ in range(4)])
+    if torch is not None:
+        torch.default_generator.seed()
+    for generator in _unseeded:
+        if isinstance(generator, random.Random):
+            generator.seed()
+        else:
+            generator.state = type(generator)().state
+
+
+@contextlib.contextmanager
+def watching_imports() -> Iterator[list[str]]:
+    """Note the generators that imports create without a seed, for `reseed`.
+
+    Yields:
+        The installed modules that draw an ID, such as a UUID. No fork can be given another one.
+    """
+    urandom, seed = os.urandom, random.Random.seed
+    with_ids: list[str] = []
+    entropies: set[int] = set()
+    generators: dict[int, random.Random] = {}
+
+    def noting_urandom(size: int, /) -> bytes:
+        drawn, caller = urandom(size), sys._getframe(1)
+        if os.urandom is noting_urandom:  # else a module has kept this function
+            if size == 16 and caller.f_code is random.SystemRandom.getrandbits.__code__:  # as NumPy draws its seeds
+                entropies.add(int.from_bytes(drawn))
+            else:
+                with_ids.extend(_importing_module(caller))
+        return drawn
+
+    def noting_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+        if a is None:
+            generators[id(self)] = self
+        else:
+            generators.pop(id(self), None)
+        seed(self, a, version)
+
+    os.urandom = random._urandom = noting_urandom  # type: ignore[attr-defined]
+    random.Random.seed = noting_seed  # type: ignore[method-assign]
+    try:
+        yield with_ids
+    finally:
+        os.urandom = random._urandom = urandom  # type: ignore[attr-defined]
+        random.Random.seed = seed  # type: ignore[method-assign]
+    _unseeded.extend(generators.values())
+    _unseeded.extend(_bit_generators(entropies))
+
+
+def _importing_module(frame: FrameType | None) -> list[str]:
+    """Return the module whose import runs this frame, if it is installed and its IDs matter."""
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    if frame is None or not is_installed(frame.f_code.co_filename):
+        return []
+    name = str(frame.f_globals.get("__name__"))
+    return [] if name.startswith(HARMLESS_IDS) else [name]
+
+
+def _bit_generators(entropies: set[int]) -> list[Any]:
+    """Return NumPy's bit generators that were seeded with one of these numbers, except the global one."""
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is None or not entropies:
+        return []
+    found = [one for one in gc.get_objects() if issubclass(type(one), numpy_random.BitGenerator)]
+    seeds = [(one, getattr(one._seed_seq, "entropy", None)) for one in found]
+    own = numpy_random.get_bit_generator()
+    return [one for one, entropy in seeds if type(entropy) is int and entropy in entropies and one is not own]

@@ -1,0 +1,93 @@
+"""The logging configuration that tasks inherit from their program: levels, and stream and file handlers."""
+
+import fcntl
+import logging
+import os
+import sys
+from typing import Any
+
+_STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
+
+_taken: list[str] = []  # the loggers that were set as in the program
+
+
+def state() -> dict[str, Any]:
+    """Return {logger, "" for the root: [level, whether it propagates, its handlers]} of what the program has set.
+
+    A handler is [file or name of a stream, level, format, format of dates, style]. Other handlers are left out.
+    """
+    loggers = {name: one for name, one in logging.root.manager.loggerDict.items() if isinstance(one, logging.Logger)}
+    return {
+        name: [one.level, one.propagate, [told for told in map(_describe, one.handlers) if told]]
+        for name, one in {"": logging.root, **loggers}.items()
+        if (one.level or one.handlers or not one.propagate) and name.partition(".")[0] != "zmesh"
+    }
+
+
+def _describe(handler: logging.Handler) -> list[Any]:
+    form: Any = handler.formatter or logging.Formatter("%(message)s")
+    how = [handler.level, form._fmt, form.datefmt, _STYLES.get(type(form._style).__name__, "%")]
+    stream = getattr(handler, "stream", None)
+    for name in ("stderr", "stdout"):
+        if stream is not None and stream in (getattr(sys, name), getattr(sys, f"__{name}__")):
+            return [name, *how]
+    # pytest's handler for os.devnull would keep Python from printing warnings and errors in the worker.
+    if isinstance(handler, logging.FileHandler) and handler.baseFilename != os.devnull:
+        if stream is not None:  # so that neither overwrites what the other has written
+            fcntl.fcntl(stream, fcntl.F_SETFL, fcntl.fcntl(stream, fcntl.F_GETFL) | os.O_APPEND)
+        return [handler.baseFilename, *how]
+    return []
+
+
+def take_over(told: dict[str, Any], *, elsewhere: bool) -> None:
+    """Give the loggers of this worker the levels and handlers of the program.
+
+    Args:
+        told: what `state` returned in the program.
+        elsewhere: the program runs on another host, so its files are not here.
+    """
+    for called in {*_taken, *told}:
+        logger = logging.getLogger(called)
+        logger.handlers = [one for one in logger.handlers if not isinstance(one, _ProgramHandler)]
+        level, logger.propagate, handlers = told.get(called, (logging.NOTSET, True, ()))
+        logger.setLevel(level)
+        for target, *how in handlers:
+            logger.addHandler(_ProgramHandler(logger, "stderr" if elsewhere and os.sep in target else target, *how))
+    _taken[:] = told
+
+
+class _ProgramHandler(logging.StreamHandler[Any]):
+    """Does what a handler of the program does: it writes in the same format, to the same stream or file."""
+
+    def __init__(
+        self, logger: logging.Logger, target: str, level: int, form: str, dates: str | None, style: Any
+    ) -> None:
+        self._logger = logger
+        self._file: logging.Handler | None = None
+        if os.sep in target:
+            from logging.handlers import WatchedFileHandler  # which imports much
+
+            self._file = WatchedFileHandler(target, delay=True)
+        super().__init__(None if self._file else getattr(sys, target))
+        self.setLevel(level)
+        self.setFormatter(logging.Formatter(form, dates, style, validate=False))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record, unless a module that this worker has imported has given the logger a handler."""
+        if self._logger is logging.root or all(isinstance(one, _ProgramHandler) for one in self._logger.handlers):
+            if self._file is None:
+                super().emit(record)
+            else:
+                self._file.setFormatter(self)  # type: ignore[arg-type]  # it has `format`
+                self._file.emit(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the text of a record. Fields that a filter of the program adds are "-"."""
+        while True:
+            try:
+                return super().format(record)
+            except ValueError as error:
+                missing = error.__context__
+                if not isinstance(missing, KeyError) or hasattr(record, missing.args[0]):
+                    raise
+                setattr(record, missing.args[0], "-")

@@ -1,0 +1,101 @@
+"""Imports heavy modules once on each host, in a process from which workers are forked.
+
+`import torch` takes seconds and 150 MB in each process. A program tells its node to which heavy packages its functions
+refer (`heavy_modules`). A branch of the forkserver imports them (`import_ahead`), and workers are forked from that.
+This is automatic for installed packages only. Modules of the program may open a connection or seed a generator when
+they are imported, which each worker must do for itself.
+"""
+
+import contextlib
+import gc
+import importlib
+import os
+import sys
+from collections.abc import Iterable
+from types import FunctionType, ModuleType
+from typing import Any
+
+from zmesh import _system
+from zmesh._runtime.host import gpus
+from zmesh._runtime.program import generators
+from zmesh._runtime.program.files import ProgramFiles, is_installed
+
+HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes milliseconds, which is not worth a process
+MODULES_MAX = 64  # heavy packages that a program reports for one function
+# Threads that forks can do without. The first removes files with which polars extends memory. The second returns freed
+# memory of Arrow, which pandas and scikit-learn import: in a fork jemalloc does that when it is called.
+MAY_BE_MISSING = ("polars-ooc-clea", "jemalloc_bg_thd")
+
+
+# In the program.
+
+
+def heavy_modules(values: Iterable[Any]) -> list[str]:
+    """Return the heavy packages that some values need: the modules among them, and those in which they are defined.
+
+    For a value from a module of the user, all contents of that module are searched. A class, object or function may
+    name modules that it imports later on, as `__preload__`, and values that it will get.
+    """
+    seen: set[str] = set()
+    todo = list(values)
+    own = [one for one in todo if "__preload__" in vars(one if isinstance(one, type | FunctionType) else type(one))]
+    more = [one for value in own for one in value.__preload__]
+    found: dict[str, None] = dict.fromkeys(one for one in more if isinstance(one, str))
+    todo += [one for one in more if not isinstance(one, str)]
+    while todo and len(found) < MODULES_MAX:
+        value = todo.pop()
+        name = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
+        if type(name) is not str or name in seen:
+            continue
+        seen.add(name)
+        path = getattr(sys.modules.get(name), "__file__", None) or ""
+        package = name.partition(".")[0]
+        if package == "zmesh":  # the forkserver has it
+            continue
+        if is_installed(path):
+            if package not in found and _is_heavy(package):
+                found[package] = None
+        elif path and package not in sys.stdlib_module_names and package != "__main__":
+            todo += vars(sys.modules[name]).values()
+    return list(found)
+
+
+def _is_heavy(package: str) -> bool:
+    inside = f"{package}."
+    return sum(name.startswith(inside) for name in list(sys.modules)) >= HEAVY_MODULES
+
+
+# In a branch of the forkserver.
+
+
+def import_ahead(order: dict[str, Any]) -> bool:
+    """Import modules for the workers of a job, and return whether workers may be forked from this process.
+
+    They may not if a thread still runs that would be missing in the forks, if a descriptor was left open, as two
+    processes must not share a connection or device, or if a package has drawn an ID that should be unique. Failed
+    imports are ignored here: the worker raises the error.
+
+    Args:
+        order: {"modules": names, "cpus": of each worker, "config": what `program_place` returned, or {}}.
+    """
+    if order["config"]:
+        ProgramFiles().take_over(order["config"])
+    if "ZMESH_KEEP_THREADS" not in os.environ:
+        os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
+    gpus.select([])  # as in its workers: those with GPUs import for themselves
+    before = _system.open_descriptors()
+    with generators.watching_imports() as with_ids:
+        for name in order["modules"]:
+            with contextlib.suppress(Exception, SystemExit):
+                importlib.import_module(name)
+    gc.collect()
+    return not with_ids and _system.open_descriptors() == before and not _has_threads()
+
+
+def _has_threads() -> bool:
+    """Return whether threads run after a fork. Some libraries end their threads before a fork and start new ones."""
+    pid = os.fork()
+    if pid == 0:
+        os._exit(0)
+    os.waitpid(pid, 0)
+    return sum(name not in MAY_BE_MISSING for name in _system.thread_names()) > 1

@@ -1,0 +1,56 @@
+"""Two settings that workers take over from their program: whether `import ray` gives zmesh, and Ray's semantics.
+
+The stand-in is a directory with a module `ray` and its metadata. First on the import path, it is all that `import`,
+`importlib.metadata`, pip and subprocesses need, and it hides an installed Ray.
+"""
+
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+_SUFFIX = "/as_ray/site"
+STAND_IN = _PACKAGE + _SUFFIX
+
+_semantics: bool | None = None  # None: Ray's semantics apply if zmesh stands in
+
+
+def stand_in() -> None:
+    """Put the stand-in first on the import path of this process and its subprocesses."""
+    sys.path[:] = [STAND_IN, *(path for path in sys.path if path != STAND_IN)]
+    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and path != STAND_IN]
+    os.environ["PYTHONPATH"] = os.pathsep.join([STAND_IN, *others])
+
+
+def python_path_here(python_path: str) -> str:
+    """Return the PYTHONPATH of another host with this host's stand-in in the place of that host's."""
+    return os.pathsep.join(STAND_IN if path.endswith(_SUFFIX) else path for path in python_path.split(os.pathsep))
+
+
+def is_standing_in() -> bool:
+    """Return whether `import ray` gives zmesh in this process."""
+    return STAND_IN in sys.path
+
+
+def set_semantics(value: bool | None) -> None:
+    """Set `ray_semantics`, as given to `init`."""
+    global _semantics
+    _semantics = value
+
+
+def has_semantics() -> bool:
+    """Return whether Ray's behaviour applies where zmesh differs on purpose."""
+    return is_standing_in() if _semantics is None else _semantics
+
+
+def state() -> dict[str, bool]:
+    """Return both settings, for `take_over` in a worker."""
+    return {"as_ray": is_standing_in(), "ray_semantics": has_semantics()}
+
+
+def take_over(place: Mapping[str, Any]) -> None:
+    """Give this worker the settings of its program. On another host, zmesh may be installed in another directory."""
+    set_semantics(place.get("ray_semantics", False))
+    if place.get("as_ray"):
+        stand_in()

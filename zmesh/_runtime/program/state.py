@@ -1,0 +1,114 @@
+"""What tasks take over from the process of their program: environment variables, arguments and logging.
+
+Workers have the environment of their node. On the host of the program they also get the variables with which it was
+started, on each host the changes that it has made since.
+"""
+
+import os
+import sys
+import time
+from typing import Any
+
+from zmesh import _system
+from zmesh._runtime.host.processes import PATH_VARIABLES
+
+# Each worker has its own values, for the CPUs and GPUs of its task.
+_OF_A_WORKER = (b"CUDA_VISIBLE_DEVICES", b"HIP_VISIBLE_DEVICES", b"ROCR_VISIBLE_DEVICES", b"OMP_NUM_THREADS")
+# Paths that are valid only on the host of the program.
+_NODE_PATHS = tuple(map(os.fsencode, PATH_VARIABLES))  # absolute in the environment of a node
+_OF_A_HOST = (b"HOME", b"LD_LIBRARY_PATH", b"PATH", *_NODE_PATHS)
+_JAX_X64 = b"JAX_ENABLE_X64"  # without it, JAX unpickles 64-bit arrays as 32-bit
+_WARNING = 30  # the level of the root logger, unless the program sets another
+
+_lacking: dict[bytes, bytes] = {}  # {variable: value} with which this program started, and its node did not
+_before: dict[
+    bytes, bytes | None
+] = {}  # {variable that was taken over: its value before}; forks of this process have it
+
+
+# In the program.
+
+
+def process_state() -> dict[str, Any]:
+    """Return the state of this process, for `take_over` in a worker."""
+    arguments = [os.fsencode(str(one)) for one in getattr(sys, "argv", ())]
+    return {
+        "argv": arguments,
+        "environment": _changed_variables() | library_variables(),
+        "inherited": dict(_lacking),
+        "logging": logging_state(),
+    }
+
+
+def library_variables() -> dict[bytes, bytes]:
+    """Return variables for settings that the program has made in code, and without which values would lose data."""
+    config = getattr(sys.modules.get("jax"), "config", None)
+    return {_JAX_X64: b"1"} if getattr(config, "jax_enable_x64", False) else {}
+
+
+def _changed_variables() -> dict[bytes, bytes | None]:
+    """Return {variable: value, or None if deleted} for variables that have changed since this process started."""
+    then = _system.initial_environment(os.getpid())
+    if not then:
+        return {}
+    now = dict(os.environb)
+    changed: dict[bytes, bytes | None] = {name: value for name, value in now.items() if then.get(name) != value}
+    changed |= {name: None for name in then if name not in now}
+    return {name: value for name, value in changed.items() if name and name not in _OF_A_WORKER}
+
+
+def compare_with(pid: int) -> None:
+    """Note which variables of this program, as it started, its node lacks or has with other values.
+
+    Args:
+        pid: of a node on this host. Its workers have its environment.
+    """
+    theirs = _system.initial_environment(pid)
+    ours = _system.initial_environment(os.getpid())
+    made_absolute = [name for name in _NODE_PATHS if not ours.get(name, b"").startswith(b"/")]
+    theirs_alone = (*_OF_A_WORKER, *made_absolute)
+    _lacking.clear()
+    _lacking.update({name: ours[name] for name in ours if ours[name] != theirs.get(name) and name not in theirs_alone})
+
+
+def logging_state() -> dict[str, Any]:
+    """Return what the program has set of its logging; see `loggers.state`."""
+    if "logging" not in sys.modules:  # its import takes 4 ms, to find that nothing is set
+        return {"": [_WARNING, True, []]}
+    from zmesh._runtime.program import loggers
+
+    return loggers.state()
+
+
+# In a worker.
+
+
+def take_over(told: dict[str, Any], *, elsewhere: bool) -> None:
+    """Give this worker the arguments, variables and logging of the program. Main thread only.
+
+    Args:
+        told: what `process_state` returned in the program.
+        elsewhere: the program runs on another host.
+    """
+    sys.argv[:] = [os.fsdecode(one) for one in told["argv"]]
+    for name, value in _before.items():
+        _set(name, value)
+    _before.clear()
+    inherited = {} if elsewhere else told["inherited"]
+    for name, value in {**inherited, **told["environment"]}.items():
+        if not (elsewhere and name in _OF_A_HOST):
+            _before[name] = os.environb.get(name)
+            _set(name, value)
+    time.tzset()
+    if "jax" in sys.modules and told["environment"].get(_JAX_X64) == b"1":
+        sys.modules["jax"].config.update("jax_enable_x64", True)
+    from zmesh._runtime.program import loggers
+
+    loggers.take_over(told["logging"], elsewhere=elsewhere)
+
+
+def _set(name: bytes, value: bytes | None) -> None:
+    if value is None:
+        os.environb.pop(name, None)
+    else:
+        os.environb[name] = value

@@ -1,0 +1,110 @@
+"""Waiters: threads and callbacks that wait for entries, and their registration there. Under the reactor's lock."""
+
+import select
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._core.records import WAITED, Entry
+from zmesh._wire.messages import ERROR, FAILED
+
+SIGNAL_S = 0.5  # a signal just before a thread sleeps does not wake it, so it wakes by itself after this time
+IDLE_S = 60.0  # the same for an idle worker, and for an event loop, which has a socket for its signals
+
+
+class Waiter:
+    """A wait for `remaining` of some entries. `ready` collects those that resolve, in order of completion.
+
+    Args:
+        first_error: the first error also ends the wait.
+        condition: called under the lock after each poll of the sockets; True ends the wait.
+        idle: the thread is an idle worker or an event loop, which need not wake to check for signals.
+    """
+
+    __slots__ = ("condition", "first_error", "gate", "idle", "ready", "remaining", "satisfied", "sleeping")
+
+    def __init__(
+        self,
+        remaining: int,
+        *,
+        first_error: bool = False,
+        condition: Callable[[], bool] | None = None,
+        idle: bool = False,
+    ) -> None:
+        self.remaining = remaining
+        self.first_error = first_error
+        self.condition = condition
+        self.ready: deque[Entry] = deque()
+        self.satisfied = remaining <= 0
+        self.idle = idle
+        self.sleeping = False
+        self.gate: Any = None  # a lock, made when a second thread has to wait
+
+    def resolved(self, entry: Entry) -> None:
+        """Note that an entry of this waiter has its value or error."""
+        self.ready.append(entry)
+        self.remaining -= 1
+        if self.remaining <= 0 or (self.first_error and entry.status in (FAILED, ERROR)):
+            self.satisfied = True
+
+
+class Callback:
+    """A wait for one entry, for which no thread sleeps.
+
+    Args:
+        call: called under the lock with the entry when that resolves. It must only pass the entry on.
+        waits: a table in which this is a key until then; see _core/waiting/stalls.py.
+        future: the future that `call` serves, if any. Once that is cancelled, this does not count as a wait.
+    """
+
+    __slots__ = ("_call", "_waits", "future")
+    satisfied = False  # so no thread is woken
+
+    def __init__(
+        self, call: Callable[[Entry], None], waits: dict[Any, list[float]] | None = None, future: Any = None
+    ) -> None:
+        self._call, self._waits, self.future = call, waits, future
+        if waits is not None:
+            waits[self] = []
+
+    def resolved(self, entry: Entry) -> None:
+        """Pass the entry on."""
+        if self._waits is not None:
+            self._waits.pop(self, None)
+        self._call(entry)
+
+
+def listen(entry: Entry, waiter: Waiter | Callback) -> None:
+    """Register a waiter on an entry."""
+    if entry.waiter is None or entry.waiter is WAITED:
+        entry.waiter = waiter
+    elif isinstance(entry.waiter, list):
+        entry.waiter.append(waiter)
+    else:
+        entry.waiter = [entry.waiter, waiter]
+
+
+def unlisten(entry: Entry, waiter: Waiter) -> None:
+    """Remove a waiter from an entry that is still pending."""
+    if entry.waiter is waiter:
+        entry.waiter = WAITED
+    elif isinstance(entry.waiter, list) and waiter in entry.waiter:
+        entry.waiter.remove(waiter)
+        if not entry.waiter:
+            entry.waiter = WAITED
+
+
+def is_awaited(entry: Entry) -> bool:
+    """Return whether a thread, a coroutine or a future of this process waits for an entry."""
+    if entry.waiter is None or entry.waiter is WAITED:
+        return False
+    waiters = entry.waiter if isinstance(entry.waiter, list) else [entry.waiter]
+    return any(getattr(one, "future", None) is None or not one.future.cancelled() for one in waiters)
+
+
+def poll_of(*fds: int) -> "select.poll":
+    """Return an object with which a thread sleeps until one of these descriptors is readable."""
+    poll = select.poll()
+    for fd in fds:
+        poll.register(fd, select.POLLIN)
+    return poll

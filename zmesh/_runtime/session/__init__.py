@@ -1,0 +1,1 @@
+"""What `zmesh.get`, `put`, `wait` and `.remote()` call. See docs/internals/session.md."""

@@ -1,0 +1,309 @@
+"""Creates, finds, calls and kills actors for the public functions. Thread-safe.
+
+All rules about actors are in _core/actors/caller.py. This module packs arguments and drives the reactor.
+"""
+
+import threading
+import time
+from collections import deque
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._core.actors.outgoing import SENT_MAX
+from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
+from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.session.detached import Detached
+from zmesh._runtime.session.object_ref import ObjectRef, handles_of
+from zmesh._runtime.session.tasks import with_captured
+from zmesh._runtime.session.values import INLINE_BYTES_MAX
+from zmesh._runtime.values import arguments as calls
+from zmesh._runtime.values import serialization
+from zmesh._wire.messages import ERROR
+from zmesh._wire.messages.actors import NAME_FIND, NAME_TAKE
+from zmesh.exceptions import GetTimeoutError, MeshError, PendingCallsLimitExceededError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+KILLED_MAX = 1000  # number of killed actors that a process remembers, until their names are free some ms later
+NAME_TRIES = 150  # how often to ask for a name that still belongs to a dead actor or group: for some 12 s in all
+
+
+class Actors:
+    """The actors of one session.
+
+    Args:
+        session: the session; it packs values and waits.
+        namespace: see `look_in`.
+        detached: makes detached actors.
+    """
+
+    def __init__(self, session: "Session", namespace: str, detached: type[Detached] = Detached) -> None:
+        self._session = session
+        self.namespace = namespace
+        self.detached = detached(session)
+        self._killed: deque[bytes] = deque(maxlen=KILLED_MAX)  # actors killed by this process whose names may remain
+        self._in_rounds = -1  # ident of the thread whose event loop sends its calls at the end of each round
+        self.specs: dict[Any, Spec] = {}  # {(class, method, options, retries, returns): its spec}
+
+    def look_in(self, namespace: str) -> None:
+        """Look for names there from now on, unless a call gives another namespace."""
+        self.namespace = namespace
+
+    def send_by_rounds(self, *, yes: bool) -> None:
+        """The calls of this thread, which is an event loop, leave at the end of each of its rounds, or at once."""
+        self._in_rounds = threading.get_ident() if yes else -1
+
+    def create(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
+        """Make an actor, and return the entry of its first handle, with one reference counted. Does not wait.
+
+        Raises:
+            SerializationError: an argument cannot be pickled.
+            StoreFullError: large arguments do not fit.
+        """
+        payload, inputs = self.pack(spec, args, kwargs)
+        session, core = self._session, self._session.core
+        with session.reactor.turn() as now:
+            handle = core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
+            core.submission.start_actor(handle, now)
+        return handle
+
+    def create_named(
+        self,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        name: str,
+        ordered: bool,
+        called: tuple[str, str],
+        description: Any,
+        detached: bool = False,
+        here: bool = True,
+    ) -> tuple[Entry, Any, bool]:
+        """Make an actor with a name, or find the actor that has the name. Waits until the name is registered.
+
+        Args:
+            called: (namespace, name).
+            description: the Description for handles of processes that find the actor by its name.
+            detached: the actor outlives this program: the owner of detached actors makes it.
+            here: a detached actor should run on this node.
+
+        Returns:
+            (entry of a handle of the actor that has the name, its description, whether this call made it). A reference
+            to the actor is counted in either case.
+
+        Raises:
+            SerializationError, StoreFullError: as `create`.
+            MeshError: the node was lost.
+        """
+        told = f"{name}\0".encode() + serialization.to_inline(serialization.pack(description))
+        if detached:
+            entry, told, made = self.detached.create(spec, args, kwargs, called, told, ordered=ordered, here=here)
+        else:
+            handle = self.prepare(spec, args, kwargs, name=name, ordered=ordered)
+            entry, told, made = self.start_named(handle, called, told)
+        return entry, description if made else _unpacked(told), made
+
+    def prepare(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any], *, name: str, ordered: bool) -> Handle:
+        """Return the entry of a handle of a new actor, without starting it."""
+        payload, inputs = self.pack(spec, args, kwargs)
+        session = self._session
+        with session.reactor.lock:
+            return session.core.submission.new_actor(spec, payload, inputs, session.depth, name=name, ordered=ordered)
+
+    def start_named(self, handle: Handle, called: tuple[str, str], description: bytes) -> tuple[Entry, bytes, bool]:
+        """Start an actor unless another has its name; see `create_named`. The description is packed."""
+        session, core = self._session, self._session.core
+        oid = session.object_id(handle)
+        why = "its name could not be registered"
+        try:
+            session.promote([handle])
+            tries = 0
+            while True:
+                taken = self.ask_name(NAME_TAKE, *called, oid, description)
+                if taken[2] == oid:
+                    handle.actor.called = called[1]
+                    with session.reactor.turn() as now:
+                        core.submission.start_actor(handle, now)
+                    return handle, description, True
+                found = self.claim(taken[2])
+                if found is not None:
+                    why = "another actor has its name"
+                    break
+                self.await_name(called[1], tries)
+                tries += 1
+        except BaseException:
+            self._abandon(handle, why)
+            raise
+        self._abandon(handle, why)
+        return found, taken[3], False
+
+    def _abandon(self, handle: Handle, why: str) -> None:
+        core = self._session.core
+        with self._session.reactor.turn():
+            core.actors.abandon(handle, why)
+            core.references.drop(handle)
+
+    def ask_name(self, *question: Any) -> Any:
+        """Ask the home node of a name about it, and wait for the answer."""
+        with self._session.reactor.lock:
+            ticket = self._session.core.actors.ask_name(*question)
+        return self._session.redeem(ticket)
+
+    def claim(self, oid: bytes) -> Entry | None:
+        """Register a reference to an actor or object that is known by its ID only; None if it no longer exists."""
+        if oid in self._killed:
+            return None
+        session, nested = self._session, self._session.core.nested
+        with session.reactor.lock:
+            entry, ticket = nested.claim_found(oid)
+        session.wait([ticket], 1, None)
+        with session.reactor.turn():
+            if ticket.status == ERROR:
+                nested.unclaim(entry)
+                return None
+            session.core.actors.found(oid)
+        return entry
+
+    def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
+        """Return (entry, description) of the actor with this name, with a reference counted; None if there is none."""
+        taken = self.ask_name(NAME_FIND, namespace, name)
+        found = self.claim(taken[2]) if taken else None
+        return None if found is None else (found, _unpacked(taken[3]))
+
+    def await_name(self, name: str, tries: int) -> None:
+        """Wait a moment for a name whose actor or group has died: the home node of the name will soon free it.
+
+        Args:
+            tries: number of earlier calls for this name.
+
+        Raises:
+            MeshError: the name is still not free after NAME_TRIES.
+        """
+        if tries >= NAME_TRIES:
+            raise MeshError(
+                f"the name {name!r} is still registered for an actor or placement group that has died: try again, or "
+                "use another name"
+            )
+        time.sleep(min(0.1, 0.002 * (tries + 1)))
+
+    def names(self) -> list[tuple[str, str]]:
+        """Return (namespace, name) of all actors of the mesh that have one.
+
+        Raises:
+            GetTimeoutError: a node did not answer; the text names it.
+        """
+        here = self._session.status()
+        names = list(here["names"])
+        for member in here["members"]:
+            if member["node"] != here["node"] and member["state"] == "alive":
+                try:
+                    names += self._session.status(node=member["node"])["names"]
+                except GetTimeoutError as error:
+                    where = f"node {member['node']} ({member['name']}, {member['address']})"
+                    raise GetTimeoutError(f"{where} did not respond with its actors: {error}") from None
+        return sorted((str(namespace), str(name)) for namespace, name in names)
+
+    def call(
+        self,
+        handle: Entry,
+        name: str,
+        spec: Spec,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        ordered: bool,
+        pending_max: int,
+    ) -> Any:
+        """Call a method, and return a ref, refs or a generator for its results: see `handles_of`. Does not wait.
+
+        Raises:
+            PendingCallsLimitExceededError: `pending_max` calls of this process have no result yet.
+            SerializationError, StoreFullError: as `create`.
+            MeshError: the session was shut down, or belongs to the process this one was forked from.
+        """
+        session = self._session
+        reactor, core = session.reactor, session.core
+        session.check_open()
+        payload, inputs = self.pack(spec, args, kwargs)
+        with reactor.lock:
+            reactor.holder = threading.get_ident()
+            now = monotonic()
+            actor = core.actors.find(handle, name, ordered=ordered)
+            full = 0 < pending_max <= actor.open
+            in_round = reactor.holder == self._in_rounds
+            if in_round:
+                core.actors.outgoing.put_off(actor, now)
+            if not full:  # refs are made under the lock, so that Ctrl-C cannot come between a call and its refs
+                task = core.submission.call(actor, handle, spec, payload, inputs, session.depth, now)
+                handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
+            if now - reactor.last_pump > LOOK_S and not in_round:  # the event loop looks at the sockets itself
+                reactor.pump(now)
+            elif core.effects:
+                reactor.send_out(now)
+            reactor.holder = 0
+        if reactor.signalled is not None:
+            reactor.raise_signal()
+        if full:
+            raise PendingCallsLimitExceededError(
+                f"this call of actor {name} was not submitted: {pending_max} earlier calls have no result yet, "
+                "which is the limit of max_pending_calls. Get some of their results first"
+            )
+        return handles
+
+    def call_each(
+        self, handle: Entry, name: str, spec: Spec, each: list[tuple[Any, ...]], *, ordered: bool
+    ) -> list[ObjectRef[Any]]:
+        """Call a method with each of these arguments, and return the refs. The calls leave in one message.
+
+        Raises:
+            SerializationError, StoreFullError, MeshError: as `call`. No call was made.
+        """
+        session = self._session
+        session.check_open()
+        packed = [self.pack(spec, args, {}) for args in each]
+        with session.reactor.turn() as now:
+            core, depth = session.core, session.depth
+            actor = core.actors.find(handle, name, ordered=ordered)
+            actor.together = True
+            calls = [core.submission.call(actor, handle, spec, *one, depth, now) for one in packed]
+            actor.together = False
+            core.actors.outgoing.send(actor, SENT_MAX)
+            return [ObjectRef(call, session) for call in calls]
+
+    def pack(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
+        """Return the packed arguments of an actor or a call, and the entries that they need; None if there are none."""
+        payload: Any = None if kwargs else calls.pack_plain(args)
+        inputs = None
+        if payload is None or len(payload) > INLINE_BYTES_MAX:
+            payload, inputs = self._session.values.pack_call(spec, args, kwargs)
+        return payload, with_captured(spec, inputs) if spec.held else inputs
+
+    def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:
+        """Kill an actor. Does not wait."""
+        core = self._session.core
+        if no_restart:
+            self._killed.append(self._session.object_id(handle))
+        with self._session.reactor.turn() as now:
+            core.unresolved.kill(core.actors.find(handle, name, ordered=ordered), now, no_restart=no_restart)
+
+    def describe(self, handle: Entry, name: str, *, ordered: bool) -> str:
+        """Return a few words on an actor: whether it lives, and how many calls of this process are unfinished."""
+        core = self._session.core
+        with self._session.reactor.turn():
+            actor = core.actors.find(handle, name, ordered=ordered)
+        if actor.failure is not None:
+            return f"{name}, dead"
+        state = "alive" if actor.peer else "not ready"
+        return f"{name}, {state}, {actor.open} unfinished calls" if actor.open else f"{name}, {state}"
+
+    @staticmethod
+    def is_call(entry: Entry) -> bool:
+        """Return whether an entry is the result of a method of an actor."""
+        return isinstance(entry, MethodCall)
+
+
+def _unpacked(description: bytes) -> Any:
+    """Unpack a Description. The class name in front of it is for the status of nodes."""
+    return serialization.unpack_inline(description.partition(b"\0")[2])

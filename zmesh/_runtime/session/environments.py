@@ -1,0 +1,140 @@
+"""Runtime environments of a session: packs their directories and shares them with workers.
+
+A directory is packed again only if its files have changed. The same content is stored once, as an object that this
+program holds until its end, as workers that start later need it too.
+"""
+
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from zmesh._options import archives
+from zmesh._options import environments as envs
+from zmesh._runtime.program.files import program_place, program_root
+from zmesh._runtime.program.state import library_variables, logging_state
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import change_detection, modules
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+_packing = threading.Lock()  # if two threads stored the same package, one of the two objects would be freed
+
+
+class Environments:
+    """The environments of one session. Any thread.
+
+    Args:
+        began, far_workers: see Session.
+    """
+
+    def __init__(self, session: "Session", began: Mapping[str, Any], *, far_workers: bool) -> None:
+        self._session = session
+        self.began = began
+        self._far_workers = far_workers
+        self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
+        self._told: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
+        self._program: Any = None  # in a worker: what `program_package` returned in its program
+        self._place: Any = None  # in a worker: what `place_of_tasks` returned in its program for the running task
+        # In a program: (state of the process, `place_of_tasks` for it).
+        self._places: tuple[Any, Any] = (self._state() if began and not modules.extensions() else None, None)
+        self._packages: dict[Any, tuple[list[archives.File], envs.Package]] = {}  # {(path, module?): (files, package)}
+        self._shared: dict[str, tuple[envs.Package, ObjectRef[Any]]] = {}  # {digest: (package, ref of its zip)}
+
+    def enter(self, given: dict[str, Any]) -> None:
+        """Use this environment for all tasks that this program submits from now on."""
+        self._told = self.of_task(given)
+        self.here = given
+
+    def inherit(self, place: Any, program: Any, told: Any, here: Mapping[str, Any]) -> None:
+        """In a worker: give the tasks that the running task submits the same environment.
+
+        Args:
+            place, program, told: from the options of the running task. If `program` or `told` is None, it stays as it
+                is.
+            here: `told` in the form for users.
+        """
+        self._place = place
+        if program is not None:
+            self._program = program
+        if told is not None:
+            self._told, self.here = told, here
+
+    def of_task(self, given: Mapping[str, Any] | None) -> Any:
+        """Return the environment of a task in the form for workers: that of this process, with `given` laid over it.
+
+        Returns:
+            None if there is no environment.
+
+        Raises:
+            ConfigError: a directory cannot be packed.
+            StoreFullError: the package does not fit into shared memory.
+        """
+        return envs.describe(self._told, self.packed(given)) if given else self._told
+
+    def packed(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return `given` with packages instead of paths, so that it can be used on other hosts."""
+        packed = dict(given)
+        excludes = packed.pop("excludes", ())
+        if "working_dir" in packed:
+            packed["working_dir"] = self._package(packed["working_dir"], excludes, module=False)
+        if "py_modules" in packed:
+            packed["py_modules"] = [self._package(path, excludes, module=True) for path in packed["py_modules"]]
+        if isinstance(packed.get("pip"), list):
+            packed["pip"] = envs.requirements(packed["pip"])
+        return packed
+
+    def _package(self, path: Any, excludes: Sequence[str], *, module: bool) -> envs.Package:
+        if isinstance(path, envs.Package):
+            return path
+        with _packing:
+            return self._packed((path, module), archives.files_of(path, module=module, excludes=excludes))
+
+    def place_of_tasks(self) -> Any:
+        """Return the directory, arguments and environment for tasks of a function that is registered now.
+
+        None if they have not changed since the program started: workers have these already.
+        """
+        if not self.began:
+            return self._place
+        now = self._state()
+        before, place = self._places
+        if now != before:
+            found = program_place()
+            if modules.extensions():
+                found["extensions"] = modules.extensions()
+            place = None if all(self.began.get(name) == value for name, value in found.items()) else found
+            self._places = now, place
+        return place
+
+    @staticmethod
+    def _state() -> list[Any]:
+        return [change_detection.changes(), list(sys.argv), logging_state(), library_variables(), modules.extensions()]
+
+    def program_package(self) -> Any:
+        """Return (digest, ObjectID, directory): the package for hosts that do not have the directory of the program.
+
+        None if no other hosts run its tasks, or the directory is empty.
+        """
+        if not self._far_workers:
+            return self._program
+        paths = [getattr(module, "__file__", None) for module in sys.modules.copy().values()]
+        with _packing:
+            root = program_root()
+            files = archives.files_beside(root, [path for path in paths if path]) if root else []
+            return (*self._packed(root, files), root) if files else None
+
+    def _packed(self, key: Any, files: list[archives.File]) -> envs.Package:
+        """Return a package of these files, packed again only if they have changed. The caller holds `_packing`."""
+        known, package = self._packages.get(key, (None, None))
+        if package is None or known != files:
+            digest, data = archives.pack(files)
+            package, _ = self._shared.get(digest, (None, None))
+            if package is None:
+                ref = self._session.values.put(data)
+                self._session.promote([ref._entry])
+                package = envs.Package(digest, ref.binary())
+                self._shared[digest] = (package, ref)
+            self._packages[key] = (files, package)
+        return package

@@ -1,0 +1,99 @@
+"""Futures for refs. One thread resolves them, so that the user's callbacks never run under the lock."""
+
+import threading
+from collections.abc import Callable
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._base.tracebacks import shorten
+from zmesh._core.records import Entry
+from zmesh._runtime.reactor.waiter import Callback, listen
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._wire.messages import PENDING
+
+if TYPE_CHECKING:
+    import asyncio
+    from concurrent.futures import Future
+    from queue import SimpleQueue
+
+    from zmesh._runtime.session.session import Session
+
+
+class Futures:
+    """The futures of one session. Any thread."""
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self._actions: SimpleQueue[Callable[[], None] | None] | None = None  # made for the first future
+
+    def of(self, ref: ObjectRef[Any], *, read: bool = True) -> "Future[Any]":
+        """Return a future for the value of a ref; without `read` it has none, and only says that the value is there."""
+        from concurrent.futures import Future
+
+        session = self._session
+        future: Future[Any] = Future()
+
+        def resolved(_: Entry) -> None:
+            # The lambda refers to `ref`, so the object lives until its value was read.
+            self.settle_later(future, lambda: session.values.read(ref._entry) if read else None)
+
+        self.call_when_there(ref._entry, resolved, future=future)
+        session.nudge()
+        return future
+
+    def call_when_there(
+        self, entry: Entry, call: Callable[[Entry], None], *, closely: bool = True, future: Any = None
+    ) -> None:
+        """Call `call`, under the lock, when an entry has its value or error.
+
+        Args:
+            closely: the background thread has to poll the sockets for that, as the caller does not.
+            future: see Callback.
+        """
+        session = self._session
+        with session.reactor.lock:
+            if entry.status != PENDING:
+                call(entry)
+                return
+            if closely:
+                session.reactor.watch_closely()
+            stalls = session.core.stalls
+            callback = Callback(call, stalls.waits, future)
+            listen(entry, callback)
+            session.core.fetch(entry)
+            stalls.watch(monotonic())
+
+    def settle_later(self, future: "Future[Any]", action: Callable[[], Any]) -> None:
+        """Give a future what `action` returns or raises, in the thread for futures. Under the lock."""
+        if self._actions is None:
+            from queue import SimpleQueue
+
+            self._actions = SimpleQueue()
+            threading.Thread(target=_run_all, args=(self._actions,), name="zmesh-futures", daemon=True).start()
+        self._actions.put(lambda: settle(future, action))
+
+    def close(self) -> None:
+        """End the thread when it has done what is queued."""
+        if self._actions is not None:
+            self._actions.put(None)
+
+
+def _run_all(actions: "SimpleQueue[Callable[[], None] | None]") -> None:
+    while (action := actions.get()) is not None:
+        action()
+
+
+def settle(future: "Future[Any] | asyncio.Future[Any]", action: Callable[[], Any]) -> None:
+    """Give a future what `action` returns or raises."""
+    try:
+        try:
+            value = action()
+        except StopIteration as error:  # an asyncio future refuses it, and would never be done
+            raise RuntimeError("unpickling the value raised StopIteration") from error
+    except BaseException as error:
+        shorten(error)
+        if not future.cancelled():
+            future.set_exception(error)
+    else:
+        if not future.cancelled():
+            future.set_result(value)

@@ -1,0 +1,40 @@
+"""Lists all objects of the mesh. Each node is asked for the objects of its processes, and for its copies of others."""
+
+import contextlib
+from typing import Any
+
+from zmesh._core.effects import Send
+from zmesh._runtime.session.session import Session
+from zmesh._wire.ids import node_peer
+from zmesh._wire.messages.objects import ListObjects
+from zmesh.exceptions import GetTimeoutError
+
+TIMEOUT_S = 5.0
+
+
+def list_objects(session: Session) -> list[dict[str, Any]]:
+    """Return a dict for each object, the largest first; see zmesh.util.state. Waits 1 s if a process is busy."""
+    told = session.status()
+    if "store" not in told:
+        return []  # local mode has no shared memory
+    members = [member for member in told["members"] if member["state"] in ("alive", "suspect")]
+    nodes = [member["node"] for member in members] or [told["node"]]
+    rows: list[dict[str, Any]] = []
+    copies: dict[str, int] = {}
+    for node in nodes:
+        with contextlib.suppress(GetTimeoutError):
+            *objects, rest = _ask(session, bytes.fromhex(node))
+            rows += objects
+            for oid in rest["copies"]:
+                copies[oid] = copies.get(oid, 0) + 1
+    for row in rows:
+        row["copies"] = copies.get(row["object_id"], 0) + (row["state"] in ("memory", "disk", "elsewhere", "inline"))
+    return sorted(rows, key=lambda row: -row["size"])
+
+
+def _ask(session: Session, node: bytes) -> list[dict[str, Any]]:
+    with session.reactor.lock:
+        ticket = session.core.tickets.ask()
+        session.core.effects.append(Send(node_peer(node), ListObjects(ticket.seq)))
+    found: list[dict[str, Any]] = session.redeem(ticket, TIMEOUT_S)
+    return found

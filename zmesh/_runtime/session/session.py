@@ -1,0 +1,469 @@
+"""This process's connection to a mesh, which sends requests and waits for replies. Thread-safe.
+
+The public functions call its parts: values, tasks, actors and others. All rules about tasks and references are in
+_core/. _runtime/connect/ finds or starts the node.
+"""
+
+import os
+from _thread import get_ident  # bound here, as a task may apply gevent's patches
+from collections.abc import Callable, Iterator, Mapping
+from time import monotonic
+from typing import Any
+
+from zmesh._base.log import Log
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry, Task
+from zmesh._core.roles.client import ClientCore
+from zmesh._options.actors import DEFAULT_NAMESPACE
+from zmesh._runtime.output.unhandled_errors import UnhandledErrorReport
+from zmesh._runtime.program import ray_mode
+from zmesh._runtime.reactor.reactor import Reactor
+from zmesh._runtime.reactor.waiter import Waiter, is_awaited, listen, unlisten
+from zmesh._runtime.session import numpy_versions
+from zmesh._runtime.session.actors import Actors
+from zmesh._runtime.session.environments import Environments
+from zmesh._runtime.session.futures import Futures
+from zmesh._runtime.session.groups import Groups
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.streams import Streams
+from zmesh._runtime.session.task_output import TaskOutput
+from zmesh._runtime.session.tasks import Tasks
+from zmesh._runtime.session.values import Values
+from zmesh._runtime.session.wait_loops import rest_of
+from zmesh._runtime.store.client import Store
+from zmesh._runtime.store.wait_for_space import when_full
+from zmesh._runtime.values.errors import build_error
+from zmesh._runtime.values.task_errors import told_error
+from zmesh._wire.ids import PeerID, home_of
+from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, UNIT, CancelObject
+from zmesh.exceptions import GetTimeoutError, LocalProtocolError, NotRunningError
+
+_log = Log("zmesh.session")
+
+ASK_S = 1.0  # after a wait of this length or more, the error asks other processes for the reason, which takes time
+
+
+class Session:
+    """The session of a program or worker.
+
+    Args:
+        core: state and decisions of this process.
+        reactor: drives the core and its sockets.
+        store: shared memory of this host.
+        job: PeerID of the driver for which this process works; in a driver its own.
+        information: what `zmesh.init()` returns: "node", "pid" and more.
+        began: directory, arguments and environment of the program when it started, as `job_config` returns them; None
+            in a worker.
+        far_workers: workers on other hosts may run tasks of this program.
+        log_to_driver: print what tasks print.
+    """
+
+    def __init__(
+        self,
+        core: ClientCore,
+        reactor: Reactor,
+        store: Store,
+        job: PeerID,
+        information: dict[str, Any],
+        *,
+        namespace: str = DEFAULT_NAMESPACE,
+        began: Mapping[str, Any] | None = None,
+        far_workers: bool = False,
+        log_to_driver: bool = False,
+    ) -> None:
+        self.core = core
+        self.reactor = reactor
+        self.store = store
+        self.job = job
+        self.information = information
+        self.depth = 0  # see `enter`
+        self.group: Any = None  # see `enter`
+        self.dropped = reactor.dropped
+        self.nudge, self.nudge_for_drop = reactor.nudge, reactor.nudge_for_drop
+        self.closed = False  # True also in a forked child, which must connect again
+        self.ending: list[Callable[[], None]] = []  # see `end_calls`
+        self._task_thread = 0  # ident of a worker's main thread
+        # {thread whose last wait timed out: [since when, ...], see Stalls.waits}. If it waits again, that goes on.
+        self._impatient: dict[int, list[float]] = {}
+        self.unseen = UnhandledErrorReport(lambda text: _log.error("%s", text))
+        self.has_ray_semantics = core.unschedulable.stays_pending = core.groups.stays_pending = ray_mode.has_semantics
+        self.values = Values(self)
+        self.environments = Environments(self, began or {}, far_workers=far_workers)
+        self.tasks = Tasks(self)
+        self.actors = Actors(self, namespace)
+        self.groups = Groups(self)
+        self.futures = Futures(self)
+        self.streams = Streams(self)
+        self.output = TaskOutput(self, wanted=log_to_driver)
+
+    def end_calls(self) -> None:
+        """End the calls that would never end: this process ends, and waits for all that it has made."""
+        while self.ending:
+            self.ending.pop()()
+
+    # Asking.
+
+    def check_open(self) -> None:
+        """Check that refs and handles of this session are valid. Takes no lock, which may have been held at a fork.
+
+        Raises:
+            MeshError: the session was shut down, or this process was forked from the one that has it.
+        """
+        if self.closed:
+            self.reactor.check_usable()
+
+    def redeem(self, ticket: Entry | None, timeout: float | None = None) -> Any:
+        """Wait for the answer to a request to a node, and return it."""
+        if ticket is None:
+            return None
+        self.wait([ticket], 1, timeout)
+        if ticket.status == PENDING:
+            raise GetTimeoutError(f"the node did not respond within {timeout or 0:g} s")
+        if ticket.status == ERROR:
+            raise build_error(ticket.value)
+        return ticket.value
+
+    def promote(self, entries: list[Entry]) -> None:
+        """Let the node count these entries, so that their refs may be sent. Waits for its answer."""
+        if not entries:
+            return
+        with self.reactor.lock:
+            ticket = self.core.nested.promote(entries)
+        self.redeem(ticket)
+
+    def object_id(self, entry: Entry) -> bytes:
+        """Return the ObjectID of an entry."""
+        return self.core.references.oid(entry)
+
+    # Waiting.
+
+    def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
+        """Wait for the values of entries and return them. The first error that happens is raised, of any entry.
+
+        Raises:
+            GetTimeoutError: not all were ready in time; the text says what the first of them waits for.
+        """
+        deadline = monotonic() + timeout if timeout else None  # for 0, bytes on other hosts are still waited for
+        pending = [entry for entry in entries if entry.status == PENDING]
+        if len(pending) == 1 and len(entries) == 1 and timeout is None:
+            self._wait_one(pending[0])
+        elif pending:
+            self.wait(pending, len(pending), timeout, first_error=True)
+        elif self.core.timers.next_deadline() is not None and monotonic() - self.reactor.last_pump > 0.1:
+            self.reactor.nudge()
+        if self.core.writers.unseen and not self._task_thread:
+            self.output.show_first(deadline)
+        value = self.values.read_only if read_only else self.values.read
+        if len(entries) > 1 or timeout is not None:
+            for entry in pending:
+                if entry.status in (FAILED, ERROR):
+                    self._looked_at(entries)
+                    value(entry)
+            late = [entry for entry in pending if entry.status == PENDING]
+            if late:
+                raise self._too_late(late, len(entries), timeout)
+        if len(self.core.victim.totals) > 1 or deadline is not None:
+            self.values.localize(entries, deadline)
+        try:
+            if len(entries) == 1 or not self._task_thread:
+                return [value(entry) for entry in entries]
+            return when_full(lambda: [value(entry) for entry in entries])
+        except Exception as error:
+            self._looked_at(entries)
+            numpy_versions.add_note(error, self)
+            raise
+
+    def _looked_at(self, entries: list[Entry]) -> None:
+        """One error of these entries will be raised: do not print the others as unread."""
+        for entry in entries:
+            self.core.tasks.unseen.looked(entry)
+
+    def _too_late(self, late: list[Entry], count: int, timeout: float | None) -> GetTimeoutError:
+        """Return the error for a wait that timed out."""
+        text = "the result was" if count == 1 else f"{len(late)} of {count} results were"
+        text += f" not ready after timeout={timeout} s"
+        if late:
+            ask = timeout is not None and timeout >= ASK_S
+            more = "" if ask else "; zmesh.explain(ref) may say more"
+            text += f". {'The first waits' if len(late) > 1 else 'It waits'}: {self.waits_for(late[0], ask=ask)}{more}"
+        return GetTimeoutError(text)
+
+    def _wait_one(self, entry: Entry) -> None:
+        """Wait for one entry without limit. This is what programs do most, so it does no more than needed."""
+        reactor = self.reactor
+        reactor.check_usable()
+        waiter = Waiter(1)
+
+        def register() -> None:
+            if entry.status == PENDING:
+                listen(entry, waiter)
+                if entry.share is not None:
+                    self.core.fetch(entry)
+            else:
+                waiter.satisfied = True
+
+        self.wait_for(waiter, None, register)
+
+    def wait(self, entries: list[Entry], needed: int, timeout: float | None, *, first_error: bool = False) -> None:
+        """Wait until `needed` of the entries have a value or an error, or the timeout."""
+        deadline = None if timeout is None else monotonic() + timeout
+        reactor, core = self.reactor, self.core
+        reactor.check_usable()
+        waiter = Waiter(needed, first_error=first_error)
+        listening: list[Entry] = []
+
+        def register() -> None:
+            for entry in entries:
+                if entry.status == PENDING:
+                    listen(entry, waiter)
+                    listening.append(entry)
+                    if entry.share is not None:
+                        core.fetch(entry)
+                else:
+                    waiter.resolved(entry)
+
+        try:
+            self.wait_for(waiter, deadline, register)
+        finally:
+            if needed - waiter.remaining < len(entries):  # some entries are still pending
+                with reactor.lock:
+                    for entry in listening:
+                        if entry.status == PENDING:
+                            unlisten(entry, waiter)
+
+    def wait_for(self, waiter: Waiter, deadline: float | None, prepare: Callable[[], None] | None = None) -> bool:
+        """Do what Reactor.wait does. In a program, Ctrl-C also cancels all its unfinished tasks."""
+        stalls, thread = self.core.stalls, get_ident()
+        seen = stalls.waits[waiter] = self._impatient.pop(thread, [])
+        try:
+            if not stalls.watching:
+                with self.reactor.lock:
+                    stalls.watch(monotonic())
+            there = self.reactor.wait(waiter, deadline, in_task=thread == self._task_thread, prepare=prepare)
+            if not there:
+                self._impatient[thread] = seen
+            return there
+        except KeyboardInterrupt:
+            if not self._task_thread:
+                self.cancel_all()
+            raise
+        finally:
+            stalls.waits.pop(waiter, None)
+            self.output.end_line()
+
+    def completed(self, entries: list[Entry], timeout: float | None) -> Iterator[Entry]:
+        """Yield the entries in the order in which they resolve. The cost is linear in their number."""
+        deadline = None if timeout is None else monotonic() + timeout
+        reactor = self.reactor
+        reactor.check_usable()
+        waiter = Waiter(1)
+        with reactor.lock:
+            for entry in entries:
+                if entry.status == PENDING:
+                    listen(entry, waiter)
+                    self.core.fetch(entry)
+                else:
+                    waiter.ready.append(entry)
+        left = len(entries)
+        while left:
+            while waiter.ready:
+                left -= 1
+                yield waiter.ready.popleft()
+            if not left:
+                return
+            with reactor.lock:
+                waiter.remaining = 0 if waiter.ready else 1
+                waiter.satisfied = bool(waiter.ready)
+            if not self.wait_for(waiter, deadline):
+                late = [entry for entry in entries if entry.status == PENDING]
+                raise self._too_late(late, len(entries), timeout)
+
+    def rest(self, given: Any, rest: list[Any]) -> list[Any]:
+        """Return the list `rest` of a wait for `given`, so that another wait for it is cheap."""
+        return rest_of(self, given, rest)
+
+    # Cancelling, and looking around.
+
+    def cancel(self, entry: Entry, *, force: bool, recursive: bool) -> None:
+        """Cancel the task that makes this entry, if it is unfinished. For a borrowed entry, its owner does that."""
+        task = self.core.tasks.maker_of(entry)
+        if task is not None:
+            with self.reactor.turn() as now:
+                self.core.unresolved.cancel(task, now, force=force, recursive=recursive)
+        elif entry.status == PENDING and entry.share is not None and (oid := entry.share.oid) is not None:
+            with self.reactor.turn():
+                self.core.effects.append(fx.Send(home_of(oid), CancelObject(oid, force, recursive)))
+
+    def abandon(self, entry: Entry) -> None:
+        """An `await` was cancelled: cancel its task, if this process has submitted it and nothing else needs it."""
+        tasks = self.core.tasks
+        task = tasks.maker_of(entry)
+        if task is None or self.closed or self.has_ray_semantics():
+            return
+        with self.reactor.turn() as now:
+            needed = any(is_awaited(one) or tasks.is_passed_on(one) for one in (task, *(task.outputs or ())))
+            if not needed and not task.cancelled:
+                self.core.unresolved.cancel(task, now)
+
+    def cancel_all(self) -> None:
+        """Cancel all unfinished tasks that this process has submitted. Does not wait."""
+        with self.reactor.turn() as now:
+            self.core.unresolved.cancel_all(now)
+
+    def status(self, timeout: float | None = 10.0, node: str = "") -> dict[str, Any]:
+        """Return the status of the node of this host, or of the member with the ID `node`."""
+        self.reactor.check_usable()
+        with self.reactor.lock:
+            ticket = self.core.ask_status(bytes.fromhex(node) if node else None)
+        answer: dict[str, Any] = self.redeem(ticket, timeout)
+        return answer
+
+    def total_cpus(self) -> float:
+        """Return the number of CPUs of the node."""
+        welcome = self.core.welcome
+        return welcome.total.get("CPU", 0) / UNIT if welcome is not None else 1.0
+
+    def describe(self, entry: Entry) -> str:
+        """Return a few words on an entry: which task makes it, if this process knows, and whether it is there."""
+        task = entry if isinstance(entry, Task) else self.core.tasks.maker_of(entry)
+        name = f"{task.spec.name}, " if task is not None else ""
+        if entry.status == PENDING:
+            return f"{name}unfinished"
+        if entry.status in (FAILED, ERROR):
+            return f"{name}failed with {told_error(entry.value)[0] if entry.status == FAILED else entry.value[0]}"
+        return f"{name}ready"
+
+    def waits_for(self, entry: Entry, *, ask: bool = True) -> str:
+        """Return one line that says why an entry has no value yet.
+
+        Args:
+            ask: also ask other processes, for 1 s at most.
+        """
+        self.reactor.check_usable()
+        if entry.status != PENDING:
+            failed = entry.status in (FAILED, ERROR)
+            return "it has failed: get() raises the error" if failed else "it is ready: get() returns its value"
+        if not ask:
+            with self.reactor.lock:
+                return self.core.reasons.of(entry)
+        tickets = self.core.tickets
+        with self.reactor.lock:
+            ticket = tickets.ask()
+            self.core.reasons.explain(
+                entry, lambda reason, _: tickets.answered(ticket.seq, INLINE, reason.text), monotonic()
+            )
+        answer: str = self.redeem(ticket)
+        return answer
+
+    # Of workers.
+
+    def join(self, job: PeerID, namespace: str | None) -> None:
+        """Work for the program `job` from now on; with a namespace, look for names of actors there."""
+        self.job = job
+        if namespace is not None:
+            self.actors.look_in(namespace)
+
+    def enter(self, depth: int, group: Any) -> None:
+        """Another task or call runs.
+
+        Args:
+            depth: of the tasks that it submits.
+            group: the placement group that captures them, or None: see zmesh/_options/tasks.py.
+        """
+        self.depth, self.group = depth, group
+
+    def in_task_thread(self) -> None:
+        """Note that the calling thread runs tasks: while it waits, its CPU is lent."""
+        self._task_thread = get_ident()
+
+    def in_actor(self) -> Any:
+        """Return the actor that runs in this process; None in a driver."""
+        return None
+
+    def own_handle(self) -> Entry:
+        """Return the entry for a handle of the actor that runs in this process."""
+        raise LocalProtocolError("no actor runs in this process")
+
+    def future_here(self, ref: ObjectRef[Any]) -> Any:
+        """Return a future of the event loop that the caller runs in, if that is the loop of an actor, else None."""
+        del ref
+        return None
+
+    def caller(self) -> bytes:
+        """Return the PeerID of the process whose call of an actor this thread runs; empty if none."""
+        return b""
+
+    # The end.
+
+    def recycle(self, effect: fx.Recycle) -> None:
+        """Let the store reuse these segments. If none is named, free all unused ones. Under the lock."""
+        for segment in effect.segments:
+            self.store.recycle(segment)
+        if not effect.segments:
+            self.store.trim()
+
+    @property
+    def lost(self) -> bool:
+        """Whether the node has died."""
+        return self.core.lost is not None
+
+    def disown(self) -> None:
+        """End the session in a forked child: it belongs to the parent."""
+        self.closed = True
+        self.reactor.disown()
+
+    def shutdown(self) -> None:
+        """Leave the mesh."""
+        self.close()
+
+    def close(self, linger_ms: int = 500) -> None:
+        """End the session; its refs are invalid afterwards."""
+        if self.closed:
+            return
+        self.closed = True
+        self.futures.close()
+        self.reactor.close(linger_ms)
+        self.store.close()
+
+
+_current: Session | None = None
+inherited: Session | None = None  # in a forked child that has not connected yet: the session of its parent, disowned
+
+
+def _forget() -> None:
+    """In a forked child: drop the session of the parent, so that the child connects by itself if it uses zmesh."""
+    global _current, inherited
+    if _current is not None:
+        _current.disown()
+        _current, inherited = None, _current
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+def current() -> Session:
+    """Return the session of this process.
+
+    Raises:
+        NotRunningError: this process is not connected.
+    """
+    if _current is None:
+        raise NotRunningError("zmesh is not running in this process: call zmesh.init()")
+    return _current
+
+
+def set_current(session: Session | None) -> None:
+    """Set the session of this process."""
+    global _current, inherited
+    _current, inherited = session, None
+
+
+def unset_current(session: Session) -> None:
+    """Forget `session`, if it is the session of this process. That of an observer never is."""
+    if _current is session:
+        set_current(None)
+
+
+def get_current() -> Session | None:
+    """Return the session of this process, or None."""
+    return _current

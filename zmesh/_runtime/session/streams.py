@@ -1,0 +1,132 @@
+"""Streams, the results of generators: waits for the next item, and waits for streams and refs together."""
+
+import sys
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from zmesh._core.records import Entry, Task
+from zmesh._runtime.reactor.waiter import Callback, Waiter, listen, unlisten
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._wire.messages import ERROR, INLINE, PENDING
+from zmesh.exceptions import GetTimeoutError
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from zmesh._runtime.session.session import Session
+
+
+class Streams:
+    """The streams that one session reads. Any thread."""
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self._core, self._reactor = session.core, session.reactor
+
+    def next_item(self, task: Task, index: int, timeout: float | None) -> Entry | None:
+        """Wait for item `index` of a stream, and return its entry; None if the stream has ended before it.
+
+        Raises:
+            GetTimeoutError: the item was not ready within `timeout` seconds.
+        """
+        outputs = task.outputs
+        assert outputs is not None
+        while index >= len(outputs):
+            if task.status != PENDING:
+                return None
+            before = len(outputs)
+            waiter = Waiter(1)
+            with self._reactor.lock:
+                if len(outputs) > before or task.status != PENDING:
+                    continue
+                listen(task, waiter)
+            deadline = None if timeout is None else monotonic() + timeout
+            try:
+                there = self._session.wait_for(waiter, deadline)
+            finally:
+                with self._reactor.lock:
+                    unlisten(task, waiter)
+            if not there:
+                raise GetTimeoutError(f"item {index} of {task.spec.name} was not ready after timeout={timeout} s")
+        if task.spec.options.get("backpressure"):
+            with self._reactor.turn():
+                self._core.tasks.streams.consumed(task, index + 1)
+        return outputs[index]
+
+    def item_future(self, task: Task, index: int) -> "Future[Entry | None]":
+        """Return a future for what `next_item` returns. No thread waits meanwhile."""
+        from concurrent.futures import Future
+
+        future: Future[Entry | None] = Future()
+
+        def look(_: Entry) -> None:
+            if _is_ready(task, index):
+                self._session.futures.settle_later(future, lambda: self.next_item(task, index, None))
+            else:
+                listen(task, Callback(look))
+
+        with self._reactor.lock:
+            look(task)
+        self._reactor.nudge()
+        return future
+
+    def wait(self, awaited: list[tuple[Entry, int]], needed: int, timeout: float | None) -> None:
+        """Wait until `needed` refs and streams are ready. A stream is ready if it has another item or has ended.
+
+        Args:
+            awaited: (entry, -1) for a ref; (task, number of items taken) for a stream.
+        """
+        deadline = None if timeout is None else monotonic() + timeout
+        self._reactor.check_usable()
+        waiter = Waiter(needed)
+
+        def register() -> None:
+            for entry, taken in awaited:
+                if _is_ready(entry, taken):
+                    waiter.resolved(entry)
+                else:
+                    listen(entry, waiter)
+                    self._core.fetch(entry)
+
+        try:
+            self._session.wait_for(waiter, deadline, register)
+        finally:
+            with self._reactor.lock:
+                for entry, taken in awaited:
+                    if not _is_ready(entry, taken):
+                        unlisten(entry, waiter)
+
+    def ended(self, task: Task, taken: int) -> bool:
+        """Return whether the task of a stream has ended and all its items were taken."""
+        assert task.outputs is not None
+        return task.status != PENDING and taken >= len(task.outputs)
+
+    def completion(self, task: Task) -> ObjectRef[None]:
+        """Return a ref that becomes ready when the task of a stream ends.
+
+        It holds an error if the task was cancelled or lost, but not if it raised an exception: that is its last item.
+        """
+        _, none, _, _ = self._session.values.pack(None, "the end of a stream")
+        with self._reactor.turn():
+            entry = self._core.references.put(PENDING, None, [])
+
+        def ended(_: object) -> None:
+            last = (task.outputs or [task])[-1]
+            status, value = (ERROR, last.value) if last.status == ERROR else (INLINE, none)
+            with self._reactor.turn() as now:
+                self._core.tasks.give_value(entry, status, value, now)
+
+        self.item_future(task, sys.maxsize).add_done_callback(ended)
+        return ObjectRef(entry, self._session)
+
+    def abandon(self, task: Task, taken: int) -> None:
+        """Note that the reader of a stream was deleted. Called by a finalizer, so it takes no lock."""
+        self._reactor.unpinned.append(lambda: self._core.tasks.streams.abandon(task, taken))
+        self._reactor.nudge()
+
+
+def _is_ready(entry: Entry, taken: int) -> bool:
+    """Return whether a ref has a value or error, or a stream has another item or has ended."""
+    if entry.status != PENDING:
+        return True
+    return taken >= 0 and isinstance(entry, Task) and entry.outputs is not None and len(entry.outputs) > taken

@@ -1,0 +1,101 @@
+"""Prints the output of tasks in the program: before `get` returns their results, and before the program ends."""
+
+import contextlib
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry
+from zmesh._wire.messages import INLINE, PENDING
+from zmesh.exceptions import MeshError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.output.printer import Printer
+    from zmesh._runtime.session.session import Session
+
+SHOWN_FIRST_S = 1.0  # longest time that `get` waits for the output of its tasks, whose reader may be slow
+QUIET_S = 5.0  # at the end of the program, a node that sends nothing for this time is not waited for
+
+
+class TaskOutput:
+    """The output of the tasks of one session. Any thread.
+
+    Args:
+        wanted: print it. If False, it is dropped.
+    """
+
+    def __init__(self, session: "Session", *, wanted: bool) -> None:
+        self._session = session
+        self._core, self._reactor = session.core, session.reactor
+        self._wanted = wanted
+        self._made: Printer | None = None
+
+    @property
+    def _printer(self) -> "Printer":
+        """What prints; made for the first output, as its import would delay the start of each program."""
+        if self._made is None:
+            from zmesh._runtime.output.printer import Printer
+
+            self._made = Printer(self._shown)
+        return self._made
+
+    def show(self, effect: fx.Show) -> None:
+        """Print some output of a task. Under the lock."""
+        if not self._wanted:
+            self._core.output.shown(effect)
+        else:
+            self._printer.put(effect)
+
+    def _shown(self, effect: fx.Show) -> None:
+        with contextlib.suppress(MeshError), self._reactor.turn():  # this session may have ended
+            self._core.output.shown(effect)
+
+    def show_first(self, deadline: float | None) -> None:
+        """Wait until the output of finished tasks was printed, for SHOWN_FIRST_S at most."""
+        if not self._wanted:
+            self._core.writers.take()
+            return
+        until = min(monotonic() + SHOWN_FIRST_S, inf if deadline is None else deadline)
+        with self._reactor.turn():
+            tickets = self._core.output.flush_written()
+        self._session.wait(tickets, len(tickets), until - monotonic())
+        self._printer.wait(until)
+        self._printer.end_line(until)
+
+    def end_line(self) -> None:
+        """End an unfinished line of a task, since the program goes on and may print."""
+        if self._made is not None and self._made.begun:
+            self._made.end_line(monotonic() + SHOWN_FIRST_S)
+
+    def show_rest(self) -> None:
+        """Print what is still in the pipes of workers. Waits as long as the output of this program is not read."""
+        if not self._wanted:
+            return
+        try:
+            if self._core.welcome is not None:
+                with contextlib.suppress(MeshError):  # the node has died
+                    self._show_rest(self._printer)
+        finally:
+            self._printer.close()
+
+    def _show_rest(self, printer: "Printer") -> None:
+        asked = {self._core.node: True}
+        tickets = self._ask([self._core.node])
+        while tickets and self._core.lost is None:
+            before = printer.printed
+            self._session.wait(tickets, 1, QUIET_S)
+            there = [ticket for ticket in tickets if ticket.status == INLINE]
+            if not there and not printer.busy and printer.printed == before:
+                break
+            more = [node for ticket in there for node in ticket.value if node not in asked]
+            asked |= dict.fromkeys(more, True)
+            tickets = [ticket for ticket in tickets if ticket.status == PENDING] + self._ask(more)
+        printer.wait()
+        printer.end_line()
+
+    def _ask(self, nodes: list[bytes]) -> list[Entry]:
+        if not nodes:
+            return []
+        with self._reactor.turn():
+            return [self._core.output.flush(node, []) for node in nodes]

@@ -1,0 +1,171 @@
+"""Register functions and submit calls of them. A function is pickled once for all its calls."""
+
+import sys
+import threading
+import weakref
+from collections.abc import Sequence
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._base.digest import blake2b
+from zmesh._core.records import Entry, Inputs, Spec
+from zmesh._runtime.program import preload
+from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.session.object_ref import ObjectRef, handles_of
+from zmesh._runtime.session.values import INLINE_BYTES_MAX
+from zmesh._runtime.values import arguments as calls
+from zmesh._runtime.values import change_detection, serialization
+from zmesh.exceptions import LocalProtocolError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+# Specs that are kept after their RemoteFunction, so that `f.options(...).remote()` does not send `f` again each time.
+RECENT_MAX, RECENT_BYTES_MAX = 256, 16 << 20
+IMPORT_DEPTH_MAX = 8  # of nested tasks, from which a module that calls its own task when imported counts as endless
+
+
+class Tasks:
+    """The functions and tasks of one session. Any thread."""
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self._core, self._reactor = session.core, session.reactor
+        self._specs: weakref.WeakValueDictionary[Any, Spec] = weakref.WeakValueDictionary()  # by digest and options
+        self._recent: dict[Spec, None] = {}  # the last registered ones, oldest first
+        self._recent_bytes = 0
+
+    def register(
+        self,
+        function: Any,
+        name: str,
+        shape: dict[str, int],
+        num_returns: int,
+        options: dict[str, Any],
+        key: Any,
+        previous: change_detection.Excerpt | None = None,
+    ) -> tuple[Spec, change_detection.Excerpt | None]:
+        """Register a function with its options.
+
+        Args:
+            previous: the excerpt of its last registration.
+
+        Returns:
+            Its spec, which is the same for the same content and options, and the excerpt that detects changes.
+
+        Raises:
+            SerializationError: the function captures something that cannot be pickled.
+        """
+        session, environments = self._session, self._session.environments
+        session.check_open()  # before the lock, which another thread may have held when this process was forked
+        if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
+            _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
+        excerpt = change_detection.Excerpt(previous)
+        blob, refs = serialization.dumps_function((function, options.pop("retry_classes", ())), name, excerpt)
+        digest = blake2b(blob, digest_size=16).digest()
+        excerpt.refs = refs
+        held = [ref._entry for ref in refs]
+        parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
+        modules = preload.heavy_modules((*parts, *excerpt.used.values()))
+        session.promote(held)
+        place = environments.place_of_tasks()
+        full = (digest, key, session.job, repr(place))
+        with self._reactor.lock:
+            spec = self._specs.get(full)  # this reference keeps it in the table
+        if spec is None:  # listing the program's files takes milliseconds, and a known spec has its package already
+            sent = {"program": environments.program_package(), "place": place}
+            options["options"] = options.get("options", {}) | {
+                name: what for name, what in sent.items() if what is not None
+            }
+        with self._reactor.lock:
+            self._reactor.sockets.listen()  # thieves connect here; a worker needs this only if its tasks submit tasks
+            spec = self._specs.get(full)
+            if spec is None:
+                spec = self._specs[full] = self._core.new_spec(
+                    session.job,
+                    name,
+                    shape,
+                    num_returns=num_returns,
+                    digest=digest,
+                    made_at=calls.call_site(),
+                    blob=blob,
+                    **options,
+                )
+            spec.held = tuple(held)
+            spec.defined = excerpt.defined
+            spec.modules = modules
+            self._keep(spec)
+        return spec, excerpt
+
+    def _keep(self, spec: Spec) -> None:
+        """Make a spec the most recent one, and drop the oldest ones beyond the limits. Under the lock."""
+        recent = self._recent
+        if spec in recent:
+            del recent[spec]
+        else:
+            self._recent_bytes += len(spec.blob)
+        recent[spec] = None
+        while len(recent) > RECENT_MAX or (self._recent_bytes > RECENT_BYTES_MAX and len(recent) > 1):
+            oldest = next(iter(recent))
+            del recent[oldest]
+            self._recent_bytes -= len(oldest.blob)
+
+    def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
+        """Return new refs of the objects to which a function refers, for the caller to keep with the function."""
+        return self.refs_of(spec.held)
+
+    def refs_of(self, entries: Sequence[Entry]) -> list[ObjectRef[Any]]:
+        """Return a new ref of each entry."""
+        with self._reactor.lock:
+            for entry in entries:
+                entry.refs += 1
+        return [ObjectRef(entry, self._session) for entry in entries]
+
+    def submit(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Submit one call, and return a ref, refs or a generator for its results: see `handles_of`. Does not wait.
+
+        Raises:
+            SerializationError: an argument cannot be pickled.
+            StoreFullError: large arguments do not fit.
+        """
+        session, reactor, core = self._session, self._reactor, self._core
+        payload: Any = None if kwargs else calls.pack_plain(args)
+        inputs = None
+        if payload is None or len(payload) > INLINE_BYTES_MAX:
+            payload, inputs = session.values.pack_call(spec, args, kwargs)
+        if spec.held:
+            inputs = with_captured(spec, inputs)
+        with reactor.lock:
+            reactor.holder = threading.get_ident()
+            now = monotonic()
+            task = core.submission.submit(spec, payload, inputs, session.depth, now)
+            # Refs are made under the lock, so that Ctrl-C cannot come between a task and its refs.
+            handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
+            if task.spec.stores:
+                task.need_share().made_at = calls.call_site()
+            if now - reactor.last_pump > LOOK_S:
+                reactor.pump(now)
+            elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):  # it would miss a new timer
+                reactor.send_out(now)
+            reactor.holder = 0
+        if reactor.signalled is not None:
+            reactor.raise_signal()
+        return handles
+
+
+def _refuse_endless_import(function: Any) -> None:
+    module = sys.modules.get(getattr(function, "__module__", ""))
+    if module is not None and getattr(module.__spec__, "_initializing", False):
+        raise LocalProtocolError(
+            f"module {module.__name__} submits its own task or actor when it is imported. A worker imports the module "
+            "to run that, and would submit another, endlessly. Move the call into a function, or under "
+            '`if __name__ == "__main__":`'
+        )
+
+
+def with_captured(spec: Spec, inputs: Inputs | None) -> Inputs:
+    """Add the objects to which a function refers to those that a call of it holds."""
+    if inputs is None:
+        return Inputs(held=list(spec.held))
+    inputs.held = [*spec.held, *inputs.held]
+    return inputs

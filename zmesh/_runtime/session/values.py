@@ -1,0 +1,278 @@
+"""How a session turns values into bytes and back: small ones inline, large ones in shared memory.
+
+The sender of a task holds the refs in its arguments until the task is over (_core/objects/references.py). A ref inside
+a value that this process borrowed is registered at its home node here, before the value can be released
+(_core/objects/nested_references.py). Copies on other hosts: _core/objects/locations.py, _core/objects/replicas.py.
+"""
+
+import threading
+from collections.abc import Callable, Mapping
+from itertools import repeat
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._core import effects as fx
+from zmesh._core.records import Entry, Inputs, Spec
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.values import arguments as calls
+from zmesh._runtime.values import serialization, task_errors
+from zmesh._runtime.values.errors import build_error
+from zmesh._wire.ids import PeerID
+from zmesh._wire.messages import FAILED, INLINE, PENDING, STORED
+from zmesh.exceptions import ArgumentError, GetTimeoutError, SerializationError
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+INLINE_BYTES_MAX = 64 * 1024  # larger values go to shared memory: Source: perf/arrays.py, a put costs about 20 us
+
+
+class _Reading(threading.local):
+    """State of each thread: `found` collects the entries of refs inside the borrowed value that it reads; else None."""
+
+    found: list[Entry] | None = None
+
+
+class _Entries(list[Entry]):
+    """The entries of refs, kept alive as long as this list. A ref that `__reduce__` made has no other holder."""
+
+    def __init__(self, refs: list[ObjectRef[Any]]) -> None:
+        super().__init__([ref._entry for ref in refs])
+        self._refs = refs
+
+
+class Values:
+    """The values of one session. Any thread."""
+
+    inline_bytes_max = INLINE_BYTES_MAX
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self._core, self._reactor, self._store = session.core, session.reactor, session.store
+        self._reading = _Reading()
+        self.borrows = 0  # refs that arrived inside values and functions
+        self._lack: tuple[int, int] | None = None  # (replicas wanted, made) of the last put that wanted some
+
+    # Putting.
+
+    def put(self, value: Any, replicas: int = 1) -> ObjectRef[Any]:
+        """Store a value and return its ref. With `replicas`, wait until that many hosts have it, or as many as can.
+
+        Raises:
+            ArgumentError: the value is itself a ref.
+            SerializationError: the value cannot be pickled.
+            StoreFullError: the value does not fit.
+        """
+        if isinstance(value, ObjectRef):
+            raise ArgumentError(
+                "put() takes a value, not an ObjectRef: pass the ref itself to tasks, or put([ref]) to store it"
+            )
+        self._reactor.check_usable()
+        status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1)
+        site = calls.call_site() if status == STORED else ""
+        with self._reactor.lock:
+            entry = self._core.references.put(status, packed, inside, site)
+        ref: ObjectRef[Any] = ObjectRef(entry, self._session)
+        if replicas > 1:
+            self._replicate(entry, replicas)
+        return ref
+
+    def _replicate(self, entry: Entry, replicas: int) -> None:
+        session = self._session
+        session.promote([entry])
+        with self._reactor.lock:
+            ticket = self._core.places.replicate(entry, replicas)
+        copies, why = session.redeem(ticket)
+        before, self._lack = self._lack, (replicas, copies)
+        if copies < replicas and before != self._lack:  # else each checkpoint of a run would say it again
+            text = (
+                f"put(replicas={replicas}): only {copies} host(s) keep object {session.object_id(entry).hex()}: {why}"
+            )
+            with self._reactor.turn():
+                self._core.effects.append(fx.Warn(text))
+
+    def pack(
+        self, value: Any, what: str, *, inline: bool = True, known: Mapping[str, Any] | None = None
+    ) -> tuple[int, Any, list[Entry], int]:
+        """Return (status, value for the wire, entries of refs inside, size in a message in bytes).
+
+        Args:
+            inline: small values may travel in messages. If False, they go to shared memory too.
+            known: {name: function or class} that the reader has in `__main__`.
+        """
+        packed = serialization.pack(value, what, known)
+        inside: list[Entry] = []
+        if packed.refs:
+            inside = _Entries(packed.refs)
+            self._session.promote(inside)
+        if inline and packed.nbytes <= self.inline_bytes_max:
+            blob = serialization.to_inline(packed)
+            return INLINE, blob, inside, len(blob)
+        return STORED, self._keep(packed), inside, 64
+
+    def pack_call(self, spec: Spec, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Inputs | None]:
+        """Pack arguments with refs, keywords or large values. A ref that is itself an argument becomes a placeholder.
+
+        Returns:
+            (payload, the entries that the task needs and those that it holds; None if there are none).
+        """
+        self._reactor.check_usable()
+        deps: list[ObjectRef[Any]] = []
+
+        def place(value: Any) -> Any:
+            if isinstance(value, ObjectRef):
+                value._session.check_open()
+                deps.append(value)
+                return calls.Placeholder(len(deps) - 1)
+            return value
+
+        call = (args, kwargs)
+        if kwargs or any(map(isinstance, args, repeat(ObjectRef))):
+            call = (tuple(map(place, args)), {name: place(value) for name, value in kwargs.items()})
+        try:
+            packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined)
+        except SerializationError as error:
+            raise _in_terms_of_the_call(error, spec.name, args, kwargs) from None
+        held: list[Entry] = []
+        if packed.refs:
+            held = [ref._entry for ref in packed.refs]
+            self._session.promote(held)
+        payload: Any
+        if packed.nbytes <= self.inline_bytes_max:
+            payload = serialization.to_inline(packed)
+        else:
+            location, site = self._keep(packed), calls.call_site()
+            with self._reactor.lock:
+                entry = self._core.references.put(STORED, location, [], site)
+                entry.refs = 0  # only the task holds it
+            held.append(entry)
+            payload = (*location, entry.seq)
+        if not deps and not held:
+            return payload, None
+        return payload, Inputs([ref._entry for ref in deps], held, refs=(*deps, *packed.refs))
+
+    def _keep(self, packed: serialization.Packed) -> tuple[int, int, PeerID]:
+        """Copy a packed value into shared memory, and return (segment, bytes, producer)."""
+        nbytes = serialization.segment_bytes(packed)
+        slab = self._store.allocate(nbytes)
+        serialization.write_segment(packed, slab.view)
+        self._store.commit(slab, nbytes)
+        return (slab.segment, nbytes, self._core.me)
+
+    def note(self, ref: ObjectRef[Any]) -> bytes:
+        """Note a ref that is pickled as part of a value, and return its ObjectID."""
+        self._session.check_open()
+        serialization.note_ref(ref)
+        return self._session.object_id(ref._entry)
+
+    # Reading.
+
+    def read(self, entry: Entry) -> Any:
+        """Return the value of a resolved entry, or raise its error. The caller may change the value."""
+        status = entry.status
+        if status == INLINE:
+            if entry.share is None or entry.share.oid is None:
+                return serialization.unpack_inline(entry.value)
+            return self._borrowed(entry, lambda: serialization.unpack_inline(entry.value))
+        if status == STORED:
+            if entry.share is None or entry.share.oid is None:
+                return self._open(entry)
+            return self._borrowed(entry, lambda: self._open(entry))
+        self._core.tasks.unseen.looked(entry)
+        if status == FAILED:
+            raise task_errors.unpack_error(entry.value)
+        raise build_error(entry.value)
+
+    def read_only(self, entry: Entry) -> Any:
+        """Do what `read` does, but the arrays in the value are read-only."""
+        if entry.status not in (INLINE, STORED):
+            return self.read(entry)
+        if entry.share is None or entry.share.oid is None:
+            return self._open(entry, read_only=True)
+        return self._borrowed(entry, lambda: self._open(entry, read_only=True))
+
+    def _open(self, entry: Entry, *, read_only: bool = False) -> Any:
+        if entry.status == INLINE:
+            return serialization.unpack_inline(entry.value, read_only=read_only)
+        references, unpinned, nudge = self._core.references, self._reactor.unpinned, self._reactor.nudge
+        self.localize([entry])
+        with self._reactor.lock:
+            status, place = self._core.places.location(entry)
+            if status == STORED:
+                references.pin(entry)
+        if status == INLINE:  # it was lost and made again, and is small this time
+            return serialization.unpack_inline(place, read_only=read_only)
+        if status != STORED:
+            raise build_error(place)
+        segment, nbytes, _ = place
+
+        def on_unpin() -> None:
+            unpinned.append(lambda: references.unpin(entry))
+            nudge()
+
+        try:
+            view = self._store.view(segment, nbytes, on_unpin)
+        except BaseException:
+            with self._reactor.lock:
+                references.unpin(entry)
+            raise
+        return serialization.unpack_segment(view.toreadonly() if read_only else view)
+
+    def localize(self, entries: list[Entry], deadline: float | None = None) -> None:
+        """Copy the bytes of entries on other hosts to this host. Lost ones are made again first.
+
+        Raises:
+            GetTimeoutError: the deadline (monotonic seconds) passed; the copying goes on.
+        """
+        with self._reactor.lock:
+            ticket = self._core.places.localize(entries)
+        if ticket is not None:
+            self._session.wait([ticket], 1, None if deadline is None else max(0.0, deadline - monotonic()))
+            if ticket.status == PENDING:
+                raise GetTimeoutError(
+                    f"the results are ready, but the data of some of the {len(entries)} was not copied to this host in "
+                    "time. The transfer continues: call get() again, with a longer timeout"
+                )
+
+    def _borrowed(self, entry: Entry, read: Callable[[], Any]) -> Any:
+        """Read a value that another process owns. The refs in it are registered, even if reading fails halfway."""
+        reading = self._reading
+        before = reading.found
+        found: list[Entry] = []
+        reading.found = found
+        try:
+            return read()
+        finally:
+            reading.found = before
+            if found:
+                with self._reactor.lock:
+                    self._core.nested.claim_inside(entry, found)
+
+    def borrow(self, oid: bytes) -> Entry:
+        """Return the entry for a ref that arrived inside a value, and count one more reference to it."""
+        with self._reactor.lock:
+            self.borrows += 1
+            if (known := self._core.references.borrow_again(oid)) is not None:
+                return known
+            found = self._reading.found
+            if found is None:
+                return self._core.references.borrow(oid, caller=self._session.caller())
+            entry, new = self._core.nested.borrow_inside(oid)
+            if new:
+                found.append(entry)
+            return entry
+
+
+def _in_terms_of_the_call(
+    error: SerializationError, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> SerializationError:
+    """Return the error with a path in terms of the user's call, such as `args[0].model.lock`."""
+    named = [(f"args[{index}]", value) for index, value in enumerate(args)]
+    named += [(f"kwargs[{key!r}]", value) for key, value in kwargs.items()]
+    for where, value in named:
+        if not isinstance(value, ObjectRef):
+            try:
+                serialization.pack(value, where)
+            except SerializationError as found:
+                return SerializationError(f"{name}.remote(): {found}", found.path)
+    return error

@@ -1,0 +1,141 @@
+"""Makes a loop `ready, refs = zmesh.wait(refs)` fast: each call checks only the refs that are new.
+
+Checking n refs in each of n calls took 86 s for 20,000 refs. So the list `rest` that `wait` returns has a WaitLoop, to
+which the entries of its refs report. If the list comes back unchanged, or with more refs at its end, the old refs need
+not be checked.
+"""
+
+import threading
+from bisect import bisect_left
+from heapq import heappop, heappush
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from zmesh._core.records import Entry
+from zmesh._runtime.reactor.waiter import Waiter, listen, unlisten
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._wire.messages import PENDING
+
+if TYPE_CHECKING:
+    from zmesh._runtime.session.session import Session
+
+
+class RestList(list[Any]):
+    """The list `rest` that `wait` returns. It behaves as a list, and is pickled as one."""
+
+    __slots__ = ("zmesh_wait_loop",)
+
+    def __init__(self, refs: list[Any], zmesh_wait_loop: "WaitLoop | None") -> None:
+        super().__init__(refs)
+        self.zmesh_wait_loop = zmesh_wait_loop
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
+class WaitLoop:
+    """Waits for the refs of one list, again and again. Used by one thread at a time; for a second one `wait` is None.
+
+    Args:
+        session: the session of the refs.
+        refs: refs without duplicates.
+    """
+
+    def __init__(self, session: "Session", refs: list[ObjectRef[Any]]) -> None:
+        self._session = session
+        self._alone = threading.Lock()
+        self._waiter = Waiter(1)
+        self._refs: list[ObjectRef[Any]] = []  # in the order of the list
+        self._numbers: list[int] = []  # number of each ref, in the same order. They grow, so bisection finds them
+        self._number_of: dict[int, int] = {}  # {id() of an entry: number of its ref}
+        self._next = 0
+        self._ready: list[int] = []  # heap: numbers of the refs that have a value or an error
+        self._add(refs)
+
+    def _add(self, refs: list[ObjectRef[Any]]) -> None:
+        session = self._session
+        with session.reactor.lock:
+            for ref in refs:
+                entry = ref._entry
+                self._number_of[id(entry)] = self._next
+                self._refs.append(ref)
+                self._numbers.append(self._next)
+                self._next += 1
+                if entry.status == PENDING:
+                    listen(entry, self._waiter)
+                    session.core.fetch(entry)
+                else:
+                    self._waiter.ready.append(entry)
+
+    def wait(
+        self, refs: list[Any], num_returns: int, timeout: float | None
+    ) -> tuple[list[ObjectRef[Any]], RestList] | None:
+        """Do what zmesh.wait does; None if `refs` are not those of the last call, perhaps with more at the end."""
+        if not self._alone.acquire(blocking=False):
+            return None
+        try:
+            if not self._takes(refs) or not 0 < num_returns <= len(refs):
+                return None
+            self._wait(num_returns, None if timeout is None else monotonic() + timeout)
+            return self._take(num_returns), RestList(self._refs, self)
+        finally:
+            self._alone.release()
+
+    def _takes(self, refs: list[Any]) -> bool:
+        """Return whether these are the known refs, perhaps with more at the end. Those are added."""
+        known = len(self._refs)
+        more = refs[known:]
+        if (refs[:known] if more else refs) != self._refs:
+            return False
+        entries = [ref._entry for ref in more if isinstance(ref, ObjectRef)]
+        new = {id(entry): True for entry in entries if id(entry) not in self._number_of}
+        if len(new) < len(more):
+            return False
+        self._add(more)
+        return True
+
+    def _wait(self, needed: int, deadline: float | None) -> None:
+        session, waiter = self._session, self._waiter
+        reactor = session.reactor
+        reactor.check_usable()
+        self._drain()
+        if len(self._ready) >= needed:
+            return
+        with reactor.lock:
+            self._drain()
+            waiter.remaining = needed - len(self._ready)
+            waiter.satisfied = waiter.remaining <= 0
+        session.wait_for(waiter, deadline)
+        self._drain()
+
+    def _drain(self) -> None:
+        told, number_of = self._waiter.ready, self._number_of
+        while told:
+            heappush(self._ready, number_of[id(told.popleft())])
+
+    def _take(self, count: int) -> list[ObjectRef[Any]]:
+        """Remove the first `count` ready refs from the list, and return them in its order."""
+        taken = []
+        for _ in range(min(count, len(self._ready))):
+            place = bisect_left(self._numbers, heappop(self._ready))
+            del self._numbers[place]
+            taken.append(self._refs.pop(place))
+            del self._number_of[id(taken[-1]._entry)]
+        return taken
+
+    def __del__(self) -> None:
+        # May run in any thread, while the session's lock is held: so it only notes what is to be done.
+        waiter, entries = self._waiter, [ref._entry for ref in self._refs]
+        self._session.reactor.unpinned.append(lambda: _unlisten_all(entries, waiter))
+
+
+def _unlisten_all(entries: list[Entry], waiter: Waiter) -> None:
+    for entry in entries:
+        if entry.status == PENDING:
+            unlisten(entry, waiter)
+
+
+def rest_of(session: "Session", given: Any, rest: list[Any]) -> RestList:
+    """Return the list `rest` of a wait for `given`. It gets a WaitLoop if `given` was itself such a list."""
+    # A program that waits a second time for a rest does it in a loop. For a single wait a WaitLoop would not pay.
+    return RestList(rest, WaitLoop(session, rest) if rest and isinstance(given, RestList) else None)

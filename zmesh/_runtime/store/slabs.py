@@ -1,0 +1,105 @@
+"""The segments that a process has made, and which of them it keeps for later objects."""
+
+import mmap
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+
+SLAB_BYTES_MIN = 64 * 1024
+FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
+FREE_BYTES = 256 << 20  # with more in unused slabs, a process gives some back for each new one
+
+
+def segment_size(nbytes: int, capacity: int) -> int:
+    """Return the size of a segment for `nbytes` in a store of `capacity` bytes.
+
+    That is its size class, which lets later objects reuse the segment. A value that is large for the store is rounded
+    up only to a page: there the unused part of a class could decide whether it fits.
+    """
+    size = class_bytes(nbytes)
+    if size <= capacity // 8:
+        return size
+    return max(nbytes, min(nbytes + -nbytes % mmap.PAGESIZE, capacity))
+
+
+def class_bytes(nbytes: int) -> int:
+    """Return the size class for `nbytes`: 64 KiB * (1, 1.25, 1.5, 1.75) * 2^k, so at most a fifth is unused."""
+    if nbytes <= SLAB_BYTES_MIN:
+        return SLAB_BYTES_MIN
+    quarter: int = 1 << ((nbytes - 1).bit_length() - 3)
+    return -(-nbytes // quarter) * quarter
+
+
+@dataclass(slots=True, eq=False)
+class Slab:
+    """A segment that this process has made.
+
+    Attributes:
+        segment: its ID, 63 random bits.
+        size: bytes of its size class.
+        memory: its mapping.
+        view: (size,) bytes, writable, page-aligned, shared with all readers.
+        written: bytes of the object in it; 0 while it is written.
+        free: no object lies in it.
+    """
+
+    segment: int
+    size: int
+    memory: Any
+    view: memoryview
+    written: int = 0
+    free: bool = False
+
+
+class FreeSlabs:
+    """The slabs of a process in which no object lies. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._by_size: dict[int, list[Slab]] = {}  # {size: slabs, the last used one last}
+        self._count = 0
+
+    def keep(self, slab: Slab) -> bool:
+        """Keep a slab whose object is gone, and return True; False if there are too many."""
+        if self._count >= FREE_SLABS_MAX:
+            return False
+        slab.free, slab.written = True, 0
+        self._by_size.setdefault(slab.size, []).append(slab)
+        self._count += 1
+        return True
+
+    def take(self, size: int) -> Slab | None:
+        """Return the slab of this size that was used last; None if there is none."""
+        free = self._by_size.get(size)
+        if not free:
+            return None
+        slab = free.pop()
+        slab.free = False
+        self._count -= 1
+        return slab
+
+    def remove(self, slab: Slab) -> None:
+        """Keep a slab no longer."""
+        self._by_size[slab.size].remove(slab)
+        self._count -= 1
+
+    def take_all(self) -> list[Slab]:
+        """Return all slabs, and keep none."""
+        slabs = [slab for free in self._by_size.values() for slab in free]
+        self._by_size.clear()
+        self._count = 0
+        return slabs
+
+    def surplus(self, size: int) -> list[Slab]:
+        """Return the slabs that make way for a new one of this size, and keep them no longer.
+
+        One of each size stays, so objects of some sizes by turns never need fresh pages again.
+        """
+        spare = [free for free in self._by_size.values() if len(free) > 1]
+        wanted = min(size, sum(free[0].size * (len(free) - 1) for free in spare) - FREE_BYTES)
+        slabs = []
+        for free in spare:
+            while wanted > 0 and len(free) > 1:
+                slabs.append(free.pop(0))
+                wanted -= slabs[-1].size
+        self._count -= len(slabs)
+        return slabs

@@ -1,0 +1,225 @@
+"""Segments on disk. A helper thread writes and reads them, so that the loop of the node never waits for a disk.
+
+The files have no names, so none is left behind if the node is killed, and no other process can open them. Many segments
+lie in one file, as a node may open fewer files than it has objects. What is dropped leaves a hole, which takes no room.
+If a segment cannot be read, only its object is lost. _core/store/spilling.py decides which segments are written.
+Uncompressed data is copied inside the kernel, on Linux. Compressed data is a sequence of blocks [size, bytes], raw if
+they do not shrink.
+"""
+
+import contextlib
+import errno
+import os
+import struct
+import threading
+from collections import deque
+from collections.abc import Callable
+
+import lz4.block
+
+from zmesh import _system
+from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host.mailbox import Mailbox
+
+BLOCK_BYTES = 1024 * 1024
+STEP_BYTES = 16 * 1024 * 1024  # bytes that one call copies
+FILE_BYTES = 1 << 30  # a file gets no further segment from this size on
+FREE_SHARE = 0.05  # share of the file system that stays free. Source: Ray spills until a disk is 95 % full
+
+_HEAD = struct.Struct("<IB")  # number of bytes that follow; 1 if they are compressed
+_NO_MEMORY = (errno.ENOMEM, errno.ENOSPC, errno.EMFILE, errno.ENFILE)
+_PAGE_BYTES = 4096  # a hole begins and ends at a multiple of it
+
+
+@dataclass(slots=True, eq=False)
+class Spilled:
+    """The bytes of one segment on disk: a part of a file."""
+
+    fd: int
+    start: int  # in the file
+    nbytes: int  # size of the data in the segment
+    file_bytes: int
+    packed: bool
+
+
+class DamagedError(OSError):
+    """The contents of a file are damaged."""
+
+
+class SpillDisk:
+    """Writes segments to files in one directory and reads them back. Loop thread only.
+
+    When `fileno` is readable, call `answers`: it calls the `done` functions of finished jobs.
+
+    Args:
+        directory: should be on a disk, not in memory.
+        compression: "none" or "lz4".
+    """
+
+    def __init__(self, directory: str, compression: str = "none") -> None:
+        self.directory = directory
+        self._packs = compression == "lz4"
+        self._condition = threading.Condition()
+        self._reads: deque[Callable[[], None]] = deque()  # done before writes, as tasks wait for them
+        self._writes: deque[Callable[[], None]] = deque()
+        self._files: dict[int, int] = {}  # {descriptor: segments in the file}
+        self._last, self._end = -1, 0  # the file that takes the next segment, and where
+        self._answers = Mailbox()
+        self._thread: threading.Thread | None = None  # started by the first job; most nodes never spill
+        self._closed = False
+
+    def write(self, fd: int, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
+        """Copy the first `nbytes` of a segment to disk. `done` gets (where, "") or (None, the error)."""
+        self._order(self._writes, lambda: self._write(fd, nbytes, done))
+
+    def read(self, spilled: Spilled, fd: int, done: Callable[[str, bool], None]) -> None:
+        """Fill a segment from disk. `done` gets the error, "" if there is none, and whether the file is damaged."""
+        self._order(self._reads, lambda: self._read(spilled, fd, done))
+
+    def drop(self, spilled: Spilled) -> None:
+        """Free the room of a segment, when all that was ordered to be read before has been read."""
+        self._order(self._writes, lambda: self._drop(spilled))
+
+    def _order(self, jobs: "deque[Callable[[], None]]", job: Callable[[], None]) -> None:
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="zmesh-spill", daemon=True)
+            self._thread.start()
+        with self._condition:
+            jobs.append(job)
+            self._condition.notify()
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable when there are answers."""
+        return self._answers.fileno()
+
+    def answers(self) -> None:
+        """Call the `done` functions of finished jobs."""
+        self._answers.empty()
+
+    def close(self) -> None:
+        """End the helper thread after its current job, for which this waits 5 s at most. Drop all other jobs."""
+        with self._condition:
+            self._closed = True
+            self._condition.notify()
+        if self._thread is not None:
+            self._thread.join(timeout=5.0)
+        for fd in self._files:
+            os.close(fd)
+        self._answers.close()
+
+    # The helper thread.
+
+    def _run(self) -> None:
+        while True:
+            with self._condition:
+                while not (self._reads or self._writes or self._closed):
+                    self._condition.wait()
+                if self._closed:
+                    return
+                job = self._reads.popleft() if self._reads else self._writes.popleft()
+            job()
+
+    def _write(self, fd: int, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
+        spilled, error = None, ""
+        try:
+            os.makedirs(self.directory, 0o700, exist_ok=True)  # the user may have emptied ~/.cache
+            self._check_free(nbytes)
+            if self._last < 0 or self._end >= FILE_BYTES:
+                self._last, self._end = _system.unnamed_file(self.directory), 0
+                self._files[self._last] = 0
+            os.lseek(self._last, self._end, os.SEEK_SET)
+            written = _pack(fd, self._last, nbytes) if self._packs else _move(self._last, fd, 0, nbytes)
+            spilled = Spilled(self._last, self._end, nbytes, written, self._packs)
+            self._files[self._last] += 1
+            self._end += _in_pages(written)
+        except OSError as problem:
+            error = f"cannot write {nbytes:,} bytes to {self.directory}: {problem.strerror or problem}"
+            if self._last >= 0:
+                with contextlib.suppress(OSError):
+                    os.ftruncate(self._last, self._end)
+        self._answers.put(lambda: done(spilled, error))
+
+    def _drop(self, spilled: Spilled) -> None:
+        self._files[spilled.fd] -= 1
+        if self._files[spilled.fd]:
+            # Where a file system knows no holes, the room is free when the last segment of the file goes.
+            _system.punch_hole(spilled.fd, spilled.start, _in_pages(spilled.file_bytes))
+            return
+        del self._files[spilled.fd]
+        os.close(spilled.fd)
+        if spilled.fd == self._last:
+            self._last = -1
+
+    def _check_free(self, nbytes: int) -> None:
+        found = os.statvfs(self.directory)
+        free, total = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+        if free - nbytes < total * FREE_SHARE:
+            raise OSError(errno.ENOSPC, f"{free:,} of {total:,} bytes are free, and {FREE_SHARE:.0%} must stay free")
+
+    def _read(self, spilled: Spilled, fd: int, done: Callable[[str, bool], None]) -> None:
+        error, damaged = "", False
+        try:  # all pages are written, so they need not be allocated first
+            if spilled.packed:
+                _unpack(spilled, fd)
+            elif _move(fd, spilled.fd, spilled.start, spilled.nbytes) != spilled.nbytes:
+                raise DamagedError(errno.EIO, "it is too short")
+        except OSError as problem:
+            damaged = problem.errno not in _NO_MEMORY
+            error = f"its spill file in {self.directory} cannot be read: {problem.strerror}"
+            if not damaged:
+                error = f"this host has no memory left ({problem.strerror})"
+        self._answers.put(lambda: done(error, damaged))
+
+
+def _in_pages(nbytes: int) -> int:
+    """Return the bytes of the pages that hold so many."""
+    return -(-nbytes // _PAGE_BYTES) * _PAGE_BYTES
+
+
+def _move(to: int, source: int, start: int, nbytes: int) -> int:
+    """Copy `nbytes` of a file to the current position of another. Return the number of bytes copied."""
+    done = 0
+    while done < nbytes:
+        moved = _system.copy_range(to, source, start + done, min(STEP_BYTES, nbytes - done))
+        if not moved:
+            break
+        done += moved
+    return done
+
+
+def _pack(fd: int, out: int, nbytes: int) -> int:
+    written = 0
+    for start in range(0, nbytes, BLOCK_BYTES):
+        block = os.pread(fd, min(BLOCK_BYTES, nbytes - start), start)
+        packed = lz4.block.compress(block, store_size=False)
+        smaller = len(packed) < len(block)
+        data = packed if smaller else block
+        written += _write_all(out, _HEAD.pack(len(data), smaller) + data)
+    return written
+
+
+def _write_all(fd: int, data: bytes) -> int:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(fd, view) :]
+    return len(data)
+
+
+def _unpack(spilled: Spilled, fd: int) -> None:
+    at = spilled.start
+    for start in range(0, spilled.nbytes, BLOCK_BYTES):
+        length = min(BLOCK_BYTES, spilled.nbytes - start)
+        head = os.pread(spilled.fd, _HEAD.size, at)
+        if len(head) < _HEAD.size:
+            raise DamagedError(errno.EIO, "it is too short")
+        size, packed = _HEAD.unpack(head)
+        block = os.pread(spilled.fd, min(size, BLOCK_BYTES), at + _HEAD.size)
+        at += _HEAD.size + size
+        if packed:
+            try:
+                block = lz4.block.decompress(block, uncompressed_size=length)
+            except lz4.block.LZ4BlockError as error:
+                raise DamagedError(errno.EIO, f"its data is damaged ({error})") from None
+        if len(block) != length:
+            raise DamagedError(errno.EIO, "it is too short")
+        os.pwrite(fd, block, start)

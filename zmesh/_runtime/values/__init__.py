@@ -1,0 +1,1 @@
+"""Serialization of values, functions and errors. See docs/internals/values.md."""

@@ -1,0 +1,82 @@
+"""Packs the arguments of a call: a pickled (args, kwargs), in which placeholders stand for refs."""
+
+import _thread
+import signal
+import threading
+from types import FrameType
+from typing import Any
+
+from zmesh._base.tracebacks import call_site as call_site
+from zmesh._runtime.values import serialization
+
+_PLAIN = frozenset((int, float, str, bool, bytes, type(None)))
+
+_NO_KEYWORDS: dict[str, Any] = {}
+_dumps = serialization.dumps_plain
+
+NONE = _dumps(None)  # the result of a function that returns nothing
+
+
+class Placeholder:
+    """Stands for the value of dependency `index` among a call's arguments."""
+
+    __slots__ = ("index",)
+
+    def __init__(self, index: int) -> None:
+        self.index = index
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Placeholder, (self.index,)
+
+
+def pack_plain(args: tuple[Any, ...]) -> bytes | None:
+    """Return the packed arguments, or None if plain pickle is not enough.
+
+    It is enough if no argument can hold a ref, a buffer or a class of the user. Then packing takes 0.4 us.
+    """
+    return _dumps((args, _NO_KEYWORDS)) if _PLAIN.issuperset(map(type, args)) else None
+
+
+def pack_plain_value(value: Any) -> bytes | None:
+    """Return the packed result, or None if plain pickle is not enough."""
+    return _dumps(value) if type(value) in _PLAIN else None
+
+
+def put_off(number: int, frame: FrameType | None) -> bool:
+    """If a signal came during a finalizer of zmesh, send it again later: Python only prints exceptions of finalizers.
+
+    Args:
+        frame: the frame of the main thread that the signal has interrupted.
+
+    Returns:
+        Whether the signal was put off, so that the caller must not handle it now.
+    """
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__", ""))
+        if module == "weakref" or (frame.f_code.co_name == "__del__" and module.startswith("zmesh.")):
+            main = threading.main_thread().ident or 0
+            _thread.start_new_thread(signal.pthread_kill, (main, number))  # a real signal also wakes a sleeping thread
+            return True
+        frame = frame.f_back
+    return False
+
+
+def fill(values: tuple[Any, ...], found: list[Any]) -> tuple[Any, ...]:
+    """Replace placeholders by the values of their dependencies."""
+    return tuple(found[value.index] if type(value) is Placeholder else value for value in values)
+
+
+def several(value: Any, count: int, name: str) -> list[Any] | Exception:
+    """Return the `count` results of a function, or an error if it returned another number of values.
+
+    The error is returned, not raised, so that it has no traceback inside zmesh. Runs user code, which may raise.
+    """
+    try:
+        found = iter(value)
+    except TypeError:
+        kind = type(value).__name__
+        return TypeError(f"{name} has num_returns={count}, but returned a single {kind}: return {count} values")
+    values = list(found)
+    if len(values) != count:
+        return ValueError(f"{name} has num_returns={count}, but returned {len(values)} values: return {count}")
+    return values

@@ -1,0 +1,501 @@
+"""Pickles functions and classes that workers cannot import: those of a script or notebook, lambdas, local ones.
+
+cloudpickle does most of it. This module records what was captured (edits.py), completes classes (classes.py), and gives
+functions and classes of `__main__` the same names in the worker (definitions.py). Functions with a cache arrive with an
+empty one. docs/internals/values.md explains how the parts implement the rule for the script's variables.
+
+Source: the pickle protocol of reducers, https://docs.python.org/3/library/pickle.html#object.__reduce__
+"""
+
+import contextlib
+import functools
+import io
+import operator
+import pickle
+import sys
+import threading
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from zmesh._base.digest import blake2b
+from zmesh._runtime.values import classes, definitions, main_module, modules, pool_globals, reducers, registrations
+from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses
+from zmesh._runtime.values.errors import reduce_error
+
+CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
+
+_Cached = type(functools.cache(len))
+_EVERYWHERE = ("zmesh.", "cloudpickle.")  # each process has them, which takes cloudpickle long to find out
+_SET_BY_CACHE = ("__wrapped__", "cache_parameters", "__annotate__")  # attributes that wrapping sets again
+_NOTHING_KNOWN: Mapping[str, Any] = {}
+
+_capsules: dict[tuple[int, "Pool | None"], "_Capsule"] = {}  # {(id() of a function or class, destination): capsule}
+_opened: dict[bytes, tuple[Any, definitions.Definitions]] = {}  # {digest of a capsule that arrived: what was in it}
+_sent_modules: list[bytes] = []  # modules that are pickled by value
+
+# Names under which stored pickles refer to these functions.
+_make_class, _make_lazy, _open_temporary = classes.make_class, reducers.make_cached_property, reducers.open_temporary
+
+
+class Pool:
+    """The workers of one Executor, as the destination of pickles: see pool_globals.py.
+
+    Attributes:
+        initialized: (id() of a namespace, name) of the globals that its initializer assigns. One that cannot be pickled
+            is left out, as the workers have their own.
+    """
+
+    def __init__(self) -> None:
+        self.initialized: set[tuple[int, str]] = set()
+
+
+class _Destination(threading.local):
+    pool: Pool | None = None
+    is_initializer = False
+
+
+_destination = _Destination()
+
+
+@contextlib.contextmanager
+def for_pool(pool: Pool, *, is_initializer: bool = False) -> Iterator[None]:
+    """Have this thread pickle for the workers of an Executor."""
+    before = _destination.pool, _destination.is_initializer
+    _destination.pool, _destination.is_initializer = pool, is_initializer
+    try:
+        yield
+    finally:
+        _destination.pool, _destination.is_initializer = before
+
+
+def dumps(
+    value: Any,
+    buffer_callback: Any = None,
+    known: Mapping[str, Any] | None = None,
+    excerpt: Excerpt | None = None,
+    reducer: Callable[[Any], Any] | None = None,
+) -> bytes:
+    """Pickle a value. Functions and classes that cannot be imported are pickled by value. Any thread; runs user code.
+
+    Args:
+        known: {name: function or class of `__main__`} that the reader has already under this name.
+        excerpt: is filled with the variables of the script that are pickled with the value.
+        reducer: a `reducer_override` that is tried first. It must see every object, so no capsules are used.
+    """
+    given = buffer_callback is not None, known, excerpt, reducer
+    data, buffers, pickler = _dump(_Pickler, value, *given)
+    if pickler.lists_subclasses:
+        subclasses = _subclasses_of(pickler.classes, excerpt)
+        if subclasses:
+            data, buffers, _ = _dump(_Pickler, _after(subclasses, value), *given)
+    for buffer in buffers:
+        buffer_callback(buffer)
+    return data
+
+
+def split(value: Any, buffer_callback: Any) -> tuple[bytes, list[Any]]:
+    """Pickle a value without the functions and classes that travel by value, and return these. See `join`."""
+    data, buffers, pickler = _dump(_Splitter, value, True)
+    for buffer in buffers:
+        buffer_callback(buffer)
+    return data, pickler.left_out
+
+
+@contextlib.contextmanager
+def join(left_out: list[Any]) -> Iterator[None]:
+    """Let this thread unpickle what `split` returned."""
+    before, _joining.left_out = _joining.left_out, left_out
+    try:
+        yield
+    finally:
+        _joining.left_out = before
+
+
+def _dump(kind: type, value: Any, out_of_band: bool, *given: Any) -> tuple[bytes, list[Any], Any]:
+    if len(modules.unimportable()) > len(_sent_modules):
+        _send_modules()
+    buffers: list[Any] = []
+    with io.BytesIO() as file:
+        pickler = _with_cloudpickle(kind)(file, buffers.append if out_of_band else None, *given)
+        pickler.dump(value)
+        return file.getvalue(), buffers, pickler
+
+
+def _send_modules() -> None:
+    """Have cloudpickle take by value what is in modules that the reader cannot import."""
+    import cloudpickle
+
+    for name in modules.unimportable()[len(_sent_modules) :]:
+        _sent_modules.append(name)
+        cloudpickle.register_pickle_by_value(sys.modules[name.decode()])
+
+
+@functools.cache
+def _with_cloudpickle(kind: type) -> Any:
+    """Return the pickler class. Importing cloudpickle takes 20 ms, and few processes need it."""
+    import cloudpickle
+
+    return type(kind.__name__, (kind, cloudpickle.Pickler), {})
+
+
+class _Pickler:
+    """The methods that are added to cloudpickle's pickler."""
+
+    def __init__(
+        self,
+        file: io.BytesIO,
+        buffer_callback: Any,
+        known: Mapping[str, Any] | None = None,
+        excerpt: Excerpt | None = None,
+        reducer: Callable[[Any], Any] | None = None,
+    ) -> None:
+        self.dispatch_table = reducers.table()
+        self._known = known or _NOTHING_KNOWN
+        self._excerpt = excerpt
+        self._reducer = reducer
+        self._pool = _destination.pool if reducer is None else None
+        self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
+        self._namespaces: dict[int, _Call] = {}  # {id() of globals: what stands for them in a pool}
+        self._versions: dict[int, tuple[Any, bytes]] = {}  # {id() of a variable's value: (value, version)}
+        self.classes: list[type[Any]] = []
+        self.lists_subclasses = False
+        super().__init__(file, 5, buffer_callback=buffer_callback)  # type: ignore[call-arg]
+
+    def reducer_override(self, value: Any) -> Any:
+        if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
+            return reduced
+        cls = type(value)
+        if cls is types.ModuleType and self._excerpt is not None and modules.is_by_value(value):
+            self._excerpt.add_module(value)
+        if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
+            reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
+            return reduce_error(value) if reduced is NotImplemented else reduced
+        name = getattr(value, "__qualname__", "")
+        if self._known.get(name) is value or _is_everywhere(value, name):
+            return NotImplemented  # pickle refers to it by name
+        if issubclass(cls, type):
+            self.classes.append(value)
+            origin = registrations.origin_of_model(value)
+            if origin is not None:
+                return operator.getitem, origin
+            if value.__module__ == "__main__":
+                registrations.complete_model(value)
+        return self._reduce_definition(value, name)
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        shares = self._shares and type(value) is types.FunctionType
+        if self._excerpt is None and self._reducer is None and not (shares or _destination.is_initializer):
+            capsule = _wrapped(value, name)
+            if capsule is not None:
+                return _open, capsule
+        reduced = self._cloudpickle(value)
+        if not _is_by_value(reduced):
+            return reduced
+        of_module = modules.reduce_wrapped(value, self._excerpt)
+        if of_module is not None:
+            return of_module
+        if isinstance(value, type):
+            reduced = self._reduce_class(value, reduced)
+        else:
+            if type(value) is types.FunctionType:
+                reduced = self._reduce_function(value, reduced)
+            self._shares = self._shares or not _is_bound(value)
+            if "." in name:
+                return reduced  # a method needs no name in `__main__`
+        if value.__module__ == "__main__" and _is_bound(value):
+            if self._excerpt is not None:
+                self._excerpt.defined[name] = value
+            make, given, state, _, _, setter = reduced
+            return make, given, (setter, state), None, None, _define
+        return reduced
+
+    def _cloudpickle(self, value: Any) -> Any:
+        """Return cloudpickle's recipe for a function or class."""
+        if type(value) is _Cached:
+            return _reduce_cached(value)
+        return super().reducer_override(value)  # type: ignore[misc]
+
+    def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
+        make, given, (attributes, slots), _, _, setter = reduced
+        space, names = function.__globals__, global_names(function.__code__)
+        if self._pool is not None:
+            names = self._without_initialized(function, names, self._pool.initialized)
+        used = slots["__globals__"] = {name: space[name] for name in names if name in space}
+        self.lists_subclasses = self.lists_subclasses or lists_subclasses(function.__code__)
+        if self._excerpt is not None:
+            self._excerpt.add_function(function, names)
+        if self._pool is None:
+            return reduced
+        code, initial, *rest = given
+        if id(space) not in self._namespaces:
+            self._namespaces[id(space)] = _Call(pool_globals.namespace, (space.get("__name__"), id(space)), initial)
+        state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
+        return make, (code, self._namespaces[id(space)], *rest), state, None, None, pool_globals.fill_function
+
+    def _without_initialized(
+        self, function: types.FunctionType, names: tuple[str, ...], initialized: set[tuple[int, str]]
+    ) -> tuple[str, ...]:
+        space = function.__globals__
+        if _destination.is_initializer:
+            initialized.update((id(space), name) for name in assigned_names(function.__code__))
+
+        def is_needed(name: str) -> bool:
+            try:
+                if (id(space), name) in initialized and name in space:
+                    self._versions_of({name: space[name]})
+            except Exception:
+                return False
+            return True
+
+        return tuple(filter(is_needed, names))
+
+    def _reduce_class(self, cls: type[Any], reduced: Any) -> Any:
+        recipe = classes.recipe_of(cls, reduced[1], reduced[2][0])
+        if self._excerpt is not None:
+            self._excerpt.add_class(cls)
+        versions = self._versions_of(recipe.attributes) if self._pool is not None else None
+        state = recipe.attributes, recipe.members, versions, registrations.registrations_of(cls)
+        return classes.make_class, (recipe.create, recipe.arguments), state, None, None, _set_class_state
+
+    def _versions_of(self, variables: dict[str, Any]) -> dict[str, bytes]:
+        for value in variables.values():
+            if id(value) not in self._versions:
+                data, buffers, _ = _dump(_Versioner, value, True)
+                digest = blake2b(data, digest_size=16)
+                for buffer in buffers:
+                    digest.update(buffer.raw())
+                self._versions[id(value)] = value, digest.digest()
+        return {name: self._versions[id(value)][1] for name, value in variables.items()}
+
+
+class _Versioner(_Pickler):
+    """Pickles the value of one variable for a digest. Globals and class attributes have their own, and are left out."""
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        reduced = self._cloudpickle(value)
+        if not _is_by_value(reduced) or type(value) is _Cached:
+            return reduced
+        if isinstance(value, type):
+            return str, (reduced[1][-2],)  # its identity
+        cells = [cell for cell in value.__closure__ or () if cell != types.CellType()]
+        return list, (), (value.__code__, value.__defaults__, value.__kwdefaults__, vars(value), cells)
+
+
+class _Splitter(_Pickler):
+    """Replaces each function and class that travels by value with its index in `left_out`."""
+
+    def __init__(self, file: io.BytesIO, buffer_callback: Any) -> None:
+        super().__init__(file, buffer_callback)
+        self.left_out: list[Any] = []
+
+    def _reduce_definition(self, value: Any, name: str) -> Any:
+        module = str(value.__module__)
+        if module != "__main__" and module.encode() not in modules.unimportable() and _is_bound(value):
+            return NotImplemented
+        self.left_out.append(value)
+        return _left_out, (len(self.left_out) - 1,)
+
+
+class _Joining(threading.local):
+    left_out: list[Any] = []  # noqa: RUF012  # never changed
+
+
+_joining = _Joining()
+
+
+def _left_out(index: int) -> Any:
+    return _joining.left_out[index]
+
+
+class _Call:
+    """Is unpickled as `function(*arguments)`."""
+
+    def __init__(self, function: Any, *arguments: Any) -> None:
+        self._reduced = function, arguments
+
+    def __reduce__(self) -> Any:
+        return self._reduced
+
+
+def _after(first: Any, value: Any) -> _Call:
+    """Return what is unpickled as `value`, after `first`."""
+    return _Call(operator.getitem, (first, value), 1)
+
+
+def _is_by_value(reduced: Any) -> bool:
+    return reduced is not NotImplemented and len(reduced) == 6
+
+
+def _is_everywhere(thing: Any, name: str) -> bool:
+    """Return whether a function or class has this name in a module that each process has."""
+    module = str(thing.__module__)
+    return module.startswith(_EVERYWHERE) and getattr(sys.modules.get(module), name, None) is thing
+
+
+# Classes.
+
+
+def _subclasses_of(bases: list[type[Any]], excerpt: Excerpt | None) -> list[type[Any]]:
+    """Return the script's classes that derive from these, so that `__subclasses__()` finds them in the worker too."""
+    found: list[type[Any]] = []
+    todo = [cls for cls in bases if cls.__module__.partition(".")[0] not in sys.stdlib_module_names]
+    for cls in todo:
+        subclasses = [one for one in type.__subclasses__(cls) if one.__module__ == "__main__" and _is_bound(one)]
+        if excerpt is not None:
+            excerpt.add_base(cls)
+        new = [one for one in subclasses if one not in found]
+        found += new
+        todo += new
+    return found
+
+
+def _set_class_state(cls: type[Any], state: tuple[Any, dict[str, Any], dict[str, bytes] | None, Any]) -> None:
+    """Set the attributes of a class that another process has defined. The definer may have newer ones already."""
+    attributes, members, versions, registered = state
+    if classes.is_received(cls):
+        classes.note_sent(cls, attributes)
+        if versions is None:
+            definitions.fill_class(cls, attributes)
+        else:
+            pool_globals.fill_class(cls, attributes, versions)
+        if members:
+            definitions.step(classes.set_members, cls, members)
+        for register, arguments in registered:
+            register(cls, *arguments)
+
+
+def _fill_class(cls: type[Any], state: tuple[Any, Any, dict[str, dict[str, Any]]]) -> None:
+    """Do the same for a pickle of format version 1."""
+    _, (attributes, _), members = state
+    _set_class_state(cls, (attributes, members, None, ()))
+
+
+# Capsules: pickling a class of the script takes 0.2 ms, and its instances often travel in great numbers. So the class
+# is pickled once.
+
+
+class _Capsule:
+    """A function or class of the script that is pickled once for many values, as long as it does not change.
+
+    Attributes:
+        content: (digest, bytes, name); None if it uses a mutable value, so that it is pickled with each value.
+    """
+
+    __slots__ = ("_excerpt", "content", "thing")
+
+    def __init__(self, thing: Any) -> None:
+        self.thing = thing  # kept alive, so that no other object gets its id()
+        self.content: tuple[bytes, bytes, str] | None = None
+        excerpt = Excerpt()
+        blob, _, pickler = _dump(_Pickler, thing, False, None, excerpt)
+        # A value with ObjectRefs must be pickled each time, to count them.
+        small = len(blob) <= CAPSULE_BYTES_MAX and b"_borrow" not in blob
+        if small and not pickler.lists_subclasses and excerpt.is_constant():
+            excerpt.complete()
+            self._excerpt = excerpt
+            self.content = blake2b(blob, digest_size=16).digest(), blob, thing.__qualname__
+
+    def outdated(self) -> bool:
+        """Return whether the function or class has changed since it was pickled."""
+        return self.content is not None and self._excerpt.outdated()
+
+
+def _wrapped(thing: Any, name: str) -> tuple[bytes, bytes, str] | None:
+    """Return the content of the capsule of a function or class of the script; None if it has none."""
+    key = id(thing), _destination.pool
+    capsule = _capsules.get(key)
+    if capsule is None or capsule.outdated():
+        is_method = "." in name and not isinstance(thing, type)
+        if thing.__module__ != "__main__" or is_method or not _is_bound(thing):
+            return None
+        if len(_capsules) >= CAPSULES_MAX:
+            _capsules.clear()
+        capsule = _capsules[key] = _Capsule(thing)
+    return capsule.content
+
+
+def _open(digest: bytes, blob: bytes, name: str) -> Any:
+    """Return the function or class in a capsule. Each capsule is unpickled once. Equal functions are made once."""
+    if definitions.is_loading_private():
+        return pickle.loads(blob)
+    opened = _opened.get(digest)
+    if opened is not None:
+        opened[1].install()
+        return opened[0]
+    if len(_opened) >= CAPSULES_MAX:
+        _opened.clear()
+    here = vars(sys.modules["__main__"]).get(name)
+
+    def read() -> Any:
+        thing = pickle.loads(blob)
+        if type(thing) in (types.FunctionType, _Cached) and _alike(here, thing, set()):
+            definitions.define(name, here)
+            return here
+        return thing
+
+    opened = _opened[digest] = definitions.load(read, is_private=False)
+    return opened[0]
+
+
+def _alike(one: Any, other: Any, seen: set[tuple[int, int]]) -> bool:
+    """Return whether two functions, or values to which they refer, are equal. Pairs in `seen` count as equal."""
+    if one is other or (id(one), id(other)) in seen:
+        return True
+    seen.add((id(one), id(other)))
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, _Cached):
+        return _alike(one.__wrapped__, other.__wrapped__, seen)
+    if isinstance(one, types.FunctionType):
+        if one.__code__ != other.__code__ or one.__closure__ or other.__closure__:
+            return False
+        theirs, ours = other.__globals__, one.__globals__
+        parts = [(one.__defaults__, other.__defaults__), (one.__kwdefaults__, other.__kwdefaults__)]
+        parts.append((vars(one), vars(other)))
+        parts += [(ours.get(name), theirs.get(name)) for name in global_names(one.__code__)]
+        return all(_alike(*part, seen) for part in parts)
+    if isinstance(one, dict):
+        return list(one) == list(other) and all(_alike(one[key], other[key], seen) for key in one)
+    if isinstance(one, tuple):
+        return len(one) == len(other) and all(_alike(*pair, seen) for pair in zip(one, other, strict=True))
+    return type(one) in main_module.PLAIN and bool(one == other)
+
+
+# Functions with a cache.
+
+
+def _reduce_cached(cached: Any) -> Any:
+    """Return how to pickle a function with functools.cache or lru_cache: with an empty cache."""
+    if cached.__module__ != "__main__" and _is_bound(cached):
+        return NotImplemented
+    limits = cached.cache_parameters()
+    own = {name: value for name, value in vars(cached).items() if name not in _SET_BY_CACHE}
+    return _make_cached, (cached.__wrapped__, limits["maxsize"], limits["typed"]), own, None, None, _fill_cached
+
+
+def _make_cached(function: Any, maxsize: int | None, typed: bool) -> Any:
+    return functools.lru_cache(maxsize, typed)(function)
+
+
+def _fill_cached(cached: Any, own: dict[str, Any]) -> None:
+    vars(cached).update(own)
+
+
+# Names.
+
+
+def _is_bound(thing: Any) -> bool:
+    """Return whether the name of a function or class refers to it in its module."""
+    try:
+        return operator.attrgetter(thing.__qualname__)(sys.modules.get(thing.__module__)) is thing
+    except AttributeError:
+        return False
+
+
+def _define(thing: Any, state: tuple[Any, Any]) -> None:
+    """Set the state of a function or class, and in a worker define its name in `__main__`."""
+    setter, state = state
+    setter(thing, state)
+    definitions.define(thing.__qualname__, thing)

@@ -1,0 +1,297 @@
+"""Notices that the variables of a function have changed since it was pickled, so that it is pickled again.
+
+Each call compares the variables to which the function and its helpers refer by identity, and their contents with
+snapshots (snapshots.py). In a notebook, where modules are edited too, each function is pickled again at its first
+call in a cell. If the bytes are the same, workers notice nothing.
+"""
+
+import abc
+import contextlib
+import enum
+import functools
+import importlib
+import operator
+import os
+import sys
+import types
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
+
+from zmesh._runtime.program import notebook
+from zmesh._runtime.program.files import is_installed
+from zmesh._runtime.values.registrations import virtual_subclasses
+from zmesh._runtime.values.snapshots import Snapshot, is_constant
+
+_in_notebook = _noting = False
+_path = list(sys.path)  # sys.path at the last check
+_modules: dict[str, int] = {}  # {module of the user: modification time of its file when this program first saw it}
+_specs: dict[str, Any] = {}  # {module of the user: its spec}, which each import and reload replaces
+_imports: dict[str, int] = {}  # {module of the user: how often the program has imported it again}
+_module_count = 0  # of sys.modules, when `_specs` was last completed
+_stamps: dict[str, int] = {}  # {module: its version} of modules that this worker has reloaded or not yet imported
+
+_OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
+
+_ALWAYS = notebook.Cell(None, over=True)
+_UNDEFINED = object()
+
+
+class Excerpt:
+    """The parts of the script that are pickled with a function.
+
+    Args:
+        previous: the excerpt that this one replaces. Variables that changed in place there are always compared.
+
+    Attributes:
+        defined: {name: function or class} that workers define in `__main__`.
+        used: {name: value} of the globals to which the function refers, directly or through other functions.
+        refs: the ObjectRefs in the pickle. One that `__reduce__` made has no other holder.
+        since: if `since.over` is False, which takes 10 ns to read, `outdated` need not be called.
+    """
+
+    __slots__ = (
+        "_bindings",
+        "_cell",
+        "_changed",
+        "_readings",
+        "_snapshots",
+        "_values",
+        "defined",
+        "refs",
+        "since",
+        "used",
+    )
+
+    def __init__(self, previous: "Excerpt | None" = None) -> None:
+        self.defined: dict[str, Any] = {}
+        self.used: dict[str, Any] = {}
+        self.refs: list[Any] = []
+        _look_for_notebook()
+        self._cell = changes()
+        self.since = _ALWAYS
+        self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
+        self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (reads objects, these)
+        self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of all that may be changed in place
+        self._snapshots: list[Snapshot] = []
+        self._changed: set[str] = set() if previous is None else previous._changed
+
+    def add_callable(self, function: Any) -> None:
+        """Note what is called: it may be a partial, a bound method or an object with a state of its own."""
+        if type(function).__module__.startswith("zmesh."):  # of a library, which does not change it
+            function = getattr(function, "__wrapped__", None)
+        self.add_value(getattr(function, "__qualname__", type(function).__qualname__), function)
+
+    def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
+        """Note a function that is pickled by value, and the global names that it uses."""
+        space = function.__globals__
+        self.add_globals(space, names)
+        self.used |= {name: space[name] for name in names if name in space}
+        cells = {
+            name: cell
+            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+            if _is_set(cell)
+        }
+        if cells:
+            self._watch(lambda: [cell.cell_contents for cell in cells.values()], cells)
+        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        if defaults:
+            self._watch(lambda: (function.__defaults__, *(function.__kwdefaults__ or {}).values()))
+            for value in defaults:
+                self.add_value(f"a default argument of {function.__qualname__}", value)
+        if vars(function) or function.__name__ in names:
+            self._watch(vars(function).values, [f"{function.__qualname__}.{name}" for name in vars(function)])
+
+    def add_class(self, cls: type[Any]) -> None:
+        """Note a class that is pickled by value."""
+        self._watch(vars(cls).values)
+        if isinstance(cls, abc.ABCMeta):
+            self._watch(lambda: virtual_subclasses(cls))
+        if isinstance(cls, enum.EnumType):
+            for member in cls.__members__.values():
+                own = [key for key in vars(member) if not key.startswith("_")]
+                self.add_globals(vars(member), own)
+        for name, value in vars(cls).items():
+            if not (name[0] == name[-1] == "_" or name == "_abc_impl"):  # else Python or a library has set it
+                self.add_value(f"{cls.__qualname__}.{name}", value)
+
+    def add_module(self, module: types.ModuleType) -> None:
+        """Note a module that is pickled by value."""
+        self._watch(vars(module).values)
+        for name, value in vars(module).items():
+            if not name.startswith("__"):
+                self.add_value(f"{module.__name__}.{name}", value)
+
+    def add_base(self, cls: type[Any]) -> None:
+        """Note a class whose subclasses are pickled with it."""
+        self._watch(lambda: type.__subclasses__(cls))
+
+    def add_globals(self, space: Mapping[str, Any], names: Iterable[str]) -> None:
+        """Note variables, including those that are not defined yet or are still builtins."""
+        for name in names:
+            value = space.get(name, _UNDEFINED)
+            self._bindings[id(space), name] = space, name, value
+            self.add_value(name, value)
+            if _file_of(name, value):  # a module keeps its identity when the program reloads it
+                self._bindings[id(vars(value)), "__spec__"] = vars(value), "__spec__", value.__spec__
+
+    def add_value(self, name: str, value: Any) -> None:
+        """Note a value that is pickled with the function."""
+        if id(value) not in self._values and not is_constant(value):
+            self._values[id(value)] = name, value
+
+    def _watch(self, read: Callable[[], Collection[Any]], names: Iterable[str] = ()) -> None:
+        """Note objects that may be replaced, and those with a name as values."""
+        objects = tuple(read())
+        self._readings.append((read, objects))
+        for name, value in zip(names, objects, strict=False):
+            self.add_value(name, value)
+
+    def is_constant(self) -> bool:
+        """Return whether none of the values can be changed in place."""
+        return not self._values
+
+    def complete(self) -> None:
+        """Note the current state of all values: the function was pickled."""
+        self.add_globals(vars(sys.modules["__main__"]), [name for name in self.defined if "." not in name])
+        self._snapshots = [Snapshot(name, value) for name, value in self._values.values()]
+        for snapshot in self._snapshots:
+            if snapshot.name in self._changed:
+                snapshot.compare_always()
+        if not (self._bindings or self._readings or self._snapshots):  # nothing can change before the next cell
+            self.since = self._cell
+
+    def outdated(self) -> bool:
+        """Return whether the function must be pickled again."""
+        if self._cell.over or sys.path != _path:
+            return True
+        for space, name, value in self._bindings.values():
+            if space.get(name, _UNDEFINED) is not value:
+                return True
+        for read, before in self._readings:
+            try:
+                now = read()
+                if len(now) != len(before) or not all(map(operator.is_, now, before)):
+                    return True
+            except (ValueError, RuntimeError):  # a variable was deleted, or another thread is changing a class
+                return True
+        for snapshot in self._snapshots:
+            if snapshot.changed():
+                self._changed.add(snapshot.name)
+                return True
+        return False
+
+
+def _is_set(cell: types.CellType) -> bool:
+    return cell != types.CellType()  # an empty cell is compared without looking at the contents of the other
+
+
+def _look_for_notebook() -> None:
+    global _in_notebook
+    if not _in_notebook and notebook.watch():
+        _in_notebook = True
+        edited_modules()
+
+
+def changes() -> notebook.Cell:
+    """Return a Cell that is `over` after a change that concerns all functions. Any thread.
+
+    Such changes are the next cell of a notebook, and after `note_changes`, of the directory, environment or import
+    path.
+    """
+    global _path
+    if sys.path != _path:
+        _path = list(sys.path)
+        notebook.go_on_elsewhere()
+    return notebook.cell()
+
+
+def note_changes() -> None:
+    """Notice from now on when this process changes its directory or environment variables.
+
+    This wraps functions of the module os; `os.environ` calls two of them. Asking for the directory in each call would
+    make calls a third slower, and an audit hook would be called for many other events.
+    """
+    global _noting
+    if not _noting:
+        _noting = True
+        for name in ("chdir", "fchdir", "putenv", "unsetenv"):
+            _wrap(name)
+
+
+def _wrap(name: str) -> None:
+    call = getattr(os, name)
+
+    @functools.wraps(call)
+    def call_and_note(*args: Any, **kwargs: Any) -> None:
+        call(*args, **kwargs)
+        notebook.go_on_elsewhere()
+
+    call_and_note.__module__ = "os"  # so that pickle finds it by name
+    if call in os.supports_fd:
+        os.supports_fd.add(call_and_note)
+    setattr(os, name, call_and_note)
+
+
+def edited_modules() -> dict[str, int]:
+    """Return {module of the user: its version} of those that workers must reload.
+
+    These are the modules that the program has reloaded or imported again, and in a notebook those that were edited.
+    """
+    global _module_count
+    if len(sys.modules) != _module_count:
+        _module_count = len(sys.modules)
+        for name, module in sys.modules.copy().items():
+            if name not in _specs and _file_of(name, module):
+                _specs[name] = module.__spec__
+    for name, known in list(_specs.items()):
+        spec = getattr(sys.modules.get(name), "__spec__", known)
+        if spec is not known:
+            _specs[name], _imports[name] = spec, _imports.get(name, 0) + 1
+    edited = dict(_imports)
+    for name in list(_specs) if _in_notebook else ():
+        with contextlib.suppress(OSError):
+            changed = os.stat(_file_of(name, sys.modules.get(name))).st_mtime_ns
+            if _modules.setdefault(name, changed) != changed:
+                edited[name] = changed + _imports.get(name, 0)
+    return edited | _stamps  # a worker passes on the versions that it was given
+
+
+def _file_of(name: str, module: Any) -> str:
+    """Return the source file of a module of the user; "" for other modules."""
+    if type(module) is not types.ModuleType or name.startswith(("zmesh", "__")):
+        return ""
+    path = str(vars(module).get("__file__"))
+    return path if path.endswith(".py") and not (path.startswith(_OURS) or is_installed(path)) else ""
+
+
+class Renewed:
+    """Wraps a value so that its reader first reloads edited modules."""
+
+    def __init__(self, modules: dict[str, int], value: Any) -> None:
+        self._given = modules, value
+
+    def __reduce__(self) -> Any:
+        modules, value = self._given
+        return _second, (_Reload(modules), value)
+
+
+class _Reload:
+    def __init__(self, modules: dict[str, int]) -> None:
+        self._modules = modules
+
+    def __reduce__(self) -> Any:
+        return _reload, (self._modules,)
+
+
+def _second(_: Any, value: Any) -> Any:
+    return value
+
+
+def _reload(modules: dict[str, int]) -> None:
+    for name, changed in modules.items():
+        if _stamps.get(name) != changed:
+            _stamps[name] = changed
+            if name in sys.modules:
+                importlib.invalidate_caches()
+                with contextlib.suppress(ModuleNotFoundError):  # the program has left its directory
+                    importlib.reload(sys.modules[name])

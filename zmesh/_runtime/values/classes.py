@@ -1,0 +1,240 @@
+"""Rebuilds a class that is pickled by value: first an empty class, then its attributes, which may refer to it.
+
+The attributes already hold the effects of the script's `__init_subclass__` hooks, metaclasses and enum constructors, so
+these do not run again. That also makes the class keywords unnecessary, which Python does not record.
+
+A process has one class for each identity, so a class that returns to the process that defined it is the original.
+"""
+
+import contextlib
+import enum
+import threading
+import types
+import typing
+import weakref
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import Any
+
+from zmesh._runtime.values import registrations
+from zmesh.exceptions import SerializationError
+
+_ENUM_MEMBER = frozenset(("_value_", "_name_", "__objclass__", "_sort_order_"))  # attributes that Enum sets by itself
+_ENUM_TABLES = frozenset(("_member_names_", "_member_map_", "_member_type_", "_value2member_map_", "__new__"))
+_OWN_STORAGE = ("__dict__", "__weakref__", "_abc_impl")  # Python creates these with each class
+
+_by_identity: "weakref.WeakValueDictionary[str, type[Any]]" = weakref.WeakValueDictionary()
+_by_value: "weakref.WeakSet[type[Any]]" = weakref.WeakSet()  # classes that were sent or received by value
+# {class that another process defined: names of the attributes with which it was created}
+_received: "weakref.WeakKeyDictionary[type[Any], frozenset[str]]" = weakref.WeakKeyDictionary()
+_sent_names: "weakref.WeakKeyDictionary[type[Any], set[str]]" = weakref.WeakKeyDictionary()  # by any sender
+_hiding = threading.RLock()
+
+
+class Recipe(typing.NamedTuple):
+    """The parts of a class that are pickled.
+
+    Attributes:
+        create, arguments: `create(*arguments)` returns the empty class. The last but one argument is its identity.
+        members: {name: attributes} of the members of an enum.
+    """
+
+    create: Callable[..., type[Any]]
+    arguments: tuple[Any, ...]
+    attributes: dict[str, Any]
+    members: dict[str, dict[str, Any]]
+
+
+# In the sender.
+
+
+def recipe_of(cls: type[Any], given: tuple[Any, ...], body: dict[str, Any]) -> Recipe:
+    """Complete cloudpickle's recipe for a class.
+
+    Args:
+        given: its arguments for the empty class. They end with (identity, None).
+        body: its attributes. They are sorted by name, and lack those that equal an inherited one.
+    """
+    identity = given[-2]
+    _by_identity[identity] = cls
+    _by_value.add(cls)
+    inherited = {name for base in cls.__bases__ for name in vars(base)}.difference(_OWN_STORAGE)
+    attributes = {name: body.get(name, value) for name, value in vars(cls).items() if name in body or name in inherited}
+    attributes.pop("__annotate_func__", None)  # of Python 3.14; it refers to the namespace of the class statement
+    if issubclass(cls, enum.Enum):
+        return _recipe_of_enum(cls, attributes, identity)
+    metaclass, name, bases, namespace = given[:4]
+    if typing.is_typeddict(cls) and cls.__bases__ == bases:
+        bases = (typing.TypedDict,)  # dict, which Python 3.11 refuses for one that has a TypedDict as its base
+    namespace = {**namespace, "__qualname__": cls.__qualname__}
+    declared = vars(cls).get("__slots__")
+    if declared is not None and typing.NamedTuple not in vars(cls).get("__orig_bases__", ()):  # it makes its own
+        names = namespace["__slots__"] = (declared,) if isinstance(declared, str) else tuple(declared)
+        # Creating the class also creates its slots. A descriptor that has replaced one since must be pickled.
+        attributes |= {name: vars(cls)[name] for name in names if name in vars(cls) and name[:2] != "__"}
+        attributes = {name: one for name, one in attributes.items() if getattr(one, "__objclass__", None) is not cls}
+    return Recipe(create_class, (metaclass, name, bases, namespace, identity, None), attributes, {})
+
+
+def _recipe_of_enum(cls: Any, attributes: dict[str, Any], identity: str) -> Recipe:
+    members = cls.__members__
+    seeds = {name: (member._value_, _data_of(member)) for name, member in members.items()}
+    # By name: the members themselves are pickled by value, which needs this table.
+    lookup = [(value, member._name_) for value, member in cls._value2member_map_.items() if member._name_ in members]
+    boundary = {"boundary": cls._boundary_} if issubclass(cls, enum.Flag) else {}
+    arguments = type(cls), cls.__name__, cls.__bases__, cls.__qualname__, boundary, seeds, lookup, identity, None
+    return Recipe(
+        create_enum,
+        arguments,
+        {name: value for name, value in attributes.items() if name not in members and name not in _ENUM_TABLES},
+        {name: {k: v for k, v in vars(member).items() if k not in _ENUM_MEMBER} for name, member in members.items()},
+    )
+
+
+def _data_of(member: Any) -> tuple[type[Any], tuple[Any, ...]]:
+    """Return the built-in type on which an enum member is based, and the arguments that recreate its data."""
+    kind = member._member_type_
+    if kind.__new__ is object.__new__:
+        return object, ()
+    if hasattr(kind, "__getnewargs__"):
+        return kind, kind.__getnewargs__(member)
+    if kind.__reduce__ is not object.__reduce__:  # such as a date or a Decimal
+        return kind, kind.__reduce__(member)[1]
+    return kind, member._value_ if type(member._value_) is tuple else (member._value_,)
+
+
+# In the receiver.
+
+
+def make_class(create: Callable[..., type[Any]], arguments: tuple[Any, ...]) -> type[Any]:
+    """Return the class with this identity. If it is unknown, create it without its attributes."""
+    identity = arguments[-2]
+    cls = _by_identity.get(identity)
+    if cls is None:
+        from cloudpickle.cloudpickle import _lookup_class_or_track
+
+        # cloudpickle must know the identity too, as it gives it to the class when that is sent on.
+        cls = _by_identity[identity] = _lookup_class_or_track(identity, create(*arguments))
+        _by_value.add(cls)
+        _received[cls] = frozenset(vars(cls))
+    return cls
+
+
+def create_class(metaclass: Any, name: str, bases: tuple[Any, ...], namespace: dict[str, Any], *_: Any) -> type[Any]:
+    """Create an empty class. Only the hooks of importable base classes and metaclasses run."""
+    importable = _importable(metaclass)
+
+    def create(name: str, resolved: tuple[type[Any], ...], body: dict[str, Any]) -> Any:
+        prepared = importable.__prepare__(name, resolved)
+        prepared.update(body | namespace)
+        with _without_hooks(resolved):
+            cls = importable.__new__(metaclass, name, resolved, prepared)
+        importable.__init__(cls, name, resolved, prepared)
+        return cls
+
+    try:
+        if importable is metaclass:  # a base may choose another one, as NamedTuple does
+            with _without_hooks(types.resolve_bases(bases)):
+                return types.new_class(name, bases, {"metaclass": metaclass}, lambda body: body.update(namespace))
+        return types.new_class(name, bases, {"metaclass": create})
+    except Exception as error:
+        raise SerializationError(
+            f"class {name} cannot be rebuilt in another process ({type(error).__name__}: {error}). Its base class or "
+            "metaclass needs the class keywords or the class body: move the class into a module that workers can import"
+        ) from error
+
+
+def _importable(metaclass: type[Any]) -> Any:
+    """Return the nearest ancestor of a metaclass that does not travel by value, or the metaclass itself."""
+    return next(one for one in metaclass.__mro__ if one not in _by_value and issubclass(one, type))
+
+
+@contextlib.contextmanager
+def _without_hooks(bases: tuple[type[Any], ...]) -> Iterator[None]:
+    """Hide `__init_subclass__` of the ancestors that travel by value."""
+    ancestors = {one for base in bases for one in base.__mro__ if one in _by_value}
+    with _hiding:
+        hooks = {one: vars(one)["__init_subclass__"] for one in ancestors if "__init_subclass__" in vars(one)}
+        for one in hooks:
+            type.__delattr__(one, "__init_subclass__")
+        try:
+            yield
+        finally:
+            for one, hook in hooks.items():
+                type.__setattr__(one, "__init_subclass__", hook)
+
+
+def create_enum(
+    metaclass: Any,
+    name: str,
+    bases: tuple[Any, ...],
+    qualname: str,
+    keywords: dict[str, Any],
+    seeds: dict[str, tuple[Any, tuple[type[Any], tuple[Any, ...]]]],
+    lookup: list[tuple[Any, str]],
+    *_: Any,
+) -> type[Any]:
+    """Create an enum with its members and aliases, without calling its own `__new__` and `__init__`."""
+    listed = list(seeds.values())
+
+    def new_member(cls: type[Any], index: int) -> Any:
+        value, (kind, data) = listed[index]
+        member: Any = kind.__new__(cls, *data)
+        member._value_ = value
+        return member
+
+    importable = _importable(metaclass)
+    body = importable.__prepare__(name, bases)
+    body["__qualname__"] = qualname
+    if seeds:
+        body["__new__"], body["__init__"] = new_member, lambda *_: None
+    for index, member in enumerate(seeds):
+        body[member] = index
+    with _without_hooks(bases):
+        cls: Any = importable.__new__(metaclass, name, bases, body, **keywords)
+    if seeds:
+        del cls.__init__, cls.__new_member__
+    cls._value2member_map_.update((value, cls._member_map_[member]) for value, member in lookup)
+    return typing.cast("type[Any]", cls)
+
+
+def is_received(cls: Any) -> bool:
+    """Return whether this is a class that another process has defined."""
+    return isinstance(cls, type) and cls in _received
+
+
+def attributes_of(cls: type[Any]) -> dict[str, Any]:
+    """Return the attributes of a received class, for `set_attributes`."""
+    return {name: value for name, value in vars(cls).items() if name not in _OWN_STORAGE}
+
+
+def note_sent(cls: type[Any], names: Iterable[str]) -> None:
+    """Note attributes of a received class that came from its sender, as opposed to those that code here has added."""
+    _sent_names.setdefault(cls, set()).update(names)
+
+
+def set_attributes(cls: type[Any], attributes: dict[str, Any], keep: Container[str] = (), *, replace: bool) -> None:
+    """Set the attributes of a received class, and remove those that the sender has deleted.
+
+    Args:
+        keep: attributes that are left as they are.
+        replace: also remove the attributes that code here has added.
+    """
+    current, metaclass, is_changed = vars(cls), _importable(type(cls)), False
+    for name in current.keys() - attributes.keys() - _received[cls]:
+        if name not in keep and (replace or name in _sent_names.get(cls, ())):
+            metaclass.__delattr__(cls, name)
+    for name, value in attributes.items():
+        if name == "_abc_impl":  # cloudpickle lists the virtual subclasses under this name
+            for subclass in value:
+                cls.register(subclass)
+        elif name not in keep and (name not in current or current[name] is not value):
+            metaclass.__setattr__(cls, name, value)
+            is_changed = True
+    if is_changed:
+        registrations.refresh_models(cls)
+
+
+def set_members(cls: Any, members: dict[str, dict[str, Any]]) -> None:
+    """Set the attributes of the members of a received enum."""
+    for name, attributes in members.items():
+        vars(cls.__members__[name]).update(attributes)

@@ -1,0 +1,134 @@
+"""How to pickle values for which pickle and cloudpickle fail, or make a copy that behaves differently."""
+
+import copyreg
+import functools
+import importlib
+import struct
+import sys
+import types
+import typing
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+# {(module of its class, class): (module, attribute)} of objects that each process must have for itself. A copy of a
+# global random generator would repeat its numbers in every worker, and a copy of a sentinel would fail `is`.
+_GENERATORS = {
+    ("random", "Random"): ("random", "_inst"),
+    ("numpy.random.mtrand", "RandomState"): ("numpy.random.mtrand", "_rand"),
+    ("torch._C", "Generator"): ("torch", "default_generator"),
+}
+_SINGLETONS = _GENERATORS | {
+    ("dataclasses", "_MISSING_TYPE"): ("dataclasses", "MISSING"),
+    ("dataclasses", "_KW_ONLY_TYPE"): ("dataclasses", "KW_ONLY"),
+    ("dataclasses", "_HAS_DEFAULT_FACTORY_CLASS"): ("dataclasses", "_HAS_DEFAULT_FACTORY"),
+}
+
+_sentinels: dict[int, tuple[str, str]] = {}  # {id() of an `object()`: (module, attribute)}
+_searched: set[str] = {"__main__", "__mp_main__"}  # modules whose sentinels are known
+
+
+def table() -> dict[type[Any], Callable[[Any], Any]]:
+    """Return the dispatch table for a pickler. It is a plain dict: a lookup in cloudpickle's ChainMap takes 8 us."""
+    reducers = copyreg.dispatch_table | _own_reducers()
+    tempfile = sys.modules.get("tempfile")
+    if tempfile is not None:
+        reducers[tempfile._TemporaryFileWrapper] = _reduce_temporary
+    return reducers
+
+
+@functools.cache
+def _own_reducers() -> dict[type[Any], Callable[[Any], Any]]:
+    import cloudpickle
+
+    theirs = cloudpickle.Pickler.dispatch_table
+
+    def reduce_code(code: types.CodeType) -> Any:
+        """Keep the file name. cloudpickle 3.1.3 drops it, and tracebacks would show no source lines."""
+        make, fields, *rest = theirs[types.CodeType](code)
+        return (make, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields), *rest)
+
+    return {cls: how for cls, how in theirs.items() if copyreg.dispatch_table.get(cls) is not how} | {
+        types.CodeType: reduce_code,
+        functools.cached_property: lambda lazy: (make_cached_property, (lazy.func, lazy.attrname)),
+        typing.NewType: lambda new: (typing.NewType, (new.__name__, new.__supertype__), vars(new)),
+        struct.Struct: lambda layout: (struct.Struct, (layout.format,)),
+        weakref.WeakKeyDictionary: lambda weak: (weakref.WeakKeyDictionary, (dict(weak),)),
+        weakref.WeakValueDictionary: lambda weak: (weakref.WeakValueDictionary, (dict(weak),)),
+    }
+
+
+# Objects that are pickled by name.
+
+
+def is_global_generator(value: Any) -> bool:
+    """Return whether this is the generator behind `random.random`, `numpy.random.rand` or `torch.rand`."""
+    cls = type(value)
+    return _is_at(value, _GENERATORS.get((cls.__module__, cls.__name__)))
+
+
+def may_hold_global_generator(data: bytes) -> bool:
+    """Return whether a plain pickle names the class of a global random generator."""
+    return b"\x06Random\x94" in data or b"__randomstate_ctor" in data or b"torch._C\x94\x8c\x09Generator" in data
+
+
+def reduce_singleton(value: Any, *, stored: bool) -> Any:
+    """Return how to pickle a global generator or a module's sentinel by name; NotImplemented for other values.
+
+    Args:
+        stored: the pickle is for a file, where a generator keeps its state.
+    """
+    if stored and is_global_generator(value):
+        return NotImplemented
+    cls = type(value)
+    location = _find_sentinel(value) if cls is object else _SINGLETONS.get((cls.__module__, cls.__name__))
+    return (attribute_of, location) if _is_at(value, location) else NotImplemented
+
+
+def _is_at(value: Any, location: tuple[str, str] | None) -> bool:
+    return location is not None and getattr(sys.modules.get(location[0]), location[1], None) is value
+
+
+def _find_sentinel(value: object) -> tuple[str, str] | None:
+    """Return where an importable module keeps an `object()`."""
+    from zmesh._runtime.values.modules import unimportable
+
+    for name in [name for name in list(sys.modules) if name not in _searched]:
+        _searched.add(name)
+        module = sys.modules.get(name)
+        if issubclass(type(module), types.ModuleType) and name.encode() not in unimportable():
+            for attribute, one in list(object.__getattribute__(module, "__dict__").items()):  # loads no lazy module
+                if type(one) is object:
+                    _sentinels.setdefault(id(one), (name, attribute))
+    return _sentinels.get(id(value))
+
+
+def attribute_of(module: str, name: str) -> Any:
+    """Import a module and return one of its attributes."""
+    return getattr(importlib.import_module(module), name)
+
+
+# Temporary files. A copy of one, as pickle would make it, removes the file when it is garbage collected.
+
+
+def _reduce_temporary(wrapper: Any) -> Any:
+    """Return how to open a NamedTemporaryFile again, where it is."""
+    wrapper.flush()
+    mode = "r+b" if "b" in wrapper.file.mode else "r+"
+    return open_temporary, (wrapper.name, mode, getattr(wrapper.file, "encoding", None), wrapper.tell())
+
+
+def open_temporary(name: str, mode: str, encoding: str | None, position: int) -> Any:
+    """Open the NamedTemporaryFile of another process, which remains responsible for deleting it."""
+    import tempfile
+
+    file = open(name, mode, encoding=encoding)  # noqa: SIM115  # its wrapper closes it
+    file.seek(position)
+    return tempfile._TemporaryFileWrapper(file, name, delete=False)
+
+
+def make_cached_property(function: Any, name: str | None) -> Any:
+    """Make a new cached_property. Before Python 3.12 it has a lock, which cannot be pickled."""
+    lazy = functools.cached_property(function)
+    lazy.attrname = name
+    return lazy

@@ -1,0 +1,103 @@
+"""Recreates in the receiver what other libraries have registered about a class of the script.
+
+None of them has a public way to read it, so this module reads their private tables. Without a registration there is no
+error: `isinstance` is False, or `jax.tree.map` skips the arrays of an object.
+"""
+
+import abc
+import collections.abc
+import functools
+import numbers
+import sys
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+Registration = tuple[Callable[..., object], tuple[Any, ...]]  # is called with the class, and then these arguments
+
+_TREES = "jax._src.tree_util"
+
+
+def registrations_of(cls: type[Any]) -> list[Registration]:
+    """Return how to register a class as a virtual subclass and as a JAX pytree, where it is one here."""
+    bases = _virtual_bases(abc.get_cache_token()).get(weakref.ref(cls), ())
+    found: list[Registration] = [(register_virtual, (base,)) for base in bases]
+    entry = getattr(sys.modules.get(_TREES), "_registry", {}).get(cls)
+    if entry is not None:
+        found.append((register_pytree, _pytree_arguments(cls, entry.to_iter, entry.from_iter)))
+    return found
+
+
+# Abstract base classes. One that travels by value brings its virtual subclasses itself.
+
+
+def virtual_subclasses(base: type[Any]) -> "set[weakref.ref[type[Any]]]":
+    """Return the classes that were passed to `base.register`."""
+    return abc._get_dump(base)[0]  # type: ignore[attr-defined, no-any-return]
+
+
+@functools.lru_cache(1)
+def _virtual_bases(_token: object) -> "dict[weakref.ref[type[Any]], list[type[Any]]]":
+    """Return {class: the importable ABCs with which it is registered}. The token changes with each registration."""
+    bases = [one for module in (collections.abc, numbers) for one in vars(module).values() if type(one) is abc.ABCMeta]
+    derived: list[Any] = [abc.ABC]
+    for base in derived:
+        derived += type.__subclasses__(base)
+    found: dict[weakref.ref[type[Any]], list[type[Any]]] = {}
+    for base in (*bases, *derived):
+        if base.__module__ != "__main__" and "<locals>" not in base.__qualname__:
+            for subclass in virtual_subclasses(base):
+                found.setdefault(subclass, []).append(base)
+    return found
+
+
+def register_virtual(cls: type[Any], base: abc.ABCMeta) -> None:
+    """Make a class a virtual subclass."""
+    base.register(cls)
+
+
+# JAX.
+
+
+def _pytree_arguments(cls: type[Any], flatten: Any, unflatten: Any) -> tuple[str, tuple[Any, ...]]:
+    if getattr(flatten, "__qualname__", "").startswith("register_dataclass."):
+        import inspect
+
+        variables = inspect.getclosurevars(flatten).nonlocals
+        if {"data_fields", "meta_fields"} <= variables.keys():
+            return "register_dataclass", (variables["data_fields"], variables["meta_fields"])
+    if hasattr(cls, "tree_flatten_with_keys"):
+        return "register_pytree_with_keys_class", ()
+    return "register_pytree_node", (flatten, unflatten)
+
+
+def register_pytree(cls: type[Any], function: str, arguments: tuple[Any, ...]) -> None:
+    """Call a function of `jax.tree_util` for a class, unless that is registered already."""
+    from jax import tree_util
+
+    if cls not in sys.modules[_TREES]._registry:
+        getattr(tree_util, function)(cls, *arguments)
+
+
+# pydantic.
+
+
+def complete_model(cls: Any) -> None:
+    """Resolve the forward references of a model, as its first use would: they name classes of the script."""
+    if vars(cls).get("__pydantic_complete__") is False and hasattr(cls, "model_rebuild"):
+        cls.model_rebuild(raise_errors=False, _parent_namespace_depth=0)
+
+
+def origin_of_model(cls: type[Any]) -> tuple[type[Any], tuple[Any, ...]] | None:
+    """Return (Box, (int,)) for `Box[int]` of a generic model, which is a cached subclass; None for other classes."""
+    generic = vars(cls).get("__pydantic_generic_metadata__")
+    return (generic["origin"], generic["args"]) if generic and generic["origin"] else None
+
+
+def refresh_models(cls: type[Any]) -> None:
+    """Rebuild the cached subclasses of a generic model, whose validators are those of its earlier attributes."""
+    if "__pydantic_generic_metadata__" in vars(cls):
+        models: list[Any] = [one for one in cls.__subclasses__() if origin_of_model(one) is not None]
+        for model in models:
+            model.__pydantic_decorators__ = type(model.__pydantic_decorators__).build(model)
+            model.model_rebuild(force=True, raise_errors=False, _parent_namespace_depth=0)

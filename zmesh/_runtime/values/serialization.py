@@ -1,0 +1,519 @@
+"""Turns values and functions into bytes and back, with pickle.
+
+A value is pickled once (protocol 5). Its buffers, such as the data of arrays, are not part of the pickle stream. They
+are copied once, into a message (`to_inline`) or a shared segment (`write_segment`). They come back as writable views of
+private memory. runtime/store has the segments; the core counts the refs inside a value.
+
+    inline    the pickle stream itself (it starts with 0x80), or a head (it starts with 0x00), the stream, the buffers
+    segment   a head, the stream, the buffers
+
+Source: PEP 574 (out-of-band data); sizes and speeds in docs/internals/segments.md.
+"""
+
+import contextlib
+import functools
+import io
+import pickle
+import reprlib
+import struct
+import sys
+import threading
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from zmesh._base.dataclass import dataclass
+from zmesh._runtime.values import by_value, change_detection, modules, reducers, slices
+from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
+from zmesh.exceptions import LocalProtocolError, SerializationError
+
+_SEARCH_DEPTH_MAX = 6
+_SEARCH_OBJECTS_MAX = 2000
+
+_INLINE_ALIGN = 16  # bytes objects start at multiples of 16, and no dtype needs more
+_SEGMENT_ALIGN = 64  # a cache line, and the size of the widest vector loads
+# 0x00, whether some buffers were read-only, number of buffers, size of the stream; then the size of each buffer
+_HEAD = struct.Struct("<B?2xIQ")
+
+# From this size on numpy copies, since it releases the GIL. For smaller buffers that takes longer.
+_THREADED_COPY_BYTES = 256 * 1024
+
+_PLAIN_TYPES = frozenset((bool, bytes, bytearray, complex, float, int, str, type(None)))
+
+_dumps = pickle.dumps
+_CLASS = b"\x94\x93\x94"  # follows the name of a class in a pickle: MEMOIZE, STACK_GLOBAL, MEMOIZE
+
+
+class _Packing(threading.local):
+    """The refs found by the running pickles of this thread: one list for each, the innermost last."""
+
+    def __init__(self) -> None:
+        self.stack: list[list[Any]] = []
+
+
+_packing = _Packing()
+_modules_seen = 0  # len(sys.modules) when reducers were last registered
+
+
+@dataclass(slots=True)
+class Packed:
+    """A pickled value with its buffers, which are not copied yet.
+
+    Attributes:
+        data: the pickle stream.
+        buffers: flat views of the value's own memory, in the order of the stream; valid while the value is unchanged.
+        refs: the ObjectRefs inside the value, in order; one that occurs twice may be listed once.
+        nbytes: len(data) and the bytes of all buffers.
+    """
+
+    data: bytes
+    buffers: list[memoryview]
+    refs: list[Any]
+    nbytes: int
+
+
+def note_ref(ref: Any) -> None:
+    """Note a ref in the value that this thread pickles. ObjectRef.__reduce__ calls it. Any thread.
+
+    Raises:
+        LocalProtocolError: the pickle is not made by zmesh, so the ref could not be counted.
+    """
+    stack = _packing.stack
+    if not stack:
+        raise LocalProtocolError(
+            "an ObjectRef or actor handle cannot be pickled by your program, as zmesh could not count it: pass it to a "
+            "task, return it from one, or store it with zmesh.put()"
+        )
+    stack[-1].append(ref)
+
+
+def current_pickle() -> object | None:
+    """Return an object that identifies the pickle zmesh is making in this thread, or None if it is making none."""
+    return _packing.stack[-1] if _packing.stack else None
+
+
+def pack(value: Any, what: str = "value", known: Mapping[str, Any] | None = None) -> Packed:
+    """Pickle a value. Functions and classes of the script are pickled by value. Any thread; runs user code.
+
+    Args:
+        value: anything. Contiguous arrays are not copied; others are copied into the stream.
+        what: the name of the value in errors, e.g. "args".
+        known: {name: function or class} that the reader has in `__main__` already.
+
+    Raises:
+        SerializationError: a part of the value cannot be pickled; the text and `path` name it.
+    """
+    found: list[pickle.PickleBuffer] = []
+    refs: list[Any] = []
+    stack = _packing.stack
+    stack.append(refs)
+    try:
+        data = _dump(value, refs, found, known=known)
+        if not found:
+            return Packed(data, [], refs, len(data))
+        buffers = [buffer.raw() for buffer in found]
+    except Exception as error:
+        raise _unpicklable(value, what, error) from error
+    finally:
+        stack.pop()
+    return Packed(data, buffers, refs, len(data) + sum([view.nbytes for view in buffers]))
+
+
+def pack_split(value: Any, what: str) -> tuple[Packed, list[Any]]:
+    """Do the same as `pack`, but leave out the functions and classes that travel by value: see `by_value.split`."""
+    found: list[pickle.PickleBuffer] = []
+    refs: list[Any] = []
+    _packing.stack.append(refs)
+    try:
+        data, left_out = by_value.split(value, found.append)
+        buffers = [buffer.raw() for buffer in found]
+    except Exception as error:
+        raise _unpicklable(value, what, error) from error
+    finally:
+        _packing.stack.pop()
+    return Packed(data, buffers, refs, len(data) + sum(view.nbytes for view in buffers)), left_out
+
+
+def _dump(
+    value: Any,
+    refs: list[Any],
+    found: list[pickle.PickleBuffer] | None,
+    by_name: Any = _dumps,
+    known: Mapping[str, Any] | None = None,
+    excerpt: Excerpt | None = None,
+) -> bytes:
+    """Pickle functions and classes by name if the reader can import them, else by value.
+
+    Args:
+        refs: collects the ObjectRefs in the value.
+        found: collects the buffers; None: they become part of the stream.
+    """
+    global _modules_seen
+    if len(sys.modules) != _modules_seen:
+        _modules_seen = len(sys.modules)
+        slices.register_reducers(lambda: _packing.stack)
+    keep = None if found is None else found.append
+    try:
+        data: bytes = by_name(value, 5, buffer_callback=keep)
+        if by_name is _dumps and _CLASS in data and holds_errors(value):
+            refs.clear()
+            if found is not None:
+                found.clear()
+            data = _dumps_errors(value, 5, keep)
+        unimportable = modules.unimportable()
+        if not (
+            b"__main__" in data
+            or (unimportable and any(name in data for name in unimportable))
+            or (_CLASS in data and reducers.may_hold_global_generator(data))
+        ):
+            return data
+    except (RecursionError, MemoryError):
+        raise
+    except Exception:
+        pass  # cloudpickle can pickle most of what pickle cannot, such as lambdas
+    refs.clear()
+    if found is not None:
+        found.clear()
+    return by_value.dumps(value, keep, known, excerpt)
+
+
+class _ErrorPickler(pickle.Pickler):
+    """Pickles errors so that they can be unpickled, at any depth of a value."""
+
+    def reducer_override(self, value: Any) -> Any:
+        """Return how to pickle an error."""
+        return reduce_error(value)
+
+
+def _dumps_errors(value: Any, protocol: int, buffer_callback: Any) -> bytes:
+    with io.BytesIO() as file:
+        _ErrorPickler(file, protocol, buffer_callback=buffer_callback).dump(value)
+        return file.getvalue()
+
+
+def _unpicklable(value: Any, what: str, error: Exception) -> Exception:
+    if isinstance(error, MemoryError):
+        return error
+    if isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError):
+        limit = sys.getrecursionlimit()
+        text = (
+            f"{what}: nested too deeply to pickle (the recursion limit is {limit:,}): use a flatter structure, or "
+            "raise the limit with sys.setrecursionlimit()"
+        )
+        return SerializationError(text, what)
+    path, reason = find_unpicklable(value, what)
+    if "cannot pickle" in reason.lower():  # e.g. a lock, an open file, a connection or a generator
+        reason += ". Such an object cannot leave its process: create it inside the task, or keep it in an actor"
+        reason += ". If it belongs to a class of the script, move that class into a module"
+    elif "through inheritance" in reason:  # a lock or queue of multiprocessing
+        reason += ". Use one from multiprocessing.Manager()"
+    return SerializationError(f"{path}: {reason}", path)
+
+
+# What a message carries.
+
+
+def to_inline(packed: Packed) -> bytes:
+    """Return the value as one bytes object. Buffers are copied; without buffers this is `packed.data` itself."""
+    return b"".join(inline_parts(packed)) if packed.buffers else packed.data
+
+
+def inline_parts(packed: Packed) -> list[bytes | memoryview]:
+    """Return the parts of what `to_inline` returns, for a file. Nothing is copied."""
+    if not packed.buffers:
+        return [packed.data]
+    head = _head(packed)
+    parts: list[bytes | memoryview] = [head, packed.data]
+    at = len(head) + len(packed.data)
+    for view in packed.buffers:
+        pad = -at % _INLINE_ALIGN
+        parts += (bytes(pad), view)
+        at += pad + view.nbytes
+    return parts
+
+
+def unpack_inline(blob: bytes | bytearray, *, read_only: bool = False) -> Any:
+    """Return the value that `to_inline` packed. Any thread; runs user code.
+
+    Its arrays are private copies; of a bytearray they are views.
+
+    Raises:
+        SerializationError: the bytes are not from `to_inline`. Errors of the user's classes are not caught.
+    """
+    if blob[:1] == b"\x80":
+        return pickle.loads(blob)
+    view = memoryview(blob if isinstance(blob, bytearray) else bytearray(blob))
+    return _load(view.toreadonly() if read_only else view, _INLINE_ALIGN)
+
+
+def dumps_plain(value: Any) -> bytes:
+    """Return the same as `to_inline(pack(value))`, for a value without refs, buffers and classes of the user."""
+    return _dumps(value, 5)
+
+
+def loads(data: bytes) -> Any:
+    """Return what `dumps_function` was given. Any thread; runs user code."""
+    return pickle.loads(data)
+
+
+def dumps_function(function: Any, what: str = "", excerpt: Excerpt | None = None) -> tuple[bytes, list[Any]]:
+    """Pickle a function or class: by name if it can be imported, else by value. Any thread; runs user code.
+
+    Arrays to which it refers are copied into the bytes. In a notebook, the reader first reloads edited modules.
+
+    Args:
+        function: a function or class, or a tuple that begins with one.
+        what: its name in errors; by default its qualified name.
+        excerpt: is filled with the globals of the script that are pickled with it.
+
+    Returns:
+        (bytes, the ObjectRefs to which it refers).
+
+    Raises:
+        SerializationError: it refers to something that cannot be pickled.
+    """
+    refs: list[Any] = []
+    first = function
+    while type(first) is tuple and first:
+        first = first[0]
+    edited = change_detection.edited_modules()
+    _packing.stack.append(refs)
+    try:
+        data = _dump(change_detection.Renewed(edited, function) if edited else function, refs, None, excerpt=excerpt)
+    except Exception as error:
+        name = what or getattr(first, "__qualname__", None) or type(first).__qualname__
+        raise _unpicklable(first, name, error) from error
+    finally:
+        _packing.stack.pop()
+    if excerpt is not None:
+        excerpt.add_callable(first)
+        excerpt.complete()
+    return data, refs
+
+
+def dumps_error(error: BaseException) -> tuple[bytes, list[Any]]:
+    """Pickle an error, and return (bytes, refs in it). Any thread; runs user code; raises whatever that raises."""
+    refs: list[Any] = []
+    _packing.stack.append(refs)
+    try:
+        return _dump(error, refs, None, _dumps_errors), refs
+    finally:
+        _packing.stack.pop()
+
+
+# What a shared segment holds.
+
+
+def segment_bytes(packed: Packed) -> int:
+    """Return the number of bytes that `write_segment` writes."""
+    at = _HEAD.size + 8 * len(packed.buffers) + len(packed.data)
+    for view in packed.buffers:
+        at += -at % _SEGMENT_ALIGN + view.nbytes
+    return at
+
+
+def write_segment(packed: Packed, target: memoryview) -> None:
+    """Copy the value into shared memory. Any thread; large buffers are copied without the GIL.
+
+    Args:
+        packed: the buffers must not have changed since the value was pickled.
+        target: (>= segment_bytes(packed),) bytes, writable, starting at a multiple of 64.
+    """
+    at = 0
+    for part in (_head(packed), packed.data):
+        _copy(target[at : at + len(part)], part)
+        at += len(part)
+    for view in packed.buffers:
+        at += -at % _SEGMENT_ALIGN
+        _copy(target[at : at + view.nbytes], view)
+        at += view.nbytes
+
+
+def _head(packed: Packed) -> bytes:
+    sizes = [view.nbytes for view in packed.buffers]
+    frozen = any(view.readonly for view in packed.buffers)
+    return _HEAD.pack(0, frozen, len(sizes), len(packed.data)) + struct.pack(f"<{len(sizes)}Q", *sizes)
+
+
+def unpack_segment(view: memoryview) -> Any:
+    """Return the value in a segment. Its arrays are slices of `view` and keep it alive. Any thread; runs user code.
+
+    Args:
+        view: the segment, flat bytes; may be longer than the value. The caller of `get` may write to it.
+
+    Raises:
+        SerializationError: the segment holds no packed value. Errors of the user's classes are not caught.
+    """
+    return _load(view, _SEGMENT_ALIGN)
+
+
+def _load(view: memoryview, align: int) -> Any:
+    stream, buffers, frozen = _split(view, align)
+    if not frozen or view.readonly:
+        return pickle.loads(stream, buffers=buffers)
+    import numpy
+
+    return _Thawing(io.BytesIO(stream), buffers=[numpy.asarray(buffer) for buffer in buffers]).load()
+
+
+class _Thawing(pickle.Unpickler):
+    """Makes arrays writable that were read-only when pickled, such as views of pandas or of `bytes`.
+
+    The memory that this protected is not in this process.
+    """
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Replace the function that makes an array from a buffer."""
+        found = super().find_class(module, name)
+        return functools.partial(_thawed, found) if name == "_frombuffer" else found
+
+
+def _thawed(make: Any, buffer: Any, *layout: Any) -> Any:
+    """Make an array of the buffer itself. The unpickler wraps a read-only one in a read-only memoryview."""
+    return make(buffer.obj if type(buffer) is memoryview else buffer, *layout)
+
+
+def _copy(target: memoryview, source: bytes | memoryview) -> None:
+    numpy = sys.modules.get("numpy") if target.nbytes >= _THREADED_COPY_BYTES else None
+    if numpy is None:
+        target[:] = source
+    else:
+        numpy.copyto(numpy.frombuffer(target, numpy.uint8), numpy.frombuffer(source, numpy.uint8))
+
+
+def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], bool]:
+    """Return the stream and the buffers of a packed value, and whether some of them were read-only."""
+    try:
+        zero, frozen, count, length = _HEAD.unpack_from(view)
+        at = _HEAD.size + 8 * count
+        if zero or not length or at > view.nbytes:
+            raise struct.error
+        sizes = struct.unpack_from(f"<{count}Q", view, _HEAD.size)
+        stream = view[at : at + length]
+        at += length
+        buffers = []
+        for size in sizes:
+            at += -at % align
+            buffers.append(view[at : at + size])
+            at += size
+        if at > view.nbytes:
+            raise struct.error
+    except struct.error:
+        raise SerializationError(f"these {view.nbytes:,} bytes are not a value that zmesh has packed") from None
+    return stream, buffers, frozen
+
+
+# Which part of a value cannot be pickled.
+
+
+def find_unpicklable(value: Any, what: str) -> tuple[str, str]:
+    """Return (path, reason) of the part of a value that cannot be pickled. Never raises; runs user code.
+
+    For example ("args[0].lock", "cannot pickle ... object"). It searches containers, attributes, slots, closures and
+    the globals of functions, in 6 levels and 2,000 objects at most. At a limit it names the innermost object that
+    fails.
+    """
+    failed: set[int] = {id(value)}
+    seen: dict[int, Any] = {id(value): value}  # {id: object}; keeps the object alive, so that no other gets its id
+
+    def descend(value: Any, path: str, reason: str, depth: int) -> tuple[str, str] | None:
+        """Return the part of `value` that fails; None if it fails only because of a part that is searched elsewhere."""
+        if depth == _SEARCH_DEPTH_MAX:
+            return path, reason
+        elsewhere = False
+        with contextlib.suppress(Exception):  # the `__getstate__` of a class may raise anything
+            for name, part in _parts(value, path):
+                if type(part) in _PLAIN_TYPES:
+                    continue
+                if id(part) in seen:
+                    elsewhere = elsewhere or id(part) in failed
+                    continue
+                if len(seen) >= _SEARCH_OBJECTS_MAX:
+                    return path, reason
+                seen[id(part)] = part
+                why = _why_unpicklable(part)
+                if why is None:
+                    continue
+                failed.add(id(part))
+                culprit = descend(part, name, why, depth + 1)
+                if culprit is not None:
+                    return culprit
+                elsewhere = True
+        return None if elsewhere else (path, reason)
+
+    reason = _why_unpicklable(value) or "cannot be pickled"
+    return descend(value, what, reason, 0) or (what, reason)
+
+
+def _why_unpicklable(value: Any) -> str | None:
+    _packing.stack.append([])
+    try:
+        by_value.dumps(value, lambda _: None)
+    except Exception as error:
+        return clip(text_of(error), 1024) or type(error).__name__
+    finally:
+        _packing.stack.pop()
+    return None
+
+
+def _parts(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yield (path, object) for the parts that are pickled with `value`."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield f"{path}[{reprlib.repr(key)}]", item
+            yield f"{path}.keys()[{reprlib.repr(key)}]", key
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            yield f"{path}[{index}]", item
+    elif isinstance(value, set | frozenset):
+        for item in value:
+            yield f"{path}{{{reprlib.repr(item)}}}", item
+    if isinstance(value, types.FunctionType):
+        yield from _parts_of_function(value, path)
+    elif isinstance(value, types.MethodType):
+        yield f"{path}.__self__", value.__self__
+        yield f"{path}.__func__", value.__func__
+    elif isinstance(value, functools.partial):
+        yield f"{path}.func", value.func
+        yield f"{path}.args", value.args
+        yield f"{path}.keywords", value.keywords
+    elif isinstance(value, type):
+        for name, item in list(vars(value).items()):
+            if name not in ("__dict__", "__weakref__"):
+                yield f"{path}.{name}", getattr(item, "__func__", item)
+    else:
+        yield from _parts_of_state(value, path)
+
+
+def _parts_of_function(function: types.FunctionType, path: str) -> Iterator[tuple[str, Any]]:
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # an empty cell
+            yield f"{path}.<closure>.{name}", cell.cell_contents
+    todo = [function.__code__]
+    while todo:
+        code = todo.pop()
+        for name in code.co_names:
+            if name in function.__globals__:
+                yield f"{path}.<globals>.{name}", function.__globals__[name]
+        todo += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+    yield from _parts(function.__defaults__ or (), f"{path}.__defaults__")
+    yield from _parts(function.__kwdefaults__ or {}, f"{path}.__kwdefaults__")
+
+
+def _parts_of_state(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    cls: Any = type(value)
+    if cls.__getstate__ is not object.__getstate__:
+        state = value.__getstate__()  # what is pickled, which may leave attributes out
+    else:
+        state = getattr(value, "__dict__", None)
+        for base in cls.__mro__:
+            slots = base.__dict__.get("__slots__", ())
+            for name in (slots,) if isinstance(slots, str) else slots:
+                if hasattr(value, name):
+                    yield f"{path}.{name}", getattr(value, name)
+    if isinstance(state, dict):
+        for name, item in state.items():
+            yield f"{path}.{name}", item
+    elif state is not None:
+        yield f"{path}.__getstate__()", state

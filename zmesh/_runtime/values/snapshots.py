@@ -1,0 +1,197 @@
+"""Detects that a value was changed in place, by pickling it again and comparing the bytes.
+
+Whatever a worker would receive is therefore compared: the order of a dict, the type of a number, the object behind a
+bound method, the data of a DataFrame. Functions, classes and modules inside a value count by identity; edits.py tracks
+their contents.
+"""
+
+import collections
+import functools
+import math
+import pickle
+import sys
+import types
+import zlib
+from enum import Enum
+from time import perf_counter
+from typing import Any
+
+from zmesh._base.log import Log
+from zmesh._runtime.values import reducers
+
+CHEAP_S = 0.00025  # a value that takes less to compare is compared before every call
+BUDGET_S = 1.0  # the time that comparisons of a more expensive value may take in a burst of calls
+BUDGET_SHARE = 0.2  # the share of the elapsed time by which that budget is refilled
+EXACT_BYTES_MAX = 1 << 20  # parts of a pickle are kept up to this total, later ones as a CRC-32
+PLAIN_BYTES_MAX = 16 * 1024  # built-in containers up to this size are compared without a custom pickler
+
+_BY_IDENTITY = (
+    type,
+    Enum,
+    types.ModuleType,
+    types.FunctionType,
+    types.CodeType,
+    type(functools.cache(len)),
+    staticmethod,
+    classmethod,
+    property,
+    functools.cached_property,
+    types.DynamicClassAttribute,
+    types.MemberDescriptorType,
+    types.GetSetDescriptorType,
+    types.WrapperDescriptorType,
+    types.MethodDescriptorType,
+    type(vars(collections.namedtuple("Point", "x"))["x"]),
+)
+_SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type(None)))
+_HANDLE_MODULES = ("zmesh.actor", "zmesh.remote_function")
+_IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")  # a logger is pickled as its name
+
+_log = Log("zmesh")
+
+
+def is_constant(value: Any) -> bool:
+    """Return whether no change in place can alter what a worker receives for this value."""
+    cls = type(value)
+    if cls is tuple or cls is frozenset:
+        return all(map(is_constant, value))
+    if cls is types.BuiltinFunctionType:  # also `values.append`
+        return is_constant(value.__self__)
+    if _is_handle(cls):
+        return is_constant(_wrapped_by(value))
+    return cls in _SCALARS or _is_compared_by_identity(value)
+
+
+def _is_handle(cls: type[Any]) -> bool:
+    module = cls.__module__
+    return module in _HANDLE_MODULES or (module == "zmesh" and cls.__name__ in ("ObjectRef", "ObjectRefGenerator"))
+
+
+def _is_compared_by_identity(value: Any) -> bool:
+    cls = type(value)
+    return issubclass(cls, _BY_IDENTITY) or cls.__module__ in _IMMUTABLE_MODULES or reducers.is_global_generator(value)
+
+
+def _wrapped_by(handle: Any) -> Any:
+    """Return the callable of a remote function or actor class; None for a ref or an actor handle."""
+    attributes = vars(handle) if type(handle).__dictoffset__ else {}
+    return attributes.get("__wrapped__")
+
+
+class Snapshot:
+    """The state of a value at one time. Any thread; runs user code.
+
+    Args:
+        name: what the script calls the value, for the warning.
+    """
+
+    __slots__ = ("_budget_s", "_compared_at", "_cost_s", "_plain", "_record", "_warned", "name", "value")
+
+    def __init__(self, name: str, value: Any) -> None:
+        self.name = name
+        self.value = value
+        self._budget_s = BUDGET_S
+        self._warned = False
+        began = perf_counter()
+        self._record = _record_of(value, sys.maxsize)
+        self._compared_at = perf_counter()
+        self._cost_s = self._compared_at - began
+        small = self._record is not None and self._record.is_plain and self._record.size <= PLAIN_BYTES_MAX
+        self._plain = pickle.dumps(value, 5) if small else None
+
+    def compare_always(self) -> None:
+        """Lift the budget, for a variable that the program is known to change."""
+        self._budget_s = math.inf
+
+    def changed(self) -> bool:
+        """Return whether the value has changed. If comparing has become too expensive, warn and assume it has not."""
+        if self._plain is not None:
+            try:
+                return pickle.dumps(self.value, 5) != self._plain
+            except Exception:
+                return True
+        if self._cost_s <= CHEAP_S:
+            return self.differs()
+        began = perf_counter()
+        refilled = self._budget_s + BUDGET_SHARE * (began - self._compared_at)
+        if refilled <= 0:
+            self._warn()
+            return False
+        differs = self.differs()
+        self._compared_at = perf_counter()
+        took = self._compared_at - began
+        self._cost_s = min(self._cost_s, took)
+        if self._budget_s != math.inf:
+            self._budget_s = min(refilled, BUDGET_S) - took
+        return differs
+
+    def differs(self) -> bool:
+        """Compare the value now, whatever that costs. One that cannot be pickled counts as changed."""
+        before = self._record
+        now = None if before is None else _record_of(self.value, before.size)
+        return before is None or now is None or now.parts != before.parts
+
+    def _warn(self) -> None:
+        if not self._warned:
+            self._warned = True
+            _log.warning(
+                "`%s` is too large to check for changes before every call (%.1f ms each), so tasks may not see changes "
+                "that are made to it in place. Store it with zmesh.put() and pass the ref as an argument",
+                self.name,
+                self._cost_s * 1000,
+            )
+
+
+class _Record:
+    """The file to which a value is pickled for comparison.
+
+    Attributes:
+        identities: objects that count by `id()`. They are kept alive, so that no other object gets the same one.
+        is_plain: the value consists of built-in containers, numbers and strings only.
+    """
+
+    __slots__ = ("_size_max", "identities", "is_plain", "parts", "size")
+
+    def __init__(self, size_max: int) -> None:
+        self._size_max = size_max
+        self.parts: list[bytes | int] = []
+        self.size = 0
+        self.identities: list[Any] = []
+        self.is_plain = True
+
+    def write(self, data: Any) -> None:
+        view = pickle.PickleBuffer(data).raw()
+        self.size += view.nbytes
+        if self.size > self._size_max:
+            raise OverflowError("the value has grown")
+        self.parts.append(bytes(view) if self.size <= EXACT_BYTES_MAX else zlib.crc32(view))
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, record: _Record) -> None:
+        self.dispatch_table = reducers.table()
+        super().__init__(record, 5, buffer_callback=record.write)
+        self._record = record
+
+    def reducer_override(self, value: Any) -> Any:
+        if value is tuple:
+            return NotImplemented
+        record = self._record
+        record.is_plain = False
+        if _is_handle(type(value)):
+            record.identities.append(value)
+            return tuple, (id(value), _wrapped_by(value))
+        if _is_compared_by_identity(value):
+            record.identities.append(value)
+            return tuple, (id(value),)  # never unpickled
+        return NotImplemented
+
+
+def _record_of(value: Any, size_max: int) -> _Record | None:
+    """Return the record of a value; None if it cannot be pickled or has more than `size_max` bytes."""
+    record = _Record(size_max)
+    try:
+        _Pickler(record).dump(value)
+    except Exception:
+        return None
+    return record

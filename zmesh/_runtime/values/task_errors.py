@@ -1,0 +1,217 @@
+"""Packs exceptions of tasks in the worker, and builds the TaskError that `get` raises.
+
+msgpack [type name, text, function, pid, traceback text, arguments, pickled exception or None]
+"""
+
+import linecache
+import os
+import re
+import types
+from typing import Any
+
+import msgpack
+
+import zmesh.exceptions
+from zmesh._runtime.values import serialization
+from zmesh._runtime.values.errors import arguments, bare, clip, kept, restore, text_of
+from zmesh.exceptions import MeshError, RemoteTraceback, TaskError
+
+ERROR_TEXT_BYTES_MAX = 64 * 1024
+ERROR_PICKLE_BYTES_MAX = 1024 * 1024  # errors travel in messages, which must stay small
+ERROR_CLASSES_MAX = 1024
+
+# A frame of a traceback without a line of source. In the traceback of an ExceptionGroup a bar precedes it.
+_FRAME = r'(?m)^([ |]*)File "(.+)", line (\d+), in .*\n(?!\1  )'
+
+_HERE = os.path.dirname(os.path.abspath(zmesh.exceptions.__file__)) + os.sep
+
+
+def pack_error(error: BaseException, function: str, pid: int) -> bytes:
+    """Pack the error of a task for `unpack_error`. Any thread; runs user code; raises only a TaskInterrupt.
+
+    An exception that cannot be pickled, is larger than 1 MiB or holds ObjectRefs travels as text.
+
+    Args:
+        error: what the task raised, with its traceback.
+        function: name of the remote function.
+        pid: process ID of this worker.
+    """
+    cls = type(error)
+    name = cls.__qualname__ if cls.__module__ in ("builtins", "__main__") else f"{cls.__module__}.{cls.__qualname__}"
+    text = clip(text_of(error), ERROR_TEXT_BYTES_MAX)
+    head = [clip(name, 1024), text, clip(function, 1024), pid, _traceback_of(error), _arguments_of(error)]
+    return msgpack.packb([*head, _pickled_error(error)])  # type: ignore[no-any-return]  # msgpack has no types
+
+
+def unpack_error(blob: bytes) -> BaseException:
+    """Return the error that `get` raises for a packed one. Any thread; runs user code; never raises.
+
+    Returns:
+        A MeshError as it was. For other errors an instance of TaskError and of the error's class, such as
+        `TaskError(ValueError)`, with the same attributes and text. An exception whose class cannot be subclassed is
+        returned as it was. StopIteration becomes a `TaskError(RuntimeError)` whose `cause` is
+        the original. What cannot be unpickled, or would end the caller, becomes a plain TaskError that names the class.
+        An error that passed through several tasks has the function and pid of the first. `__cause__` has the traceback
+        of the task.
+    """
+    try:
+        name, text, function, pid, traceback_text, _, pickled = msgpack.unpackb(blob)
+        traceback_text = re.sub(_FRAME, _with_source, traceback_text)
+        cause = _loaded_error(pickled)
+        if isinstance(cause, TaskError):
+            cause.__dict__["traceback_text"] = traceback_text
+        elif not isinstance(cause, MeshError):
+            cause = _task_error(cause, name, text, function, pid, traceback_text)
+        object.__setattr__(cause, "__cause__", RemoteTraceback(traceback_text))
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        return TaskError(f"the task failed, and its error cannot be unpacked: {clip(text_of(error), 1024)}")
+    return cause
+
+
+def told_error(blob: bytes) -> tuple[str, str, str]:
+    """Return (class, traceback, arguments) of a packed error as texts. Runs no user code."""
+    name, _, _, _, traceback_text, given, _ = msgpack.unpackb(blob)
+    return name, re.sub(_FRAME, _with_source, traceback_text), given
+
+
+def _with_source(frame: re.Match[str]) -> str:
+    """Add the line of source to a frame. The worker did not have it if it is of a notebook or of another host."""
+    line = linecache.getline(frame[2], int(frame[3])).strip()
+    return f"{frame[0]}{frame[1]}  {line}\n" if line else frame[0]
+
+
+def _task_error(
+    cause: BaseException | None, name: str, text: str, function: str, pid: int, traceback_text: str
+) -> BaseException:
+    facts = {"cause": cause, "function": function, "traceback_text": traceback_text, "pid": pid}
+    error = None
+    if isinstance(cause, StopIteration):
+        # It would silently end any iterator that calls `get`, and asyncio futures cannot carry it. See PEP 479.
+        detail = text_of(cause)
+        text = f"{function} raised {type(cause).__name__}{detail and ': '}{clip(detail, ERROR_TEXT_BYTES_MAX)}"
+        cause = RuntimeError(text)
+    # If `get` raised one of these classes, it would end the caller instead of reporting the error.
+    if cause is not None and not isinstance(cause, SystemExit | KeyboardInterrupt | GeneratorExit):
+        try:
+            error = _combined(cause)
+            error.__dict__["_zmesh_text"] = text
+        except Exception:  # the class may refuse to be subclassed, made or copied
+            if isinstance(cause, Exception):
+                return cause
+    if error is None:
+        error = TaskError(f"{name}: {text}" if text else name)
+    error.__dict__.update(facts)
+    return error
+
+
+def _combined(cause: BaseException) -> TaskError:
+    """Return an instance of TaskError and of the class of `cause`, with its attributes. Does not call its __init__."""
+    combined = _task_error_class(type(cause))
+    error: TaskError = bare(combined, arguments(cause))
+    restore(error, kept(cause))
+    return error
+
+
+class _Combined(TaskError):
+    """The first base of `TaskError(cls)`. It overrides the hooks of `cls` that would get in the way."""
+
+    def __init_subclass__(cls) -> None:
+        """Skip the hook of the user's class, which may require keywords, register subclasses or refuse them."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # add_note() and contextlib assign `__notes__` and `__traceback__`, which a frozen class may refuse.
+        if name.startswith("__"):
+            object.__setattr__(self, name, value)
+        else:
+            super().__setattr__(name, value)
+
+
+_classes: dict[type[BaseException], type[TaskError]] = {}  # {class of the user: subclass of it and of TaskError}
+
+
+def _task_error_class(cls: type[BaseException]) -> type[TaskError]:
+    combined = _classes.get(cls)
+    if combined is None:
+        name = f"TaskError({cls.__name__})"
+        body = {
+            "__doc__": f"A {cls.__name__} that was raised in a task.",
+            "__module__": TaskError.__module__,
+            "__qualname__": name,
+            # An instance that the program makes itself, as in `raise type(error)(text)`, has no text of a task.
+            "__str__": lambda self: vars(self)["_zmesh_text"] if "_zmesh_text" in vars(self) else cls.__str__(self),
+            "__reduce_ex__": _reduce_task_error,
+        }
+        combined = types.new_class(name, (_Combined, cls), {}, lambda namespace: namespace.update(body))
+        if len(_classes) >= ERROR_CLASSES_MAX:
+            _classes.clear()
+        _classes[cls] = combined
+    return combined
+
+
+def _reduce_task_error(error: TaskError, _: object) -> tuple[Any, ...]:
+    """Return how to pickle a TaskError: as the bytes for `unpack_error`, which never fails."""
+    pickled = None if error.cause is None else _pickled_error(error.cause)
+    facts = [str(error), error.function, error.pid, error.traceback_text, ""]
+    return unpack_error, (msgpack.packb([type(error.cause).__qualname__, *facts, pickled]),)
+
+
+def _pickled_error(error: BaseException) -> bytes | None:
+    try:
+        data, refs = serialization.dumps_error(error)
+    except BaseException:  # the `__reduce__` of the class may raise anything; the error of the task matters more
+        return None
+    return None if refs or len(data) > ERROR_PICKLE_BYTES_MAX else data
+
+
+def _loaded_error(pickled: bytes | None) -> BaseException | None:
+    if pickled is None:
+        return None
+    try:
+        error = serialization.loads(pickled)
+    except KeyboardInterrupt:
+        raise  # Ctrl-C in this program
+    except BaseException:  # the class may be unknown here, or its `__init__` may raise anything
+        return None
+    return error if isinstance(error, BaseException) else None
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Return the formatted traceback. Frames of zmesh are left out, unless there are no others."""
+    import traceback
+
+    try:
+        story = traceback.TracebackException.from_exception(error, compact=True)
+        todo = [story]
+        while todo:
+            part = todo.pop()
+            frames = [frame for frame in part.stack if not frame.filename.startswith(_HERE)]
+            if frames:
+                part.stack = traceback.StackSummary.from_list(frames)
+            todo += [other for other in (part.__cause__, part.__context__, *(part.exceptions or ())) if other]
+        return clip("".join(story.format()), ERROR_TEXT_BYTES_MAX)
+    except BaseException:  # `__str__` and `__repr__` of the classes may raise anything
+        return f"{type(error).__qualname__} (its traceback cannot be formatted)\n"
+
+
+def _arguments_of(error: BaseException) -> str:
+    """Return the arguments of the function that failed, by type and size, never their values: `rows: list of 3`."""
+    place = error.__traceback__
+    while place is not None and place.tb_frame.f_code.co_filename.startswith(_HERE):
+        place = place.tb_next
+    if place is None:
+        return ""
+    code, values = place.tb_frame.f_code, place.tb_frame.f_locals
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+    try:
+        return clip(", ".join(f"{name}: {_kind(values[name])}" for name in names if name in values), 400)
+    except BaseException:  # a `__len__` of the user may raise anything
+        return ""
+
+
+def _kind(value: Any) -> str:
+    """Return the type of an argument and how large it is, if that is easily told."""
+    name = type(value).__qualname__
+    if isinstance(value, str | bytes | list | tuple | dict | set | frozenset):
+        return f"{name} of {len(value):,}"
+    shape = getattr(value, "shape", None) if hasattr(type(value), "shape") else None  # of numpy, and its like
+    return f"{name} {shape}" if isinstance(shape, tuple) else name

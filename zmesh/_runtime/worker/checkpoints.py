@@ -1,0 +1,74 @@
+"""Saves an actor's state periodically, and restores it in the actor that replaces it.
+
+The class says what the state is: `__zmesh_save__()` returns it, `__zmesh_restore__(state)` takes it over.
+"""
+
+import sys
+from math import inf
+from time import monotonic
+from typing import Any
+
+LEAVING_S = 1.0  # from one state to the next while the host leaves, if calls run side by side
+
+_MISSING = object()
+
+
+class Checkpoints:
+    """The states of the actor of this process. Main thread only.
+
+    Args:
+        instance: the instance of the user's class.
+        store: has `save`, `load` and `delete`, as zmesh.util.checkpoint.Store.
+        name: under which the states lie there.
+        every_s: seconds from one state to the next.
+        lasts: whether the states outlive the actor, as another with its name may go on from them.
+        quiet: whether the instance changes in calls that this process counts one by one: then nothing is saved between.
+
+    Attributes:
+        due: when to save the next one, in monotonic seconds; inf: not before there is another call.
+    """
+
+    def __init__(self, instance: Any, store: Any, name: str, every_s: float, *, lasts: bool, quiet: bool) -> None:
+        self._instance = instance
+        self._store = store
+        self._name = name
+        self._every_s = every_s
+        self._lasts = lasts
+        self._quiet = quiet
+        self._saved = monotonic()
+        self.due = inf if quiet else self._saved + every_s
+
+    def restore(self) -> None:
+        """Give the instance the last state, if there is one. Raises what the class raises."""
+        state = self._store.load(self._name, _MISSING)
+        if state is not _MISSING:
+            self._instance.__zmesh_restore__(state)
+
+    def called(self) -> None:
+        """Note that a call has ended, and save the state if that is due."""
+        now = monotonic()
+        if self.due == inf:
+            self.due = self._saved + self._every_s
+        if now >= self.due:
+            self.save()
+
+    def save(self) -> None:
+        """Save the state now. What prevents it is printed, and it is tried again later."""
+        try:
+            self._store.save(self._name, self._instance.__zmesh_save__())
+        except Exception as error:
+            print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
+        self._saved = monotonic()
+        self.due = inf if self._quiet else self._saved + self._every_s
+
+    def host_leaves(self) -> None:
+        """Save the state now, and after each call that follows: the host may wait long for others, and then goes."""
+        self._every_s = 0.0 if self._quiet else min(self._every_s, LEAVING_S)
+        self.save()
+
+    def end(self) -> None:
+        """The actor ends in good order: save its last state if it outlives the actor, else remove all."""
+        if self._lasts:
+            self.save()
+        else:
+            self._store.delete(self._name)

@@ -1,0 +1,464 @@
+"""The forkserver: a process that forks workers, so that a worker starts in milliseconds and shares memory pages.
+
+It is forked from the node before any socket or thread exists. The node asks for workers over a socketpair, with the
+write ends of the worker's stdout and stderr; the forkserver answers with pids and exit statuses.
+
+No worker outlives its node: when the node dies, the forkserver gets SIGTERM or sees its socket close, and kills its
+workers with all that their tasks have started. On Linux, only a process that has made itself a session (a daemon)
+outlives its worker.
+"""
+
+import contextlib
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import sys
+import traceback
+from collections import deque
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, NoReturn
+
+import msgpack
+
+from zmesh import _system
+from zmesh._base import dataclass as lazy_dataclass
+from zmesh._base.dataclass import dataclass
+from zmesh._runtime.values import modules
+from zmesh._runtime.worker.blackbox import BlackBoxes
+from zmesh._wire import codec
+from zmesh._wire.ids import PeerID
+
+_MESSAGE_BYTES_MAX = 64 * 1024
+_ENDED_MAX = 1024  # workers that ended, whose leftovers may show up later
+PREPARE_S_MAX = 60  # what takes a branch longer, its workers do by themselves
+_END_TIMEOUT_S = 1.0  # for what was killed to be gone
+_OOM_SCORE = 800  # the kernel should take a worker, never the node
+
+_settled_modules = 0  # the number of imported modules when `settle` last ran
+
+
+@dataclass(slots=True)
+class WorkerStart:
+    """What a freshly forked worker knows of itself."""
+
+    peer: PeerID
+    slot: int
+    boxes: BlackBoxes
+    variables: dict[str, str] | None = None  # environment variables that need a new interpreter
+
+
+@dataclass(slots=True)
+class Started:
+    """A worker was forked."""
+
+    peer: PeerID
+    pid: int
+
+
+@dataclass(slots=True)
+class Ended:
+    """A worker is gone and reaped; `status` is what waitpid gave. A fork that failed has pid 0."""
+
+    peer: PeerID
+    pid: int
+    status: int
+
+
+def may_preload() -> bool:
+    """Return whether workers may be forked from a process that has imported more than zmesh's core."""
+    return _system.CAN_FORK_AFTER_IMPORTS and os.environ.get("ZMESH_BARE_FORK", "") in ("", "0")
+
+
+@dataclass(slots=True)
+class Prepared:
+    """A branch has done what it was told to, and serves."""
+
+    peer: PeerID
+    pid: int
+
+
+Report = Started | Ended | Prepared
+
+
+class ForkServer:
+    """The node's handle of the forkserver, or of a branch of it. Loop thread only; never blocks."""
+
+    def __init__(self, link: socket.socket, pid: int) -> None:
+        self._link = link
+        self.pid = pid
+        self.died = False
+        # Requests for which the socket has no room yet, with the descriptors they carry. It has room again once the
+        # forkserver has served some, of which it tells: so reports() sends on.
+        self._pending: deque[tuple[bytes, list[int]]] = deque()
+
+    @classmethod
+    def start(
+        cls,
+        boxes: BlackBoxes,
+        make_worker: Callable[[], Callable[[WorkerStart], None]],
+        close: list[int],
+        prepare: Callable[[dict[str, Any]], bool] = bool,
+    ) -> "ForkServer":
+        """Fork the forkserver. Call it before any thread or ZeroMQ context exists.
+
+        Args:
+            make_worker: called once, in the forkserver, while the node opens its sockets. It returns the function that
+                each worker runs; the process ends when that returns.
+            close: descriptors of the node that its children must not keep, e.g. of its lock.
+            prepare: called in each branch with its order; returns whether its forks may use what that brought about.
+        """
+        ours, theirs = _system.message_socket_pair()
+        node = os.getpid()
+        gc.freeze()  # so that a collection in a child does not copy every page that holds an object of ours
+        pid = os.fork()
+        if pid == 0:
+            try:
+                ours.close()
+                for fd in close:
+                    os.close(fd)
+                _Server(theirs, boxes, make_worker(), prepare, node).serve()
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                os._exit(1)
+        theirs.close()
+        ours.setblocking(False)
+        return cls(ours, pid)
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable when there are reports."""
+        return self._link.fileno()
+
+    def branch(self, order: dict[str, Any]) -> "ForkServer":
+        """Fork a branch: another forkserver that calls `prepare(order)` first, so that its workers share the result.
+
+        The branch reports Prepared when it can fork workers. If `prepare` returns False, it ends.
+        """
+        ours, theirs = _system.message_socket_pair()
+        self._say(("branch", b"", order), [theirs.detach()])
+        ours.setblocking(False)
+        return ForkServer(ours, 0)
+
+    def spawn(self, peer: PeerID, slot: int, variables: dict[str, str] | None = None) -> tuple[int, int]:
+        """Ask for a worker; returns the read ends of its stdout and stderr, which do not block."""
+        out_read, out_write = os.pipe()
+        err_read, err_write = os.pipe()
+        self._say(("spawn", peer, slot, variables), [out_write, err_write])
+        os.set_blocking(out_read, False)
+        os.set_blocking(err_read, False)
+        return out_read, err_read
+
+    def kill(self, peer: PeerID) -> None:
+        """SIGKILL a worker and its process group; done by its parent, so the pid is surely still its own."""
+        self._say(("kill", peer), [])
+
+    def _say(self, request: tuple[object, ...], fds: list[int]) -> None:
+        """Send a request as soon as there is room; closes the descriptors once they are on their way."""
+        self._pending.append((msgpack.packb(request), fds))
+        self._send_pending()
+
+    def _send_pending(self) -> None:
+        while self._pending:
+            data, fds = self._pending[0]
+            try:
+                socket.send_fds(self._link, [data], fds)
+            except BlockingIOError:
+                return
+            except OSError:
+                self.died = True
+            self._pending.popleft()
+            for fd in fds:
+                os.close(fd)
+
+    def reports(self) -> list[Report]:
+        """Return what happened since the last call; sets `died` if the forkserver is gone."""
+        found: list[Report] = []
+        while True:
+            try:
+                data = self._link.recv(_MESSAGE_BYTES_MAX)
+            except BlockingIOError:
+                self._send_pending()
+                return found
+            except OSError:
+                data = b""
+            if not data:
+                self.died = True
+                return found
+            kind, *fields = msgpack.unpackb(data)
+            found.append(_REPORTS[kind](*fields))
+
+    def drop(self) -> None:
+        """Have a branch end, with all its workers. Does not wait."""
+        self._link.close()
+
+    def close(self) -> None:
+        """End the forkserver and all workers, their process groups included; waits for it."""
+        with contextlib.suppress(OSError):
+            self._link.shutdown(socket.SHUT_WR)
+        poll = select.poll()
+        poll.register(self._link, select.POLLIN)
+        self._link.setblocking(False)
+        while poll.poll(2000):
+            with contextlib.suppress(BlockingIOError):
+                if not self._link.recv(_MESSAGE_BYTES_MAX):
+                    break
+        else:
+            os.kill(self.pid, signal.SIGKILL)
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(self.pid, 0)
+        self._link.close()
+
+
+_REPORTS: dict[str, Callable[..., Report]] = {"started": Started, "ended": Ended, "prepared": Prepared}
+
+
+class _Server:
+    """The forkserver process itself, or a branch of it."""
+
+    def __init__(
+        self,
+        link: socket.socket,
+        boxes: BlackBoxes,
+        run_worker: Callable[[WorkerStart], None],
+        prepare: Callable[[dict[str, Any]], bool],
+        parent: int,
+    ) -> None:
+        self._link = link
+        self._boxes = boxes
+        self._run_worker = run_worker
+        self._prepare = prepare
+        self._branches: dict[int, None] = {}  # {pid: None} not reaped yet
+        self._workers: dict[int, PeerID] = {}  # {pid: peer} not reaped yet
+        self._ended: dict[int, None] = {}  # {pid: None} of workers that ended, the last ones
+        self._pid = os.getpid()
+        self._stop = False
+        signal.signal(signal.SIGTERM, self._on_term)
+        _system.die_with_parent(parent, signal.SIGTERM)
+        _system.adopt_orphans(True)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        self._wake_read, self._wake_write = _system.nonblocking_pipe()
+        signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+
+    def serve(self) -> None:
+        """Fork, kill and reap until the node closes the link."""
+        settle()
+        gc.freeze()
+        gc.enable()
+        poll = select.poll()
+        poll.register(self._link, select.POLLIN)
+        poll.register(self._wake_read, select.POLLIN)
+        while not self._stop:
+            for fd, _ in poll.poll():
+                if fd == self._wake_read:
+                    with contextlib.suppress(BlockingIOError):
+                        os.read(self._wake_read, 4096)
+                    self._reap()
+                elif not self._serve_one():
+                    self._stop = True
+        self._end()
+
+    def _on_term(self, number: int, frame: object) -> None:
+        """The node is dead, or the user wants this process to end; the wakeup descriptor ends the poll."""
+        del number, frame
+        self._stop = True
+
+    def _serve_one(self) -> bool:
+        try:
+            data, fds, _, _ = socket.recv_fds(self._link, _MESSAGE_BYTES_MAX, 2)
+        except ConnectionResetError:  # the node was killed before it had read all our reports
+            return False
+        if not data:
+            return False
+        verb, peer, *rest = msgpack.unpackb(data)
+        if verb == "spawn":
+            self._spawn(WorkerStart(peer, rest[0], self._boxes, rest[1]), fds)
+            for fd in fds:
+                os.close(fd)
+        elif verb == "branch":
+            self._branch(rest[0], fds[0])
+        else:
+            self._kill([pid for pid, known in self._workers.items() if known == peer])
+        return True
+
+    def _branch(self, order: dict[str, Any], link: int) -> None:
+        """Fork a forkserver like this one."""
+        try:
+            pid = os.fork()
+        except OSError:  # the node sees that its link is closed
+            os.close(link)
+            return
+        if pid:
+            os.close(link)
+            self._branches[pid] = None
+            self._ended.pop(pid, None)
+            return
+        try:
+            signal.set_wakeup_fd(-1)
+            for fd in (self._wake_read, self._wake_write):
+                os.close(fd)
+            self._link.close()
+            branch = _Server(_system.message_socket(link), self._boxes, self._run_worker, self._prepare, self._pid)
+            if branch.prepare(order):
+                branch.serve()
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+    def prepare(self, order: dict[str, Any]) -> bool:
+        """Do what a branch is there for; returns whether it can be forked now.
+
+        A signal or PREPARE_S_MAX end it: it has no workers yet.
+        """
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.alarm(PREPARE_S_MAX)
+        if not self._prepare(order):
+            return False
+        gc.collect()  # what large modules leave behind
+        signal.alarm(0)
+        signal.signal(signal.SIGTERM, self._on_term)
+        self._report(("prepared", b"", self._pid))
+        return True
+
+    def _spawn(self, start: WorkerStart, fds: list[int]) -> None:
+        peer = start.peer
+        try:
+            pid = os.fork()
+        except OSError as error:
+            self._report(("ended", peer, 0, (error.errno or 1) << 8))
+            return
+        if pid == 0:
+            run_and_exit(lambda: self._be_worker(start, fds))
+        self._workers[pid] = peer
+        self._ended.pop(pid, None)
+        self._report(("started", peer, pid))
+
+    def _be_worker(self, start: WorkerStart, fds: list[int]) -> None:
+        signal.set_wakeup_fd(-1)
+        for number in (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        _system.die_with_parent(self._pid)
+        _system.adopt_orphans(False)
+        os.setpgid(0, 0)
+        _system.mark_descendants(os.getpid())
+        os.dup2(fds[0], 1)
+        os.dup2(fds[1], 2)
+        null = os.open(os.devnull, os.O_RDONLY)
+        os.dup2(null, 0)
+        for fd in {null, *fds, self._wake_read, self._wake_write}:
+            os.close(fd)
+        self._link.close()
+        _system.set_oom_score(_OOM_SCORE)
+        self._run_worker(start)
+
+    def _kill(self, workers: list[int]) -> None:
+        """Kill unreaped children, their process groups, and what `_kill_leftovers` would not find afterwards."""
+        orphans = _system.future_orphans(workers)
+        for pid in workers:
+            with contextlib.suppress(OSError):
+                os.killpg(pid, signal.SIGKILL)
+        for pid in (*workers, *orphans):
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _reap(self) -> None:
+        """Collect ended processes, and kill what ended workers have left."""
+        reaped = False
+        while True:
+            try:
+                # If possible not reaped yet: while the zombie has its pid, the group of that number is the worker's.
+                pid, status = _system.exited_child()
+            except ChildProcessError:
+                return
+            if not pid:
+                if reaped:
+                    self._kill_leftovers()
+                return
+            reaped = True
+            self._branches.pop(pid, None)
+            peer = self._workers.pop(pid, None)
+            if peer is not None:  # else an orphan of a worker, adopted by us
+                with contextlib.suppress(OSError):
+                    os.killpg(pid, signal.SIGKILL)
+                self._ended[pid] = None
+                if len(self._ended) > _ENDED_MAX:
+                    del self._ended[next(iter(self._ended))]
+            if status is None:
+                _, status = os.waitpid(pid, 0)
+            if peer is not None:
+                self._report(("ended", peer, pid, status))
+
+    def _kill_leftovers(self) -> bool:
+        """Kill what ended workers started in process groups of their own, as timeout(1) does: we inherited them.
+
+        The children of what is killed here come to us too, and so does the news that it ended: we look again.
+        Returns whether there was anything.
+        """
+        found = False
+        # If the kernel says nothing, the worker's own group was killed anyway.
+        for pid, worker in _system.marked_children(exclude=self._workers).items():
+            if worker in self._ended:
+                found = True
+                with contextlib.suppress(OSError):
+                    if os.getpgid(pid) == pid:
+                        os.killpg(pid, signal.SIGKILL)
+                    os.kill(pid, signal.SIGKILL)
+        return found
+
+    def _report(self, report: tuple[object, ...]) -> None:
+        with contextlib.suppress(OSError):  # the node is gone: so are we, in a moment
+            self._link.send(msgpack.packb(report))
+
+    def _end(self) -> NoReturn:
+        self._kill(list(self._workers))
+        for pid in self._branches:
+            os.kill(pid, signal.SIGTERM)
+        poll = select.poll()
+        poll.register(self._wake_read, select.POLLIN)
+        deadline = monotonic() + _END_TIMEOUT_S
+        while monotonic() < deadline:
+            self._reap()
+            if not self._workers and not self._branches and not self._kill_leftovers():
+                break
+            if poll.poll(10):
+                with contextlib.suppress(BlockingIOError):
+                    os.read(self._wake_read, 4096)
+        os._exit(0)
+
+
+def run_and_exit(run: Callable[[], None]) -> NoReturn:
+    """Call the main function of a worker, and end the process without finalizing the interpreter."""
+    code = 1
+    try:
+        run()
+        code = 0
+    except SystemExit as error:
+        code = error.code if isinstance(error.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        with contextlib.suppress(Exception):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(code)
+
+
+def settle() -> None:
+    """Do once what each fork of this process would do on pages of its own. Does nothing without new modules."""
+    global _settled_modules
+    if len(sys.modules) == _settled_modules:
+        return
+    if "asyncio" in sys.modules:
+        importlib.import_module("zmesh._runtime.worker.actor_loop")  # which actors import with it
+    modules.unimportable()
+    lazy_dataclass.finish_all()
+    codec.learn_all()
+    gc.freeze()
+    gc.collect()  # of no object: it empties the free lists of tuples and dicts, which lie between the others
+    _settled_modules = len(sys.modules)

@@ -1,0 +1,556 @@
+"""A worker process. Its main thread runs tasks and handles messages; a background thread does so while a task runs.
+
+_core/roles/worker.py decides which task is next, when results are sent and which tasks are given back. User code is
+called here. If it crashes, only this process ends: the forkserver notices, and the node tells the owners of its tasks.
+"""
+
+import os
+import signal
+import socket
+import sys
+import threading
+from _thread import get_ident, start_new_thread  # bound here, as a task may apply gevent's patches
+from collections.abc import Callable, Iterator
+from time import monotonic, sleep
+from typing import Any
+
+from zmesh._core import effects as fx
+from zmesh._core.monitoring import client_reports  # noqa: F401  # once in the forkserver, not in each worker
+from zmesh._core.monitoring.process_calls import ProcessCalls
+from zmesh._core.records import Entry
+from zmesh._core.roles.worker import WorkerCore
+from zmesh._core.shapes import outside_group
+from zmesh._core.tasks.execution import Running, WorkSpec
+from zmesh._core.timers import Timers
+from zmesh._runtime.host import gpus, trace
+from zmesh._runtime.host.interrupts import defer_if_entering
+from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.host.rundir import RunDir
+from zmesh._runtime.monitoring import actor_reports, series
+from zmesh._runtime.monitoring.debugger import Debugger, as_bdb_quit, end_at_user
+from zmesh._runtime.monitoring.profiler import Profiles
+from zmesh._runtime.network.local_sockets import ClientSockets
+from zmesh._runtime.output.detached_log import DetachedLog
+from zmesh._runtime.output.worker_streams import WorkerOutput
+from zmesh._runtime.program import generators, loggers, preload  # noqa: F401  # loggers, preload: as above
+from zmesh._runtime.reactor.reactor import Reactor
+from zmesh._runtime.reactor.waiter import Waiter
+from zmesh._runtime.session import numpy_versions, session
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import Session
+from zmesh._runtime.session.values import INLINE_BYTES_MAX
+from zmesh._runtime.store.client import Store
+from zmesh._runtime.values import arguments as calls
+from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
+from zmesh._runtime.values.errors import TaskInterrupt
+from zmesh._runtime.worker import exit_handlers
+from zmesh._runtime.worker.actor import ActorProcess, stream_ended
+from zmesh._runtime.worker.environments import Environment
+from zmesh._runtime.worker.forkserver import WorkerStart
+from zmesh._runtime.worker.loaded_functions import Loaded, LoadedFunctions
+from zmesh._runtime.worker.task_arguments import ArgumentLost, TaskArguments
+from zmesh._system import CANCEL_SIGNAL
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.messages import CANCELLED, FAILED, INLINE, LOST, MANY, PENDING, RETRYABLE, UNIT, Attach, Hello
+
+IMPORT_S_MAX = 10.0  # so long a task that is cancelled may go on with an import; a module may also be a program
+IMPORT_PAUSE_S = 0.02  # then it is looked again whether the import is over
+
+
+class Worker:
+    """The main loop of a worker process.
+
+    The forkserver makes one object for all workers of a node, and forks them with it. So what is the same in all of
+    them is shared. `begin` turns the object into one of them.
+
+    Args:
+        node: PeerID of the node.
+    """
+
+    actor_class = ActorProcess
+    has_terminal = False  # whether tasks can use the program's terminal
+
+    def __init__(self, node: PeerID, run_dir: RunDir, sockets: ClientSockets) -> None:
+        self._defined: definitions.Definitions | None = None  # what came with the last function, and is in effect
+        self._in_user_code: tuple[PeerID, int, int] | None = (
+            None  # (owner, seq, attempt) while an interrupt may be raised
+        )
+        self._interrupt: tuple[PeerID, int, int] | None = None  # the same of the task to interrupt
+        self._import_ends = 0.0  # until then the interrupt waits for the end of an import
+        self._exiting = False
+        self._numpy_of_program = ""
+        self.gpus = gpus.Booking()
+        self.running: Running | None = None
+        self.actor: ActorProcess | None = None
+        self._labelled_spec: WorkSpec | None = None  # its name is in the black box
+        self._entered_spec: WorkSpec | None = None  # its environment is set up
+        self._since = change_detection.changes()  # over once user code has changed the directory or the import path
+        core = WorkerCore(node, trace.effects("worker"), Timers(), describe_status, self._attached)
+        self.core = trace.follow(core, "worker")
+        self.output = WorkerOutput(self.core.writers)
+        self.debugger = Debugger()
+        self.directory = run_dir.path
+        self._detached_log = DetachedLog(run_dir.path)
+        self.sockets = sockets
+        self.store = Store(run_dir.segments_socket(), late=True)
+
+        def show(effect: fx.Show) -> None:
+            """What is printed for a worker is by the detached actors that it owns."""
+            self._detached_log.show(effect)
+            self.core.output.shown(effect)
+
+        handlers: dict[type[Any], Callable[[Any], None]] = {
+            fx.Recycle: lambda effect: self.session.recycle(effect),
+            fx.UnmapSegments: lambda effect: self.store.unmap(effect.segments),
+            fx.Interrupt: self._interrupt_task,
+            fx.Exit: self._exit,
+            fx.Show: show,
+            fx.Warn: lambda effect: print(f"zmesh worker: {effect.text}", file=sys.stderr),
+            # An owner of detached actors is its own job. It may end before its output is read, so a file gets it.
+            fx.UnhandledError: lambda effect: (
+                self._detached_log if self.session.job == self.core.me else self.session.unseen
+            ).note(effect),
+        }
+        self.reactor = Reactor(self.core, self.sockets, handlers, None, blocking=self.core.blocking, look=self._look)
+        self.session: Session = WorkerSession(self)
+        self._functions = LoadedFunctions(self.core, self.reactor, self.session.values, lambda spec: self._load(spec))
+        self._arguments = TaskArguments(self.core, self.reactor, self.store)
+        self.environment = Environment(self._fetch_package)
+
+    def begin(self, start: WorkerStart) -> None:
+        """Take the name and the black box of one worker, in its process."""
+        self.pid = os.getpid()
+        self._enter = start.boxes.entering(start.slot)
+        self._leave = start.boxes.leaving(start.slot)
+        self._label = start.boxes.labelling(start.slot)
+        self.begin_call = start.boxes.calling(start.slot)
+        self.recorder = start.boxes.recorders.writer(start.slot)
+        self.core.record_with(self.recorder.record)
+        if not self.has_terminal:  # else it is the program's own process
+            series.use(self.recorder.series)
+            self.debugger.begin(start.peer, self.current)
+            profiles = Profiles(
+                start.peer, self.reactor, lambda: self.running if self.actor is None else self.actor.in_main_thread
+            )
+            self.core.looks.offer(
+                ProcessCalls(told=actor_reports.rows, debug=self.debugger.answer, profile=profiles.look)
+            )
+        self.core.rename(start.peer)
+        self.store.begin(start.peer)
+
+    def run(self, start: WorkerStart) -> None:
+        """Work until told to stop. Called in the new process."""
+        generators.reseed()
+        self.begin(start)
+        self.sockets.open(start.peer)
+        self._main_thread = get_ident()
+        signal.signal(CANCEL_SIGNAL, self._on_interrupt)
+        signal.signal(signal.SIGINT, _ignore)
+        os.register_at_fork(after_in_child=_restore_sigint)
+        self.output.open()
+        session.set_current(self.session)
+        self.session.in_task_thread()
+        self.reactor.start(handle_sigint=False)
+        with self.reactor.lock:
+            self.core.effects.append(fx.Send(self.core.node, Hello("worker", self.pid)))
+            self.reactor.pump(monotonic())
+        self.work()
+        exit_handlers.finish()
+        if not self.core.end.job_over:  # else no process waits for its last messages
+            self.session.close(linger_ms=1000)
+        self.output.linger()
+
+    def current(self) -> Running | None:
+        """Return the task or call this thread runs."""
+        return self.running if self.actor is None else self.actor.current()
+
+    def out_of_task(self) -> None:
+        """Ignore interrupts from now on: the task that made an actor has ended, and the actor waits for calls."""
+        self._in_user_code = None
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the running task is to be cancelled."""
+        return self._interrupt is not None and self._interrupt == self._in_user_code
+
+    # The loop.
+
+    def work(self) -> None:
+        """Run one task after the other until told to stop."""
+        reactor, core = self.reactor, self.core
+        idle = Waiter(1, idle=True)
+        me = threading.get_ident()
+        running: Running | None = None
+
+        def take() -> bool:
+            """Take the next task, if there is one. Any thread may call this, with the lock."""
+            nonlocal running
+            if running is None:
+                running = core.next(monotonic())
+            return running is not None or self._exiting or (core.end.begun and bool(self.session.ending))
+
+        while not self._exiting:
+            if running is None:
+                if core.end.begun:
+                    self.session.end_calls()
+                idle.satisfied = False
+                reactor.wait_until(idle, take)
+                continue
+            # Not the time at which it was taken: on a busy host, sending results often gives the CPU away, and a task
+            # that seems to take milliseconds is not sent in batches.
+            running.started = monotonic()
+            outcome = self._run(running)
+            now = monotonic()
+            with reactor.lock:
+                reactor.holder = me
+                core.finished(*outcome, now)
+                running = core.next(now)
+                if core.effects:
+                    reactor.send_out(now)
+                reactor.holder = 0
+
+    def _look(self, now: float) -> float | None:
+        due = [self.core.thief.stalled(now), self.core.server.stalled(now)]
+        return min((time for time in due if time is not None), default=None)
+
+    # One task.
+
+    def _run(self, running: Running) -> tuple[int, Any, list[bytes], int]:
+        """Run one task; returns (status, value, ObjectIDs inside, bytes) for its Done."""
+        spec = running.spec
+        self.running = running
+        session, depth, group = self.session, running.depth + 1, spec.options.get("group")
+        if group is not None and not group["capture"]:
+            group = None
+        if depth != session.depth or group is not session.group:  # mostly they are as before
+            session.enter(depth, group)
+        if spec is not self._labelled_spec:
+            self.output.switch(spec.name)
+            self._labelled_spec = spec
+            self._label(spec.name, not spec.options.get("once"))
+        self.output.restore()
+        self._enter(running.victim, running.seq, running.attempt, spec.job, running.started)
+        try:
+            try:
+                self._in_user_code = key = (running.victim, running.seq, running.attempt)
+                if self._interrupt == key:
+                    raise KeyboardInterrupt
+                try:
+                    return self._call(running, spec)
+                except Exception as error:
+                    return self.failure(error, spec)  # its text is user code, too, and may never end
+            except KeyboardInterrupt:
+                self._in_user_code = None
+                if self._interrupt == (running.victim, running.seq, running.attempt):
+                    return CANCELLED, None, [], 0
+                raise
+        except BaseException as error:
+            self._in_user_code = None
+            return self.failure(error, spec)
+        finally:
+            self._in_user_code = self._interrupt = None
+            if os.getpid() != self.pid:
+                os._exit(0)  # user code has forked, and the child returned here: it must not go on as this worker
+            if self.output.unfinished:
+                self.output.finish_lines()
+            self._leave()
+            self.running = None
+
+    def _call(self, running: Running, spec: WorkSpec) -> tuple[int, Any, list[bytes], int]:
+        if spec is not self._entered_spec or self._since.over:
+            self._enter_environment(spec)  # what the function imports may be part of it
+        function, _, defined = self._functions.of(spec)
+        if defined is not self._defined:
+            self._defined = defined
+            definitions.run_with(defined)
+        try:
+            args, kwargs = self._arguments.read(running)
+        except ArgumentLost as lost:  # counts as no attempt: the owner may know another copy, or make it again
+            return LOST, [lost.named], [], 64
+        plan = spec.options.get("actor")
+        if plan is not None:
+            definitions.run_with(None)
+            self.actor = self.actor_class(self, running, plan)
+            return self.actor.live(function, args, kwargs)
+        if spec.num_returns == -1:
+            return self.stream(running, function(*args, **kwargs))
+        value = function(*args, **kwargs)
+        del args, kwargs
+        return self.packed(running, spec, value)
+
+    def packed(self, running: Running, spec: WorkSpec, value: Any) -> tuple[int, Any, list[bytes], int]:
+        """Return a result as `Done` carries it, and its size."""
+        if spec.num_returns == 1:
+            plain = calls.pack_plain_value(value)
+            if plain is not None and len(plain) <= INLINE_BYTES_MAX:
+                return INLINE, plain, [], len(plain)
+            known = pool_globals.known_to_caller()
+            status, packed, inside, size = self.session.values.pack(value, f"result of {spec.name}", known=known)
+            oids = self._give(running, inside)
+            del value  # not before `_give`: it may hold the last ref to an object, which would then be deleted
+            return status, packed, oids, size
+        return self._many(running, spec, value)
+
+    def _load(self, spec: WorkSpec) -> Loaded:
+        def read() -> tuple[Any, Any]:
+            function, retry = serialization.loads(spec.blob)
+            main_module.adopt(function[0] if type(function) is tuple else function, definitions.define)
+            return function, retry
+
+        self._defined = None  # loading puts the new function's classes and names into effect
+        (function, retry), defined = definitions.load(read, is_private=True)
+        if self.interrupted:
+            raise KeyboardInterrupt
+        return function, retry, defined
+
+    def _enter_environment(self, spec: WorkSpec) -> None:
+        """Set up the directory, the import path and the environment of a task, if they differ from the last one's."""
+        place, described, program = map(spec.options.get, ("place", "env", "program"))
+        if "working_dir" in (described or {}):
+            program = None
+        self.environment.follow(place)
+        if program is not None:
+            self.environment.enter_program(program)
+        if described is not None:
+            is_new = not self.environment.variables
+            self.environment.enter(described)
+            if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
+                print(f"zmesh: {conflict}", file=sys.stderr)
+        self.gpus.restore(self.environment.variables)
+        self.session.environments.inherit(place, program, described, self.environment.here)
+        if self._since.over:
+            self.environment.return_home()
+        self._entered_spec, self._since = spec, change_detection.changes()
+
+    def _fetch_package(self, oid: bytes) -> bytes:
+        ref: ObjectRef[bytes] = ObjectRef(self.session.values.borrow(oid), self.session)
+        data: bytes = self.session.get([ref._entry], None)[0]
+        return data
+
+    def arguments(self, running: Running) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Unpack the arguments of a call.
+
+        Raises:
+            ObjectLostError: the value of one is lost.
+        """
+        try:
+            return self._arguments.read(running)
+        except ArgumentLost as lost:
+            raise lost.error from None
+        finally:
+            # In this order: the thread that notes a dead caller sets `waiting` before it reads `unpacked`.
+            running.unpacked = True
+            if self.core.dead_callers.waiting:
+                with self.reactor.turn():
+                    self.core.dead_callers.count()
+
+    def _give(self, running: Running, inside: list[Any]) -> list[bytes]:
+        """Keep the refs inside a result alive until the task's submitter holds them itself. Return their IDs."""
+        if not inside:
+            return []
+        with self.reactor.lock:
+            self.core.give(running, inside)
+        return [self.core.references.oid(entry) for entry in inside]
+
+    def _many(self, running: Running, spec: WorkSpec, value: Any) -> tuple[int, Any, list[bytes], int]:
+        count = spec.num_returns
+        if count == 0:
+            return INLINE, calls.NONE, [], 8
+        values = calls.several(value, count, spec.name)
+        if isinstance(values, Exception):
+            return self.failure(values, spec)
+        results = []
+        total = 0
+        for index, one in enumerate(values):
+            status, packed, inside, size = self.session.values.pack(one, f"result {index} of {spec.name}")
+            results.append((status, packed, self._give(running, inside)))
+            total += size
+        return MANY, results, [], total
+
+    def stream(self, running: Running, values: Iterator[Any]) -> tuple[int, Any, list[bytes], int]:
+        """Send each yielded value at once; wait while the reader is too far behind."""
+        values = items_of(running, values)
+        room = Waiter(1)
+        in_task = threading.current_thread() is threading.main_thread()
+        for value in values:
+            self.send_item(running, value)
+            if not running.may_yield():
+                room.satisfied = False
+                self.reactor.wait_until(room, running.may_yield, in_task=in_task)
+            del value
+            if running.stopped is not None:
+                if hasattr(values, "close"):
+                    values.close()  # raises GeneratorExit in it, where it yielded
+                break
+        return stream_ended(running)
+
+    def send_item(self, running: Running, value: Any) -> None:
+        """Send an item that a stream has yielded."""
+        status, packed, inside, _ = self.session.values.pack(value, f"item of {running.spec.name}")
+        oids = self._give(running, inside)
+        with self.reactor.turn() as now:
+            self.core.item(running, status, packed, oids, now)
+
+    def failure(self, error: BaseException, spec: WorkSpec) -> tuple[int, Any, list[bytes], int]:
+        """Return an exception of user code as `Done` carries it, and its size."""
+        if isinstance(error, ImportError) and self.environment.program.elsewhere:
+            error.add_note(
+                f"The task ran on the host {socket.gethostname()}, not on the program's own. Install the module there, "
+                'or let zmesh send it: zmesh.init(runtime_env={"py_modules": [...], "pip": [...]})'
+            )
+        numpy_versions.add_note(error, self.session, self._numpy_of_program)
+        error = as_bdb_quit(error)
+        if type(error).__name__ == "BdbQuit":  # bdb is not imported for this
+            end_at_user(error)
+            if not (self.has_terminal or error.args):
+                error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
+        blob = task_errors.pack_error(error, spec.name, self.pid)
+        status = RETRYABLE if spec.options.get("retry") and self._functions.retries(spec, error) else FAILED
+        BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
+        return status, blob, [], len(blob)
+
+    # Effects.
+
+    def _exit(self, effect: fx.Exit) -> None:
+        del effect
+        self._exiting = True
+        self.reactor.nudge()
+
+    def _interrupt_task(self, effect: fx.Interrupt) -> None:
+        if self.actor is not None and self.actor.interrupt(effect.owner, effect.seq):
+            return
+        self._interrupt = (effect.owner, effect.seq, effect.attempt)
+        self._import_ends = monotonic() + IMPORT_S_MAX
+        # Nothing here may give up the GIL: of two interrupts in one message the task hears once.
+        signal.pthread_kill(self._main_thread, CANCEL_SIGNAL)
+
+    def _on_interrupt(self, number: int, frame: Any) -> None:
+        """Raise KeyboardInterrupt in the task to cancel, but never in another task or in the worker's own code."""
+        if self._interrupt is None:
+            return
+        owner, seq, _ = self._interrupt
+        if self._in_user_code != self._interrupt and (self.actor is None or not self.actor.in_call(owner, seq)):
+            return
+        if self.reactor.holder == threading.get_ident():
+            self.reactor.note_signal(number, frame, self._on_interrupt)
+            return
+        if _is_importing(frame) and monotonic() < self._import_ends:
+            start_new_thread(_signal_later, (self._main_thread,))  # takes no lock that this thread may hold
+            return
+        if not defer_if_entering(number, frame):
+            raise TaskInterrupt
+
+    def _attached(self, message: Attach) -> None:
+        """Become a worker of a job: take over its directory and import path, and the GPUs that were assigned."""
+        config = message.config
+        if config:
+            self.environment.join(config)
+            self._numpy_of_program = config.get("numpy", "")
+        self.session.join(message.job, config.get("namespace"))
+        self.recorder.belongs(message.job)
+        self.debugger.join(message.job)
+        cpus = max(1, outside_group(message.shape).get("CPU", 0) // UNIT)
+        if "ZMESH_KEEP_THREADS" not in os.environ:
+            os.environ["OMP_NUM_THREADS"] = str(cpus)
+        self.gpus.take(message.gpus)
+        for name, value in self.environment.variables.items():
+            os.environ[name] = value
+        self.gpus.restore(self.environment.variables)
+
+
+def _ignore(number: int, frame: Any) -> None:
+    """Ignore a signal. Unlike SIG_IGN, this is not inherited by the programs that a task starts."""
+
+
+def _restore_sigint() -> None:
+    """Let SIGINT interrupt a forked child of a task, as it would any Python process."""
+    if signal.getsignal(signal.SIGINT) is _ignore:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _signal_later(thread: int) -> None:
+    sleep(IMPORT_PAUSE_S)
+    signal.pthread_kill(thread, CANCEL_SIGNAL)
+
+
+def _is_importing(frame: Any) -> bool:
+    """Return whether a module is being imported. Cut off, it would be missing in later tasks of this worker."""
+    while frame is not None:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            return True
+        frame = frame.f_back
+    return False
+
+
+class WorkerSession(Session):
+    """A worker's session."""
+
+    def __init__(self, worker: Worker) -> None:
+        information = {"node": worker.core.node[:NODE_ID_BYTES].hex(), "pid": 0, "run_dir": worker.directory}
+        super().__init__(worker.core, worker.reactor, worker.store, b"", information)
+        self.worker = worker
+
+    def get(self, entries: list[Entry], timeout: float | None, *, read_only: bool = False) -> list[Any]:
+        """As Session.get."""
+        actor = self.worker.actor
+        if actor is not None and any(entry.status == PENDING for entry in entries):
+            actor.about_to_wait()
+        return super().get(entries, timeout, read_only=read_only)
+
+    def in_actor(self) -> "ActorProcess | None":
+        """Return the actor this process is, if it is one."""
+        return self.worker.actor
+
+    def own_handle(self) -> Entry:
+        """Return the entry of a handle of the actor this process is."""
+        assert self.worker.actor is not None
+        return self.worker.actor.own_handle()
+
+    def future_here(self, ref: ObjectRef[Any]) -> Any:
+        """As Session.future_here."""
+        loop = self.worker.actor.loop if self.worker.actor is not None else None
+        return None if loop is None else loop.future(ref)
+
+    def caller(self) -> bytes:
+        """As Session.caller."""
+        running = self.worker.current() if self.worker.actor is not None else None
+        return b"" if running is None else running.victim
+
+
+def items_of(running: Running, values: Any) -> Iterator[Any]:
+    """Return the generator that a function has returned.
+
+    Raises:
+        TypeError: the function has returned something else.
+    """
+    if hasattr(values, "__aiter__"):
+        return _from_async(values)
+    if not hasattr(values, "__next__"):
+        raise TypeError(
+            f'{running.spec.name} has num_returns="streaming", so it must return a generator, '
+            f"not {type(values).__name__}"
+        )
+    return values  # type: ignore[no-any-return]  # anything may be an iterator
+
+
+def _from_async(values: Any) -> Iterator[Any]:
+    """Yield the items of an async generator."""
+    import asyncio
+
+    loop = asyncio.new_event_loop()
+    try:
+        while True:
+            try:
+                yield loop.run_until_complete(values.__anext__())
+            except StopAsyncIteration:
+                return
+    finally:
+        loop.run_until_complete(values.aclose())
+        loop.close()
+
+
+def make_worker(node: PeerID, run_dir: RunDir) -> Worker:
+    """Return the object with which the workers of a node are forked. Called once, in the forkserver."""
+    main_module.install()
+    change_detection.note_changes()
+    return Worker(node, run_dir, ClientSockets(node, run_dir.socket_of))

@@ -1,0 +1,18 @@
+"""Everything that differs between operating systems. No other package reads /proc or names a call that only one has.
+
+`linux.py` and `posix.py` define the same names, and this package exports those of one of them. `linux.py` documents
+what each name is for, `posix.py` only how it differs. See docs/internals/system.md.
+"""
+
+import os
+import sys
+from typing import TYPE_CHECKING
+
+if sys.platform == "win32":
+    from zmesh._system.windows import ImportBlocker
+
+    sys.meta_path.insert(0, ImportBlocker())
+elif sys.platform == "linux" and (TYPE_CHECKING or hasattr(os, "eventfd")):  # the emulation in tests/portable has none
+    from zmesh._system.linux import *  # noqa: F403
+else:
+    from zmesh._system.posix import *  # noqa: F403

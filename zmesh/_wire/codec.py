@@ -1,0 +1,116 @@
+"""Messages to frames and back: a frame is one msgpack array, [code, field, ...]. Knows shapes, not meaning.
+
+One frame a message, also for a batch of 256 tasks: packing a list of small arguments costs 0.2 us each, a frame
+of its own more than 1 us. Large values never travel here, only their place in shared memory.
+"""
+
+from collections.abc import Callable
+from operator import attrgetter
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
+
+import msgpack
+
+from zmesh._base.dataclass import fields_of
+from zmesh._wire.messages import MESSAGES
+from zmesh._wire.schema import malformed
+from zmesh.exceptions import RemoteProtocolError, UnknownWordError
+
+_pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
+
+
+def plain_type(kind: Any) -> type[Any]:
+    """Return the type that a field of that type has off the wire."""
+    origin = get_origin(kind)
+    if origin in (Annotated, Union, UnionType):
+        return plain_type(get_args(kind)[0])
+    if origin is Literal:
+        return type(get_args(kind)[0])
+    return tuple if origin is list else origin or kind
+
+
+class Codec:
+    """The messages of one kind of link, {code: class}. What it needs of a class it works out when one comes or goes."""
+
+    def __init__(self, words: dict[int, type[Any]]) -> None:
+        self._words = words
+        self._fields: dict[type[Any], Callable[[Any], Any]] = {}  # {class: what returns (code, *fields) of a message}
+        self._types: dict[type[Any], tuple[type[Any], ...]] = {}  # {class: the types of its fields}
+
+    def learn_all(self) -> None:
+        """Work out all classes now, so that forks of this process share the result."""
+        for cls in self._words.values():
+            if cls not in self._fields:
+                self._learn(cls)
+
+    def _learn(self, cls: type[Any]) -> None:
+        fields = fields_of(cls)
+        names = [name for name, _, _ in fields]
+        self._types[cls] = tuple(plain_type(kind) for _, kind, _ in fields)
+        self._fields[cls] = attrgetter("CODE", *names) if names else lambda message: (message.CODE,)
+
+    def encode(self, message: Any) -> bytes:
+        """Return the frame of a message. Its fields hold only what msgpack knows: the caller's duty."""
+        cls = type(message)
+        try:
+            fields = self._fields[cls]
+        except KeyError:
+            self._learn(cls)
+            fields = self._fields[cls]
+        # Packer is not thread-safe: every caller holds the lock of the sockets the frame is for.
+        return _pack(fields(message))  # type: ignore[no-any-return]
+
+    def decode(self, frame: bytes) -> Any:
+        """Return the message of a frame.
+
+        Fields behind the known ones are ignored (a newer minor version sent them); missing ones take their default.
+
+        Raises:
+            UnknownWordError: an unknown code.
+            RemoteProtocolError: not msgpack, too few fields or one of the wrong type.
+        """
+        try:
+            code, *values = msgpack.unpackb(frame, use_list=False, strict_map_key=False)
+            cls = self._words.get(code)
+        except Exception as error:  # msgpack raises ValueError, its own classes, RecursionError, UnicodeDecodeError
+            raise RemoteProtocolError(f"frame of {len(frame)} bytes is not a message: {type(error).__name__}") from None
+        if type(code) is not int:
+            raise RemoteProtocolError(f"the code of a frame is {type(code).__name__}, not int")
+        if cls is None:
+            raise UnknownWordError(f"message code {code} is unknown")
+        if tuple(map(type, values)) != self._types.get(cls):
+            self._fit(cls, values)
+        return cls(*values)
+
+    def _fit(self, cls: type[Any], values: list[Any]) -> None:
+        """Drop unknown fields, and raise if those left are too few, or of other types."""
+        if cls not in self._types:
+            self._learn(cls)
+        fields, types = fields_of(cls), self._types[cls]
+        del values[len(fields) :]
+        required = sum(not has_default for _, _, has_default in fields)
+        if len(values) < required:
+            raise RemoteProtocolError(f"{cls.__name__} has {len(values)} fields, {required} are needed")
+        for value, expected in zip(values, types, strict=False):
+            if type(value) is not expected and (expected, type(value)) != (float, int):
+                told = "list" if expected is tuple else expected.__name__
+                raise RemoteProtocolError(f"{cls.__name__}: a field is {type(value).__name__}, not {told}")
+
+    def checked(self, frame: bytes) -> Any:
+        """Return the message of a frame that may come from any process, checked down to its last field.
+
+        Raises:
+            UnknownWordError, RemoteProtocolError: as `decode`, and for a field that does not hold what its type says.
+        """
+        message = self.decode(frame)
+        field = malformed(message)
+        if field:
+            raise RemoteProtocolError(f"{type(message).__name__}.{field} is malformed")
+        return message
+
+
+_host = Codec(MESSAGES)
+encode = _host.encode
+decode = _host.decode
+checked = _host.checked
+learn_all = _host.learn_all

@@ -1,0 +1,379 @@
+"""The messages by which nodes learn of each other: one class a message, and the row that describes a member.
+
+*Published* messages (Heartbeat, News) go to all subscribers of the sender. *Told* ones (the rest, and News too) go to
+one node. Either may be lost silently. Each message begins with the mesh it belongs to and the node that sent it, so
+that a reused port or a foreign mesh is noticed. Rows and loads are checked here (`parse_row`, `parse_load`);
+_core/members/membership.py knows what they mean. docs/internals/membership.md explains the protocol.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Annotated, Any
+
+from zmesh._wire.codec import Codec
+from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
+from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, is_shape, message
+from zmesh._wire.versions import PROTOCOL_MAJOR
+
+GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes of another major are refused
+GOSSIP_MINOR = 0  # told for display only: what a newer minor adds is ignored by an older one
+
+ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
+
+INC_MAX = 2**32 - 2  # a member accused at the last u32 could not answer any more
+BUCKETS = 256
+FINGERPRINT_BYTES = 8
+TEXT_MAX = 255
+# So deep may plain data nest: what a packer of the sender took must not exhaust the stack of a reader.
+DEPTH_MAX = 6
+_SEQ_MAX = 2**63
+_HOST_SIGNS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:_%[]"
+
+GUEST_ADDRESS = ("guest", 1)  # stands in the row of a node that cannot be dialled
+
+# Rumours, the items of News.rumours: [kind, ...].
+ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser heard, whether a redial was refused]
+VOUCH = 1  # [VOUCH, NodeID, inc, seq, age in seconds]: the member was heard at this seq so long ago
+LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change, for nodes that do not subscribe to that member
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Row:
+    """All that is said of a member. Never changed, so it is shared; only the member itself makes a new `inc`."""
+
+    node: NodeID
+    inc: int
+    state: int
+    name: str
+    host: str
+    port: int
+    meta: dict[str, Any]  # plain data that msgpack knows; "major" and "minor" are those of the gossip protocol
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """Where its control socket is."""
+        return self.host, self.port
+
+    @property
+    def alive(self) -> bool:
+        """Whether it takes part: also while suspected, and while it leaves."""
+        return self.state in (ALIVE, SUSPECT, LEAVING)
+
+    @property
+    def relay(self) -> bytes:
+        """Of a guest, which cannot be dialled, the member that passes on what is for it; b"" of all others."""
+        relay: bytes = self.meta.get("relay", b"")
+        return relay
+
+    def at(self, inc: int, state: int) -> "Row":
+        """Return the same member in another incarnation or state."""
+        return Row(self.node, inc, state, self.name, self.host, self.port, self.meta)
+
+    def packed(self) -> tuple[Any, ...]:
+        """Return its form on the wire."""
+        return self.node, self.inc, self.state, self.name, self.host, self.port, self.meta
+
+
+Seq = Annotated[int, range(_SEQ_MAX + 1)]
+Inc = Annotated[int, range(INC_MAX + 1)]
+
+
+def _are_buckets(value: Any) -> bool:
+    return type(value) is tuple and len(value) <= BUCKETS and all(_count(bucket, BUCKETS - 1) for bucket in value)
+
+
+GOSSIP: dict[int, type[Any]] = {}
+
+# Published: to all subscribers.
+
+
+@message(0, GOSSIP)
+class Heartbeat:
+    """Published every second. `seq` counts all that a node publishes; `rx_age`: since when it hears less than half."""
+
+    cluster: bytes
+    node: NodeID
+    seq: Seq
+    inc: Inc
+    rx_age: float
+    load: dict[str, Any]
+
+
+@message(1, GOSSIP)
+class News:
+    """Published: what changed. Each node passes on once what was new to it. `seq` is 0 if told straight."""
+
+    cluster: bytes
+    node: NodeID
+    seq: Seq
+    rumours: list[Any]
+
+
+# Told: to one node.
+
+
+@message(2, GOSSIP)
+class Join:
+    """To a seed: the node wants to take part. Answered by Rows, Refused or Busy at the address in its row."""
+
+    cluster: bytes
+    node: NodeID
+    row: list[Any]
+    major: Seq = GOSSIP_MAJOR
+    minor: Seq = GOSSIP_MINOR
+
+
+@message(3, GOSSIP)
+class JoinRefused:
+    """The node `to` may not join, and why, in one line for the user. `version`: of zmesh on the sender."""
+
+    cluster: bytes
+    node: NodeID
+    to: NodeID
+    why: str
+    version: str = ""
+
+
+@message(4, GOSSIP)
+class Busy:
+    """Too many want all rows just now. `ask`: `[host, port]` of others; `members`: how many there are."""
+
+    cluster: bytes
+    node: NodeID
+    members: Seq
+    ask: list[Any]
+
+
+@message(5, GOSSIP)
+class Rows:
+    """All the node knows of the members in these buckets. `answer`: tell it what differs; `more`: more parts follow."""
+
+    cluster: bytes
+    node: NodeID
+    rows: list[Any]
+    buckets: Annotated[list[int], _are_buckets]
+    answer: bool
+    more: bool
+
+
+@message(6, GOSSIP)
+class Digest:
+    """256 fingerprints of 8 bytes, one a bucket of the node's table. Answered by Rows of those that differ."""
+
+    cluster: bytes
+    node: NodeID
+    row: list[Any]
+    buckets: Annotated[bytes, BUCKETS * FINGERPRINT_BYTES]
+
+
+@message(7, GOSSIP)
+class Ping:
+    """Are you there? Answered by Pong. `accused`: the incarnation in which `to` is suspected, or -1."""
+
+    cluster: bytes
+    node: NodeID
+    to: NodeID
+    number: Seq
+    accused: Annotated[int, range(-1, INC_MAX + 1)]
+
+
+@message(8, GOSSIP)
+class Pong:
+    """The answer. `seq` is that of what the node published last."""
+
+    cluster: bytes
+    node: NodeID
+    to: NodeID
+    number: Seq
+    seq: Seq
+    inc: Inc
+
+
+GOSSIP_CODEC = Codec(GOSSIP)
+
+
+def packed_bytes(value: Any, depth: int = DEPTH_MAX) -> int:
+    """Return how many bytes msgpack needs for plain data, or -1 if it is none.
+
+    Plain: None, bool, int of 64 bits, finite float, str, bytes, and lists and dicts of these, nested `depth` deep.
+    """
+    kind = type(value)
+    if kind is int:
+        if -32 <= value < 128:
+            return 1
+        if -(2**63) <= value < 2**64:
+            size = value.bit_length() if value >= 0 else (~value).bit_length() + 1
+            return 2 if size <= 8 else 3 if size <= 16 else 5 if size <= 32 else 9
+        return -1
+    if kind is str or kind is bytes:
+        try:
+            size = len(value.encode()) if kind is str else len(value)
+        except UnicodeEncodeError:
+            return -1
+        return size + (1 if kind is str and size < 32 else 2 if size < 256 else 3 if size < 65536 else 5)
+    if kind is float:
+        return 9 if value - value == 0.0 else -1  # NaN and the infinities are no quantities
+    if value is None or kind is bool:
+        return 1
+    if kind is not dict and kind is not list and kind is not tuple:
+        return -1
+    total = 1 if len(value) < 16 else 3 if len(value) < 65536 else 5
+    if not depth:
+        return -1
+    for item in value:
+        size = packed_bytes(item, depth - 1)
+        if kind is dict and size > 0:
+            inner = packed_bytes(value[item], depth - 1)
+            size = size + inner if inner > 0 else -1
+        if size < 0:
+            return -1
+        total += size
+    return total
+
+
+def _count(value: Any, most: int = _SEQ_MAX, least: int = 0) -> bool:
+    return type(value) is int and least <= value <= most
+
+
+def _id(value: Any) -> bool:
+    return type(value) is bytes and len(value) == NODE_ID_BYTES
+
+
+def _sequence(value: Any) -> bool:
+    return type(value) is list or type(value) is tuple
+
+
+def parse_address(raw: Any) -> tuple[str, int] | None:
+    """Return (host, port), or None if that is no place a node may be told to connect to."""
+    if not _sequence(raw) or len(raw) != 2:
+        return None
+    host, port = raw
+    if type(host) is not str or not 0 < len(host) <= TEXT_MAX or not _count(port, 65535, 1):
+        return None
+    return None if host.strip(_HOST_SIGNS) or any(sign not in _HOST_SIGNS for sign in host) else (host, port)
+
+
+def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = lambda node: None) -> Row | None:
+    """Return the row of its form on the wire, or None if a field makes no sense.
+
+    Args:
+        known: returns the last row of a member. Most rows repeat that, and need not be checked again.
+    """
+    # Fields behind the known ones were added by a newer minor version.
+    if not _sequence(raw) or len(raw) < 7:
+        return None
+    node, inc, state, name, host, port, meta = raw[:7]
+    good = _id(node) and _count(inc, INC_MAX) and _count(state, LEFT) and type(name) is str and len(name) <= TEXT_MAX
+    last = known(node) if good else None
+    if last is not None and (name, host, port, meta) == (last.name, last.host, last.port, last.meta):
+        return last.at(inc, state)
+    if not good or type(meta) is not dict or parse_address((host, port)) is None or not _fits(meta, _META):
+        return None
+    return Row(node, inc, state, name, host, port, meta) if 0 < packed_bytes(raw[:7]) <= bytes_max else None
+
+
+def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
+    """Return a load as _core/roles/status.py made it, or None if a field makes no sense."""
+    if not 0 < packed_bytes(raw) <= bytes_max or not _fits(raw, _LOAD):
+        return None
+    load = dict(raw)
+    # Fields behind the known ones were added by a newer minor version here, too.
+    if "backlog" in raw:
+        load["backlog"] = tuple(entry[:3] for entry in raw["backlog"])
+    if "store" in raw:
+        load["store"] = raw["store"][:2]
+    return load
+
+
+def _fits(told: dict[Any, Any], checks: dict[str, Callable[[Any], bool]]) -> bool:
+    """Whether what is told of these names is well made. Names may be missing, and others are not looked at."""
+    return all(check(told[name]) for name, check in checks.items() if name in told)
+
+
+def _backlog(value: Any) -> bool:
+    """Whether that is a list of [shape, workers, job]. The job is empty for tasks in a placement group."""
+    return _counted_shapes(value) and all(
+        len(entry) >= 3 and type(entry[2]) is bytes and len(entry[2]) in (0, PEER_ID_BYTES) for entry in value
+    )
+
+
+def _counted_shapes(value: Any) -> bool:
+    return _sequence(value) and all(
+        _sequence(pair) and len(pair) >= 2 and is_shape(pair[0]) and _count(pair[1], COUNT_MAX) for pair in value
+    )
+
+
+def _amounts(value: Any) -> bool:
+    return type(value) is dict and all(
+        type(name) is str and type(amount) in (float, int) and -AMOUNT_MAX <= amount <= AMOUNT_MAX
+        for name, amount in value.items()
+    )
+
+
+def _text(value: Any) -> bool:
+    return type(value) is str
+
+
+# What a node of this version reads of a member's meta, and of its load.
+_META: dict[str, Callable[[Any], bool]] = {
+    "total": is_shape,
+    "version": _text,
+    "python": _text,
+    "numpy": _text,
+    "pid": _count,
+    "key": _text,
+    "relay": lambda value: _id(value),
+    "keys": lambda value: _sequence(value) and all(map(_text, value)),
+}
+_LOAD: dict[str, Callable[[Any], bool]] = {
+    "work": lambda value: (
+        _sequence(value)
+        and all(
+            _sequence(one) and len(one) == 3 and is_shape(one[0]) and _count(one[1]) and _seconds(one[2])
+            for one in value
+        )
+    ),
+    "stalled": lambda value: (
+        _sequence(value)
+        and all(
+            _sequence(one) and len(one) == 3 and is_shape(one[0]) and _seconds(one[1]) and _count(one[2])
+            for one in value
+        )
+    ),
+    "kept": _amounts,
+    "groups": lambda value: (
+        _sequence(value)
+        and all(
+            _sequence(one) and len(one) == 3 and _text(one[0]) and _text(one[1]) and _counted_shapes(one[2])
+            for one in value
+        )
+    ),
+    "busy": lambda value: _count(value),
+    "backlog": _backlog,
+    "available": _amounts,
+    "held": _amounts,
+    "workers": _count,
+    "store": lambda value: _sequence(value) and len(value) >= 2 and all(map(_count, value[:2])),
+}
+
+
+def row_major(row: Row) -> Any:
+    """Return the protocol major of a member; one that does not say has the same as this node."""
+    return row.meta.get("major", GOSSIP_MAJOR)
+
+
+def _seconds(value: Any) -> bool:
+    return type(value) in (float, int) and 0 <= value < 1e9
+
+
+def sane_rumour(rumour: Any) -> bool:
+    """Whether a rumour has a known kind and fields of the right types; its row or load is checked by its reader."""
+    if not _sequence(rumour) or len(rumour) < 4:
+        return False
+    if rumour[0] == ROW and len(rumour) >= 5:
+        _, _, accuser, seq, refused = rumour[:5]
+        return (accuser == b"" or _id(accuser)) and _count(seq) and type(refused) is bool
+    if rumour[0] == VOUCH and len(rumour) >= 5:
+        _, node, inc, seq, age = rumour[:5]
+        return _id(node) and _count(inc, INC_MAX) and _count(seq) and _seconds(age)
+    return rumour[0] == LOAD and _id(rumour[1]) and _count(rumour[2]) and type(rumour[3]) is dict

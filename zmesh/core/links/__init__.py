@@ -1,1 +1,0 @@
-"""Reliable links between hosts: messages arrive once and in order, until one side is dead. See docs/design/links.md."""

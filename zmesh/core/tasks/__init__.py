@@ -1,4 +1,0 @@
-"""Tasks: from `.remote()` to exactly one outcome, with stealing, retries, streams and lineage.
-
-See docs/design/tasks.md.
-"""

@@ -1,1 +1,0 @@
-"""What a process tells of what it runs and has, to those that watch: docs/design/watching.md."""

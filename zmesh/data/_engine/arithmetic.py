@@ -1,0 +1,367 @@
+"""Arithmetic on Arrow columns and scalars that returns the right value or raises OverflowError.
+
+A result has the type that Arrow gives it. Arrow's checked kernels compute it where they can, and NumPy computes `//`
+and `%`. For operands without a common Arrow type, such as a huge uint64 and a negative integer, Python does it row by
+row. Floats follow IEEE 754: they are rounded, and become infinite or NaN instead of raising.
+"""
+
+import contextlib
+import datetime
+import functools
+import math
+import operator
+import re
+from collections.abc import Callable, Iterator, Sequence
+from decimal import Context, Decimal
+from fractions import Fraction
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine.lazy_modules import pc
+
+QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
+ADVICE = 'cast to a wider type first, such as "int64" or pyarrow.decimal128(38, 0)'
+_CHECKED = {"+": "add_checked", "-": "subtract_checked", "*": "multiply_checked", "/": "divide_checked"}
+_EXACT: dict[str, Callable[[Any, Any], Any]] = {
+    "+": operator.add,
+    "-": operator.sub,
+    "*": operator.mul,
+    "/": Fraction,
+    "//": operator.floordiv,
+    "%": operator.mod,
+    "less": operator.lt,
+    "less_equal": operator.le,
+    "greater": operator.gt,
+    "greater_equal": operator.ge,
+    "equal": operator.eq,
+    "not_equal": operator.ne,
+}
+_OVERFLOW = re.compile(r"overflow|not in range|out of range|does not fit", re.IGNORECASE)
+
+
+def calculate(sign: str, one: Any, two: Any) -> Any:
+    """Apply one of `+ - * / // %`. For integers `/` rounds towards zero; `//` and `%` are those of Python.
+
+    Raises:
+        OverflowError: A result does not fit its type.
+        pyarrow.ArrowInvalid: An integer or a decimal is divided by zero.
+    """
+    one, two = operand(one), operand(two)
+    kinds = (one.type, two.type)
+    with overflow_errors():
+        if not all(map(is_number, kinds)):
+            if sign not in _CHECKED and not any(map(pa.types.is_null, kinds)):
+                raise TypeError(f"{sign} needs numbers; got {one.type} and {two.type}")
+            return getattr(pc, _CHECKED.get(sign, "divide"))(one, two)
+        if any(map(pa.types.is_floating, kinds)):
+            return _as_floats(functools.partial(_apply, sign), one, two)
+        if any(map(pa.types.is_decimal, kinds)):
+            return _decimal_arithmetic(sign, one, two)
+        return _integer_arithmetic(sign, one, two)
+
+
+def has_remainder(dividend: Any, divisor: Any, quotient: Any) -> bool:
+    """Return whether a division of integers has dropped a remainder in any row."""
+    return bool(pc.any(compare(pc.not_equal, calculate("*", quotient, divisor), dividend)).as_py())
+
+
+def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+    """Apply a comparison of `pyarrow.compute`. Integers are compared exactly; a decimal and a float, as floats."""
+    one, two = operand(one), operand(two)
+    if not (is_number(one.type) and is_number(two.type)):
+        return function(one, two)
+    kinds = (one.type, two.type)
+    if any(map(pa.types.is_decimal, kinds)) and any(map(pa.types.is_floating, kinds)):
+        return function(_float64(one), _float64(two))
+    with contextlib.suppress(pa.ArrowInvalid):  # no type holds all values of both
+        return function(one, two)
+    rounded = _float64(one), _float64(two)
+    # Rounding keeps the order of integers that stay different.
+    if not (any(map(pa.types.is_decimal, kinds)) or pc.any(_column(pc.equal(*rounded))).as_py()):
+        return function(*rounded)
+    return _like(pa.array(_row_by_row(_EXACT[function.__name__], one, two), pa.bool_()), one, two)
+
+
+def negate(value: Any) -> Any:
+    """Return `-value`, in a signed type."""
+    value = operand(value)
+    if pa.types.is_unsigned_integer(value.type):
+        return calculate("-", _scalar(0, pa.int8()), value)
+    return unary("negate_checked", value)
+
+
+def power(base: Any, exponent: Any) -> Any:
+    """Return `base ** exponent`: exact for integers, and for a decimal to a small constant power; else a float."""
+    base, exponent = operand(base), operand(exponent)
+    kinds = (base.type, exponent.type)
+    if pa.types.is_decimal(base.type) and isinstance(exponent, pa.Scalar) and pa.types.is_integer(exponent.type):
+        count = exponent.as_py() or 0
+        digits, scale = base.type.precision * count, base.type.scale * count
+        if 0 < digits <= 76:
+            exact = Context(prec=digits).power
+            kind = (pa.decimal128 if digits <= 38 else pa.decimal256)(digits, scale)
+            return _like(pa.array(_row_by_row(exact, base, exponent), kind), base, exponent)
+    with overflow_errors():
+        if all(map(pa.types.is_integer, kinds)):
+            try:
+                return pc.power_checked(base, exponent)
+            except pa.ArrowInvalid:
+                if not _lack_common_type(*kinds):
+                    raise
+            return _narrowed(pc.power_checked(base.cast(pa.uint64()), exponent.cast(pa.uint64())))
+        return _as_floats(pc.power, base, exponent) if all(map(is_number, kinds)) else pc.power(base, exponent)
+
+
+def unary(name: str, value: Any, *args: Any, **options: Any) -> Any:
+    """Apply a function of `pyarrow.compute` whose result must be exact, such as `abs_checked` or `floor`."""
+    with overflow_errors():
+        return getattr(pc, name)(operand(value), *args, **options)
+
+
+def approximate(name: str, value: Any) -> Any:
+    """Apply a function of `pyarrow.compute` whose result is rounded in any case, such as `ln` or `sin`."""
+    value = operand(value)
+    return getattr(pc, name)(_float64(value) if pa.types.is_integer(value.type) else value)
+
+
+def fill_null(value: Any, filler: Any) -> Any:
+    """Replace nulls. The column keeps its type if that holds the filler, and otherwise gets one that holds both."""
+    value = value if _is_arrow(value) else operand(value)
+    if _is_finer(filler, value.type):
+        zone = getattr(value.type, "tz", None)
+        value = value.cast(pa.duration("us") if pa.types.is_duration(value.type) else pa.timestamp("us", zone))
+    other = operand(filler) if _is_arrow(filler) or isinstance(filler, int | float | Decimal | np.number) else None
+    if other is None or not (is_number(value.type) and is_number(other.type)):
+        return pc.fill_null(value, filler)
+    if isinstance(other, pa.Scalar):
+        if pa.types.is_decimal(value.type) and other.is_valid and math.isfinite(other.as_py()):
+            other = operand(Decimal(str(other.as_py())))
+        if pa.types.is_floating(value.type):
+            rounded = _float64(other).cast(value.type)
+            is_lost = rounded.as_py() != other.as_py() and (
+                pa.types.is_integer(other.type) or math.isinf(rounded.as_py())
+            )
+            if is_lost:
+                return pc.coalesce(_float64(value), _float64(other))
+            return pc.coalesce(operand(value), operand(rounded)).cast(value.type)
+        with contextlib.suppress(pa.ArrowInvalid):
+            return pc.coalesce(value, other.cast(value.type))
+    with overflow_errors():
+        return pc.coalesce(operand(value), other)
+
+
+def _is_finer(filler: Any, kind: Any) -> bool:
+    """Return whether a type of dates, timestamps or durations would cut off a part of a value."""
+    if isinstance(filler, datetime.datetime) and pa.types.is_date(kind):
+        return filler.time() != datetime.time()
+    if not (pa.types.is_timestamp(kind) or pa.types.is_duration(kind)):
+        return False
+    microseconds = getattr(filler, "microsecond", 0) or getattr(filler, "microseconds", 0)
+    return bool(microseconds % {"s": 10**6, "ms": 10**3}.get(kind.unit, 1))
+
+
+def cast(value: Any, kind: Any, safe: bool) -> Any:
+    """Return what `pyarrow.compute.cast` does, but the nearest float64 for a decimal.
+
+    Raises:
+        OverflowError: A hexadecimal string does not fit a signed type. Arrow would take its digits for the bits.
+    """
+    if _is_arrow(value) and pa.types.is_decimal(value.type) and kind in (pa.float64(), "float64", "double"):
+        return _float64(operand(value))
+    result = pc.cast(value, kind, safe=safe)
+    source = operand(value).type if safe and pa.types.is_signed_integer(result.type) else pa.null()
+    if getattr(source, "value_type", source) in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+        texts = _column(operand(value)).cast(pa.large_string())
+        wrapped = texts.filter(pc.and_(pc.less(_column(result), _scalar(0, result.type)), pc.starts_with(texts, "0")))
+        if len(wrapped):
+            raise OverflowError(f"overflow: {wrapped[0]} does not fit {result.type}; {ADVICE}")
+    return result
+
+
+def is_in(value: Any, values: Sequence[Any]) -> Any:
+    """Return whether each value is one of `values`. Numbers are compared by value, whatever their types."""
+    value = operand(value)
+    kind = value.type
+    wanted = [one.item() if isinstance(one, np.number) else one for one in values]
+    for one in wanted if is_number(kind) else ():
+        if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
+            raise TypeError(f"is_in cannot compare {kind} with the string {one!r}: pass numbers, or cast the column")
+    plain = kind.value_type if pa.types.is_dictionary(kind) else kind
+    if pa.types.is_temporal(plain) or pa.types.is_boolean(plain):
+        return pc.is_in(value, _representable(values, plain))
+    if not is_number(kind) or not all(one is None or type(one) in (int, float, Decimal) for one in wanted):
+        return pc.is_in(value, arrow_numpy.array(list(values)))
+    numbers = [one for one in wanted if one is not None]
+    if pa.types.is_floating(kind):
+        held: list[Any] = [float(one) for one in numbers if not isinstance(one, int) or float(one) == one]
+        held += [0.0, -0.0] if 0 in held else []  # Arrow tells them apart
+    elif pa.types.is_integer(kind):
+        limits = np.iinfo(arrow_numpy.DTYPES[kind.id])
+        held = [
+            int(one) for one in numbers if math.isfinite(one) and one == int(one) and limits.min <= one <= limits.max
+        ]
+    else:
+        scaled = [Fraction(str(one)) * Fraction(10) ** kind.scale for one in numbers if math.isfinite(one)]
+        held = [Decimal(f"{one}e{-kind.scale}") for one in scaled if one % 1 == 0 and abs(one) < 10**kind.precision]
+    if None in wanted or pa.types.is_decimal(kind):
+        return pc.is_in(value, pa.array([*held, *[None] * (None in wanted)], kind))
+    return pc.is_in(value, arrow_numpy.array(np.array(held, arrow_numpy.DTYPES[kind.id])))
+
+
+def _representable(values: Sequence[Any], kind: Any) -> Any:
+    """Return those of the values that a temporal or boolean type holds. Arrow would truncate the others to it."""
+    if any(isinstance(one, datetime.datetime) for one in values):  # after a date, Arrow would drop their hours
+        midnight = datetime.time()
+        values = [datetime.datetime.combine(one, midnight) if type(one) is datetime.date else one for one in values]
+    given = arrow_numpy.array(list(values))
+    if not (pa.types.is_temporal(given.type) or (is_number(given.type) and pa.types.is_boolean(kind))):
+        return given
+    restored = given.cast(kind, safe=False).cast(given.type, safe=False)
+    return given.filter(pc.or_kleene(pc.equal(given, restored), given.is_null()))
+
+
+def operand(value: Any) -> Any:
+    """Return a value as a column or scalar of a type for which Arrow has kernels."""
+    if type(value) is int and not -(2**63) <= value < 2**63:
+        return pa.scalar(value, pa.uint64()) if 0 < value < 2**64 else pa.scalar(Decimal(value))
+    if not _is_arrow(value):
+        value = arrow_numpy.scalar(value)
+    if pa.types.is_dictionary(value.type) and is_number(value.type.value_type):
+        value = value.cast(value.type.value_type)
+    if pa.types.is_float16(value.type):
+        return value.cast(pa.float32())
+    if pa.types.is_decimal(value.type) and value.type.bit_width < 128:
+        return value.cast(pa.decimal128(value.type.precision, value.type.scale))
+    return value
+
+
+def is_number(kind: Any) -> bool:
+    """Return whether an Arrow type is an integer, a float or a decimal."""
+    return kind.id in arrow_numpy.DTYPES or bool(pa.types.is_decimal(kind))
+
+
+@contextlib.contextmanager
+def overflow_errors() -> Iterator[None]:
+    """Raise the overflow errors of Arrow as OverflowError."""
+    try:
+        yield
+    except pa.ArrowInvalid as error:
+        if not _OVERFLOW.search(str(error)):
+            raise
+        detail = "" if str(error) == "overflow" else f" ({error})"
+        raise OverflowError(f"overflow: a result does not fit its type{detail}; {ADVICE}") from None
+
+
+def _as_floats(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
+    """Call a function with floats. Arrow refuses to round large integers, so they are converted here."""
+    if one.type == two.type and pa.types.is_floating(one.type):
+        return function(one, two)
+    result = function(_float64(one), _float64(two))
+    is_single = all(kind == pa.float32() or pa.types.is_integer(kind) for kind in (one.type, two.type))
+    return result.cast(pa.float32()) if is_single else result
+
+
+def _integer_arithmetic(sign: str, one: Any, two: Any) -> Any:
+    if not _lack_common_type(one.type, two.type):
+        kind = pc.add(pa.nulls(0, one.type), pa.nulls(0, two.type)).type
+        return _apply(sign, one.cast(kind), two.cast(kind))
+    for kind in (pa.int64(), pa.uint64()):
+        with contextlib.suppress(pa.ArrowInvalid):
+            return _narrowed(_apply(sign, one.cast(kind), two.cast(kind)))
+    results = [None if result is None else int(result) for result in _row_by_row(_EXACT[sign], one, two)]
+    for kind in (pa.int64(), pa.uint64()):
+        with contextlib.suppress(OverflowError):
+            return _like(pa.array(results, kind), one, two)
+    raise pa.ArrowInvalid("overflow")
+
+
+def _lack_common_type(*kinds: Any) -> bool:
+    return pa.uint64() in kinds and any(map(pa.types.is_signed_integer, kinds))
+
+
+def _narrowed(value: Any) -> Any:
+    """Return integers as int64 if they fit: as in `blocks.column`, only the blocks that need uint64 have it."""
+    with contextlib.suppress(pa.ArrowInvalid):
+        return value.cast(pa.int64())
+    return value
+
+
+def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
+    if sign in _CHECKED:
+        with contextlib.suppress(pa.ArrowInvalid):  # Arrow's type for the result would have too many digits
+            return _apply(sign, one, two)
+    scales = [getattr(value.type, "scale", 0) for value in (one, two)]
+    scale = {"*": sum(scales), "/": max(*scales, QUOTIENT_SCALE_MIN), "//": 0}.get(sign, max(scales))
+    is_wide = scale > 38 or any(pa.types.is_decimal256(value.type) for value in (one, two))
+    kind = pa.decimal256(76, scale) if is_wide else pa.decimal128(38, scale)
+    unit = Fraction(10) ** scale
+
+    def exact(left: Any, right: Any) -> Decimal:
+        digits = int(_EXACT[sign](Fraction(left), Fraction(right)) * unit)
+        if abs(digits) >= 10**kind.precision:
+            raise OverflowError(f'overflow: {left} {sign} {right} does not fit {kind}; cast to "float64" first')
+        return Decimal(f"{digits}e{-scale}")
+
+    return _like(pa.array(_row_by_row(exact, one, two), kind), one, two)
+
+
+def _apply(sign: str, one: Any, two: Any) -> Any:
+    """Apply an operator with a vectorized kernel. For `//` and `%` the operands must have the same type."""
+    if sign == "/" and pa.types.is_floating(one.type):
+        return pc.divide(one, two)  # the checked kernel refuses zero
+    if sign in _CHECKED:
+        return getattr(pc, _CHECKED[sign])(one, two)
+    kind = one.type
+    is_valid = pc.and_(pc.is_valid(one), pc.is_valid(two))
+    if isinstance(is_valid, pa.Scalar):
+        return _apply(sign, _column(one), _column(two))[0]
+    neutral = _scalar(1, kind)
+    left, right = (arrow_numpy.to_numpy(_column(pc.if_else(is_valid, value, neutral))) for value in (one, two))
+    try:
+        with np.errstate(all="raise" if pa.types.is_integer(kind) else "ignore"):
+            result = arrow_numpy.array(np.floor_divide(left, right) if sign == "//" else np.remainder(left, right))
+    except FloatingPointError as error:
+        raise pa.ArrowInvalid("overflow" if "overflow" in str(error) else "divide by zero") from None
+    return pc.if_else(is_valid, result, pa.nulls(1, kind)[0])
+
+
+def _row_by_row(function: Callable[[Any, Any], Any], one: Any, two: Any) -> list[Any]:
+    count = next((len(value) for value in (one, two) if not isinstance(value, pa.Scalar)), 1)
+    columns = [[value.as_py()] * count if isinstance(value, pa.Scalar) else value.to_pylist() for value in (one, two)]
+    try:
+        return [None if None in pair else function(*pair) for pair in zip(*columns, strict=True)]
+    except ZeroDivisionError:
+        raise pa.ArrowInvalid("divide by zero") from None
+
+
+def _like(result: Any, one: Any, two: Any) -> Any:
+    """Return an array as a scalar if both operands were scalars."""
+    return result[0] if isinstance(one, pa.Scalar) and isinstance(two, pa.Scalar) else result
+
+
+def _column(value: Any) -> Any:
+    """Return a scalar or a chunked column as one array."""
+    if isinstance(value, pa.ChunkedArray):
+        return value.combine_chunks() if len(value) else pa.nulls(0, value.type)
+    return pa.repeat(value, 1) if isinstance(value, pa.Scalar) else value
+
+
+def _float64(value: Any) -> Any:
+    """Return the nearest floats. Arrow's own cast misses them for decimals, so that 879.93 would not equal itself."""
+    kind = value.type
+    if not pa.types.is_decimal(kind):
+        return value.cast(pa.float64(), safe=False)
+    whole = (pa.decimal128 if kind.bit_width == 128 else pa.decimal256)(kind.precision, 0)
+    digits = _column(value).view(whole).cast(pa.float64())
+    return _like(pc.divide(digits, arrow_numpy.scalar(10.0**kind.scale)), value, value)
+
+
+def _scalar(number: int, kind: Any) -> Any:
+    return arrow_numpy.scalar(number).cast(kind)
+
+
+def _is_arrow(value: Any) -> bool:
+    return isinstance(value, pa.Array | pa.ChunkedArray | pa.Scalar)

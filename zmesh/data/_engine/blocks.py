@@ -1,0 +1,165 @@
+"""The block format: an Arrow table, with extension types for what Arrow lacks. Also small operations on one table.
+
+Arrays of two or more dimensions are tensor columns: Arrow's own type if all rows have the same shape, and otherwise
+`RaggedTensor`. Values without an Arrow type are pickled in a column of `Objects`.
+"""
+
+import difflib
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import allocators, arrow_numpy
+from zmesh.data._engine.aliases import Frame, Table
+
+CHUNKS_MAX = 16  # of a column: each costs some 20 us when a block is pickled
+ROW_TEXT_MAX = 200  # characters of a row in an error
+EXACT_MAX = 2**53  # a float holds every integer up to this
+PER_TABLE = 0  # as the size of batches: each table is one
+CANONICAL_TYPES = {pa.large_string(): pa.string(), pa.string_view(): pa.string(), pa.large_binary(): pa.binary()}
+
+
+class RaggedTensor(pa.ExtensionType):  # type: ignore[misc]  # pyarrow is Any to mypy
+    """The type of a column of arrays with different shapes."""
+
+    def __init__(self, value_type: Any) -> None:
+        storage = pa.struct([("data", pa.list_(value_type)), ("shape", pa.list_(pa.int32()))])
+        super().__init__(storage, "zmesh.ragged_tensor")
+
+    def __arrow_ext_serialize__(self) -> bytes:
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage: Any, serialized: bytes) -> "RaggedTensor":
+        return cls(storage.field("data").type.value_type)
+
+    def __hash__(self) -> int:
+        return hash(self.storage_type)
+
+
+pa.register_extension_type(RaggedTensor(pa.uint8()))
+
+
+class Objects(pa.ExtensionType):  # type: ignore[misc]  # as above
+    """The type of a column of pickled Python objects. It is not registered, so that no file can supply pickles."""
+
+    def __init__(self) -> None:
+        super().__init__(pa.binary(), "zmesh.objects")
+
+    def __arrow_ext_serialize__(self) -> bytes:
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage: Any, serialized: bytes) -> "Objects":
+        return cls()
+
+
+class NestedList(np.ndarray):
+    """A cell of equally long nested lists, viewed as one array. A column of these converts back to lists."""
+
+
+def canonicalize(table: Table) -> Table:
+    """Cast large and view types, which other engines prefer, to Arrow's standard types."""
+    is_plain = all(_canonical_type(kind) == kind for kind in table.schema.types)
+    return table if is_plain else table.cast(canonical_schema(table.schema))
+
+
+def canonical_schema(schema: pa.Schema) -> pa.Schema:
+    """Return a schema with Arrow's usual types."""
+    return pa.schema([field.with_type(_canonical_type(field.type)).remove_metadata() for field in schema])
+
+
+def _canonical_type(kind: pa.DataType) -> pa.DataType:
+    if kind.id in arrow_numpy.DTYPES:  # the hash of a type is that of its text, which takes long to make
+        return kind
+    if pa.types.is_struct(kind):
+        return pa.struct([pa.field(field.name, _canonical_type(field.type)) for field in kind])
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        return pa.list_(_canonical_type(kind.value_type))
+    return CANONICAL_TYPES.get(kind, kind)
+
+
+def single_chunk(chunks: pa.ChunkedArray) -> pa.Array:
+    if chunks.num_chunks > 1 and chunks.type.id in arrow_numpy.DTYPES and not chunks.null_count:
+        # numpy uses pages that the C library has kept, and Arrow would take fresh ones.
+        return arrow_numpy.array(np.concatenate([arrow_numpy.to_numpy(one) for one in chunks.chunks]))
+    return chunks.chunk(0) if chunks.num_chunks == 1 else chunks.combine_chunks()
+
+
+def is_tensor_or_object(kind: pa.DataType) -> bool:
+    """Return whether a column of this type holds tensors or Python objects."""
+    return isinstance(kind, RaggedTensor | pa.FixedShapeTensorType | Objects)
+
+
+def tensor_value_type(kind: pa.DataType) -> pa.DataType:
+    return kind.value_type if isinstance(kind, pa.FixedShapeTensorType) else kind.storage_type[0].type.value_type
+
+
+def with_keys(table: Table, keys: Sequence[str]) -> Table:
+    """Give these null columns to a table that has neither rows nor columns; return any other table unchanged."""
+    return pa.table({name: pa.nulls(0) for name in keys}) if table.shape == (0, 0) else table
+
+
+def table_without_columns(rows: int) -> Table:
+    return pa.table({"any": pa.nulls(rows)}).select([])
+
+
+def without_metadata(table: Table) -> Table:
+    """Return a table without the metadata of its schema. One without columns would lose its rows with them."""
+    return table.replace_schema_metadata(None) if table.num_columns else table
+
+
+def deduplicate_names(names: Iterable[str]) -> list[str]:
+    """Make column names unique by appending `_1`, `_2` and so on to repeats."""
+    found: dict[str, int] = {}  # {name: the last number that was tried for it}
+    for name in names:
+        free = name
+        while free in found:
+            found[name] += 1
+            free = f"{name}_{found[name]}"
+        found[free] = 0
+    return list(found)
+
+
+def check_columns(table: Table | Frame, names: Iterable[str]) -> None:
+    """Raise a KeyError that lists the available columns if one of `names` is missing."""
+    check_names(table.column_names if isinstance(table, pa.Table) else table.columns, names)
+
+
+def check_names(there: Sequence[str], names: Iterable[str], source: str = "") -> None:
+    """As `check_columns`, for the names of the columns. `source` is what has them, for the error."""
+    for name in names:
+        if name not in there:
+            near = difflib.get_close_matches(str(name), there, 1)
+            hint = f"; did you mean {near[0]!r}?" if near else ""
+            for mark in ";\t|" if len(there) == 1 else "":
+                if name in there[0].split(mark):
+                    hint = f"; if the file is CSV, use read_csv(..., delimiter={mark!r})"
+            subject = f"{source} has" if source else "there is"
+            raise KeyError(f"{subject} no column {name!r}; available columns: {', '.join(map(repr, there))}{hint}")
+
+
+def compact(table: Table) -> Table:
+    """Copy a table if it keeps larger buffers alive or has many chunks. A pickled slice includes its whole parent."""
+    chunks = max((one.num_chunks for one in table.columns), default=0)
+    size = allocators.size_of(table)
+    if table.get_total_buffer_size() <= 1.1 * size + 4096 and chunks <= CHUNKS_MAX:
+        return table
+    # An empty second piece, as one array alone is returned as it is.
+    pool = allocators.pool_for(size)
+    whole = [pa.concat_arrays([*one.chunks, one.chunk(0)[:0]], pool) if one.num_chunks else one for one in table]
+    return pa.table(whole, schema=table.schema)
+
+
+def short_repr(row: Any) -> str:
+    """Return the repr of a row, truncated for an error message."""
+    text = repr(row)
+    return text if len(text) <= ROW_TEXT_MAX else f"{text[:ROW_TEXT_MAX]}..."
+
+
+def is_numeric(schema: pa.Schema) -> bool:
+    """Return whether all columns hold integers, floats or booleans, or fixed-shape tensors of these."""
+    kinds = (kind.value_type if isinstance(kind, pa.FixedShapeTensorType) else kind for kind in schema.types)
+    return all(kind.id in arrow_numpy.DTYPES or pa.types.is_boolean(kind) for kind in kinds)

@@ -1,0 +1,151 @@
+"""Built-in steps on one table, such as `select_columns`, `sort` and `count`; and the public `Schema`."""
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.batch_formats import to_batch
+from zmesh.data._engine.block_builder import build_column, from_series
+from zmesh.data._engine.grouping import aggregate_block
+from zmesh.data._engine.pieces import Block
+from zmesh.data._engine.schemas import unify_schemas
+from zmesh.data._engine.task_context import TaskContext
+
+TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
+
+
+class Schema:
+    """The columns of a dataset.
+
+    Attributes:
+        base_schema: The underlying `pyarrow.Schema`.
+        names: The column names, in order.
+        types: The Arrow type of each column.
+    """
+
+    def __init__(self, base_schema: pa.Schema) -> None:
+        self.base_schema = base_schema
+        self.names: list[str] = base_schema.names
+        self.types: list[pa.DataType] = base_schema.types
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Schema) and self.base_schema == other.base_schema
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __repr__(self) -> str:
+        wide = max([6, *map(len, self.names)])
+        rows = [("Column", "Type"), ("-" * 6, "-" * 4), *zip(self.names, map(str, self.types), strict=True)]
+        return "\n".join(f"{name:{wide}}  {kind}" for name, kind in rows)
+
+
+def first_schema(run: Callable[[int], Iterator[Block]], rows_max: int) -> pa.Schema:
+    """Return the schema of the first row. If it has nulls, further rows give the types, up to about `rows_max`.
+
+    Args:
+        run: called with the number of rows that are enough, yields the blocks of a dataset.
+    """
+    found = next((block.schema for block in run(1) if len(block.schema)), pa.schema([]))
+    if rows_max > 1 and pa.null() in found.types:
+        for block in run(rows_max):
+            found = unify_schemas([found, block.schema]) if block.rows else found
+            rows_max -= block.rows
+            if rows_max <= 0 or pa.null() not in found.types:
+                break
+    return found
+
+
+def identity(table: Table | Frame, task: TaskContext) -> Table | Frame:
+    """Return the table."""
+    return table
+
+
+def where(expression: Any, table: Table, task: TaskContext) -> Table:
+    """Return the rows for which an expression of pyarrow is true."""
+    return table.filter(expression)
+
+
+def select(names: Sequence[str], table: Table | Frame, task: TaskContext) -> Table | Frame:
+    """Return these columns."""
+    blocks.check_columns(table, names)
+    return table.select(list(names))
+
+
+def reorder(names: Sequence[str], table: Table, task: TaskContext) -> Table:
+    """Return the table with these columns in this order; those that it lacks are null."""
+    return pa.table({name: table[name] if name in table.column_names else pa.nulls(len(table)) for name in names})
+
+
+def drop(names: Sequence[str], table: Table, task: TaskContext) -> Table:
+    """Return the other columns."""
+    blocks.check_columns(table, names)
+    return table.drop_columns(list(names))
+
+
+def rename(names: Mapping[str, str] | Sequence[str], table: Table, task: TaskContext) -> Table:
+    """Return the table with other names."""
+    if isinstance(names, Mapping):
+        blocks.check_columns(table, list(names))
+        new = [names.get(name, name) for name in table.column_names]
+        twice = [name for name in new if new.count(name) > 1]
+        if twice:
+            raise ValueError(f"two columns would be named {twice[0]!r}; drop or rename the existing one")
+        return table.rename_columns(new)
+    if len(names) != table.num_columns:
+        raise ValueError(f"expected {table.num_columns} column names; got {len(names)}: {', '.join(names)}")
+    return table.rename_columns(list(names))
+
+
+def add(name: str, function: Callable[[Any], Any], batch_format: str | None, table: Table) -> Table:
+    """Return the table with the column that a function makes of it."""
+    values = function(to_batch(table, batch_format, writable=True))
+    if hasattr(values, "iloc"):  # of pandas
+        values = from_series(values) if values.ndim == 1 else values.to_numpy()
+    elif not isinstance(values, list | tuple | pa.Array | pa.ChunkedArray) and np.ndim(values) == 0:
+        values = np.full(len(table), values)
+    made = build_column(values, name, "add_column")
+    if name in table.column_names:
+        return table.set_column(table.column_names.index(name), name, made)
+    return table.append_column(name, made)
+
+
+def split_group(fraction: float, is_last: bool, table: Table) -> Table:
+    """Return the last `fraction` of the rows of a group if `is_last`, and otherwise the other rows."""
+    last = round(len(table) * fraction)
+    return table.slice(len(table) - last) if is_last else table.slice(0, len(table) - last)
+
+
+def split_indices(shares: Sequence[float], rows: int) -> list[int]:
+    """Return the indices that split `rows` rows into these proportions, with at least one row in each part.
+
+    Raises:
+        ValueError: There are too few rows.
+    """
+    ends = [rows]
+    for share_before in reversed(list(itertools.accumulate(shares))):
+        ends.append(min(int(round(rows * share_before, 6)), ends[-1] - 1))  # 0.7 + 0.1 is below 0.8
+    if ends[-1] < 1:
+        raise ValueError(f"proportions={list(shares)} would leave one part empty; the dataset has {rows} rows")
+    return ends[:0:-1]
+
+
+def count(table: Table | Frame, task: TaskContext) -> Table:
+    """Return the number of rows, as a table."""
+    return pa.table({"rows": arrow_numpy.array([len(table)])})
+
+
+def sort(keys: Sequence[str], descending: Sequence[bool], table: Table | Frame, task: TaskContext) -> Table | Frame:
+    """Return the rows of a block in order."""
+    return kernels.sort(table, keys, descending)
+
+
+def partial_aggregates(
+    keys: Sequence[str], aggregates: Sequence[Any], table: Table | Frame, task: TaskContext
+) -> Table:
+    """Return what aggregates need to know of each group of a block."""
+    return aggregate_block(table, keys, aggregates)

@@ -1,0 +1,203 @@
+"""Executes a plan: fuses its steps into chains, splits the source into pieces, and runs a `Pipeline` over them."""
+
+import functools
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.columns import identity
+from zmesh.data._engine.dependencies import modules_to_preload
+from zmesh.data._engine.formats.inference import SchemaInference, scan_results
+from zmesh.data._engine.optimizer import Chain, fuse
+from zmesh.data._engine.options import Resources
+from zmesh.data._engine.pieces import (
+    Block,
+    Piece,
+    SizeHints,
+    pass_through,
+)
+from zmesh.data._engine.pipeline import Pipeline
+from zmesh.data._engine.plan import Exchange, Limit, Materialized, Node, Read, Union, task_cpus
+from zmesh.data._engine.schemas import as_floats, promoted_columns
+from zmesh.data._engine.settings import (
+    RunSettings,
+)
+from zmesh.data._engine.steps import Step
+from zmesh.data._engine.task_context import TaskContext
+from zmesh.exceptions import (
+    TaskError,
+)
+
+PIECE_BYTES = 8 << 20  # in memory: a task needs several times as much, and a dozen blocks are under way
+REDUCED_PIECE_BYTES = 32 << 20  # if a task needs several times a batch only, and keeps next to nothing of it
+LARGE_PIECE_BYTES = 64 << 20  # for what becomes files, or is cut into parts: of both there should be few
+
+
+def execute(
+    node: Node,
+    settings: RunSettings,
+    rows_max: int | None = None,
+    *,
+    allow_few_blocks: bool = False,
+    retains_blocks: bool = False,
+) -> Iterator[Block]:
+    """Execute a plan and yield its blocks in order. Closing the iterator cancels all of its tasks.
+
+    Args:
+        rows_max: The number of rows that the caller needs. More may be yielded.
+        allow_few_blocks: A small input may be one block, even though several could be processed in parallel.
+        retains_blocks: The caller keeps all blocks, and uses none before the last has arrived.
+    """
+    settings.task_cpus = max(settings.task_cpus, task_cpus(node))
+    if isinstance(node, Materialized):
+        yield from node.blocks
+    elif isinstance(node, Union):
+        for one in node.inputs:
+            yield from execute(one, settings, rows_max, retains_blocks=retains_blocks)
+    elif isinstance(node, Limit):
+        yield from _execute_limit(node, settings)
+    else:
+        source, line = fuse(node, settings.cpus)
+        settings.modules = max(settings.modules, modules_to_preload(source, line), key=len)
+        sizes = _size_hints(line, settings, allow_few_blocks)
+        if isinstance(source, Read) and rows_max is None:
+            guessed = _run_speculatively(source, line, settings, sizes, retains_blocks or allow_few_blocks)
+            if guessed is not None:
+                while guessed:
+                    yield guessed.popleft()
+                return
+        line = _with_common_types(source, line, settings, sizes)
+        pieces = _source_pieces(source, settings, sizes)
+        if not any(one.steps for one in line):
+            for piece in pieces:  # what is a block already needs no task
+                if piece.load is not pass_through or len(piece.blocks) != 1:
+                    pieces = itertools.chain([piece], pieces)
+                    break
+                yield piece.blocks[0]
+        yield from Pipeline(pieces, line, settings, rows_max, source if isinstance(source, Read) else None).blocks()
+
+
+def _run_speculatively(
+    source: Read, line: list[Chain], settings: RunSettings, sizes: SizeHints, retains_blocks: bool
+) -> deque[Block] | None:
+    """Run chains with the schema of the first rows, to avoid the inference pass. Return None if that fails.
+
+    An abandoned run must have no visible effect, so the chains may neither write nor call a user function, and their
+    blocks are held back. Unless the caller retains them anyway, they must fit into the memory budget.
+    """
+    steps = [step for chain in line for step in chain.steps]
+    retains_blocks = retains_blocks or any(step.reduces for step in steps)
+    may_write = not retains_blocks and any(step.whole for step in steps)
+    if source.guess is None or may_write or any(step.is_udf for step in steps):
+        return None
+    pieces = source.guess(sizes)
+    if pieces is None:
+        return None
+    if not retains_blocks and (
+        any(one.is_single_task for one in pieces) or sum(one.bytes for one in pieces) > settings.budget_bytes
+    ):
+        return None
+    report = settings.report
+    before = [*report.operators], {**report.skipped}
+    try:
+        return deque(Pipeline(iter(pieces), line, settings, None, source, may_skip=False).blocks())
+    except (TaskError, ValueError, TypeError, KeyError):  # if the error is a real one, the next run has it too
+        report.operators, report.skipped = before
+        return None
+
+
+def _with_common_types(source: Node, line: list[Chain], settings: RunSettings, sizes: SizeHints) -> list[Chain]:
+    """Return a line that first makes floats of the integers that it divides, if other blocks are known to have floats.
+
+    What is not known in advance is left to `Pipeline._check_divisions`.
+    """
+    first = line[0]
+    divided = {name for step in first.steps for name in step.divides}
+    if not divided or first.steps[0].is_udf or isinstance(source, Read):
+        return line
+    names = [name for name in promoted_columns(_known_schemas(source, settings, sizes)) if name in divided]
+    step = Step("common types", functools.partial(_as_floats, names), keeps_rows=True)
+    return [replace(first, steps=(step, *first.steps)), *line[1:]] if names else line
+
+
+def _as_floats(names: list[str], table: Table, task: TaskContext) -> Any:
+    return as_floats(table, names)
+
+
+def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[Any]:
+    """Return those schemas of the blocks of a plan that can be found without running a step."""
+    if isinstance(node, Materialized):
+        return [block.schema for block in node.blocks if block.rows]
+    if isinstance(node, Union):
+        return [schema for one in node.inputs for schema in _known_schemas(one, settings, sizes)]
+    if isinstance(node, Read) and node.inference is not None:
+        _infer_schema(node, node.inference, settings, sizes)
+        return [node.inference.schema()]
+    return [node.schema()] if isinstance(node, Read) and node.schema is not None else []
+
+
+def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool) -> SizeHints:
+    """Return how the source of these chains should be split into pieces."""
+    steps = [step for chain in line for step in chain.steps]
+    min_pieces = 1
+    if any(step.is_udf for step in steps) or not allow_few_blocks:
+        min_pieces = max(settings.readers, *(chain.resources.parallelism(settings.cpus) for chain in line))
+        # What follows, as a model or a loop, works on the first half of the rows while the second is made. And a
+        # reader that dies is noticed by the block that waits for it.
+        min_pieces *= 2 if len(line) > 1 or settings.is_followed else 1
+    most = min(LARGE_PIECE_BYTES, settings.block_bytes)
+    are_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
+    batch = next((chain.min_rows for chain in line if chain.min_rows), 1)
+    are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
+    # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.
+    takers = [step for step in steps if step.is_udf and step.gathers]
+    usual = most if are_large and not takers else min(PIECE_BYTES, most)
+    batches = usual if takers and line[0].steps and takers[0] is steps[0] else 0
+    if batches and len(takers) == 1 and are_large:
+        batches = most
+    elif batches and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
+        batches = min(REDUCED_PIECE_BYTES, most)
+    return SizeHints(settings.cpus, usual, most, batch, min_pieces, are_seen, batches)
+
+
+def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:
+    """Yield what the first tasks of a line of steps work on."""
+    if isinstance(node, Read):
+        if node.inference is not None:
+            _infer_schema(node, node.inference, settings, sizes)
+        yield from node.pieces(sizes)
+    elif isinstance(node, Exchange):
+        inputs = [execute(one, settings, allow_few_blocks=node.needs_rows) for one in node.inputs]
+        yield from node.function(*inputs, settings)
+    else:
+        yield from map(Piece.of, execute(node, settings))
+
+
+def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings, sizes: SizeHints) -> None:
+    """Complete the schema inference of a source, unless an earlier execution has."""
+    line = [Chain((Step(f"{node.name}: columns", identity),), Resources())]
+    inference.refresh()
+    while scans := inference.pending_scans(sizes):
+        if inference.is_small:
+            with node.warnings.collecting():
+                tables = [table for piece in scans for table in piece.load()]
+        else:
+            run = Pipeline(iter(scans), line, settings, None, node, may_skip=False, keeps_order=True)
+            tables = [block.table() for block in run.blocks()]
+        inference.add_results(scan_results(tables))
+
+
+def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:
+    missing = node.rows
+    source = execute(node.input, settings, max(1, missing))  # of no rows the columns are still wanted
+    try:
+        for block in source:
+            yield block.view(0, min(missing, block.rows))
+            missing -= block.rows
+            if missing <= 0:
+                return
+    finally:
+        source.close()  # type: ignore[attr-defined]  # it is a generator

@@ -1,0 +1,1 @@
+"""File formats: listing, reading and writing files; see docs/internals/data-formats.md."""

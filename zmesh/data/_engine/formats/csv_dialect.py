@@ -1,0 +1,514 @@
+"""Finds out from the first lines how a CSV file is written: its delimiter, its header and its decimal mark."""
+
+import itertools
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Literal
+
+from zmesh.data._engine import blocks
+from zmesh.data._engine.formats import streams
+from zmesh.data._engine.formats.paths import File, without_compression
+from zmesh.data._engine.formats.streams import Storage
+from zmesh.data._engine.task_context import warn
+
+DELIMITERS = (",", ";", "\t", "|")
+SAMPLE_LINES, SAMPLE_BYTES = 200, 1 << 20
+TITLE_ROWS_MAX = 5  # above a header that nothing but its words sets apart
+REGULAR = 0.9  # the share of sampled rows that must have the header's width
+BLANKS = " \t\x1a\0"  # DOS ends a file with 0x1A
+AMBIGUOUS_NUMBER = r"-?[1-9]\d{0,2}[.,]\d{3}"  # the mark may be a decimal mark or a thousands separator
+_VALUE = re.compile(r"[-+$€£]?\s?\d[\d.,:/\-+ TZeE]*[%€]?|-?\.\d+|true|false", re.IGNORECASE)
+_BARE_VALUE = re.compile(rf"{_VALUE.pattern}|-?inf|na|nan|null|\\n|", re.IGNORECASE)  # needs no quotes
+_MISSING = ("", "na", "n/a", "nan", "null", "none", "-", "\\n")
+
+
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `read_csv`, with pyarrow's option objects filled in. None means: detect it."""
+
+    reading: Any
+    parsing: Any
+    converting: Any
+    delimiters: tuple[str, ...] = DELIMITERS
+    encoding: str | None = None
+    decimal: str | None = None
+    skip_rows: int | None = None
+    skip_empty_rows: bool | None = None
+    column_types: Mapping[str, Any] = field(default_factory=dict)
+
+    def declared_type(self, name: str, default: Any = None) -> Any:
+        """Return the type that the user gave for a column, whose name files may spell in another case."""
+        exact, folded = self._declared
+        return exact.get(name, folded.get(name.casefold(), default))
+
+    @cached_property
+    def _declared(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        exact = {**self.converting.column_types, **self.column_types}
+        return exact, {name.strip().casefold(): kind for name, kind in exact.items()}
+
+
+@dataclass(frozen=True)
+class Dialect:
+    r"""How one CSV file is written.
+
+    Attributes:
+        names: The columns, in the order of the file.
+        data_start: The offset of the first row after the header.
+        data_line: The number of the line there, counted from 1.
+        skip_rows: Lines above the header.
+        is_padded: Blanks follow the delimiters, and are not part of the values.
+        quotes_text: The writer quotes all text, so an empty field without quotes is null.
+        has_bare_nulls: Its first rows confirm that, so `NA`, `NULL` and `\N` without quotes are null too.
+        has_bare_values: It does not quote numbers, as `write_csv`, so `nan` and `09:30:00.5` are not text.
+        text_columns: Columns that such a writer has marked as text, although they look like numbers or times.
+        has_backslashes: Within quotes, a backslash escapes a quote or a backslash.
+        has_trailing_delimiter: The rows end in a delimiter, but the header does not.
+        is_multiline: A quoted value among the first rows has a line break.
+    """
+
+    storage: Storage
+    delimiter: str
+    names: tuple[str, ...] = ()
+    data_start: int = 0
+    data_line: int = 1
+    skip_rows: int = 0
+    decimal: str = "."
+    is_padded: bool = False
+    quotes_text: bool = False
+    has_bare_nulls: bool = False
+    has_bare_values: bool = False
+    text_columns: tuple[str, ...] = ()
+    has_backslashes: bool = False
+    has_trailing_delimiter: bool = False
+    is_multiline: bool = False
+
+    @property
+    def width(self) -> int:
+        """The number of fields in a row."""
+        return len(self.names) + self.has_trailing_delimiter
+
+    def __str__(self) -> str:
+        return f"delimiter={self.delimiter!r}, decimal={self.decimal!r}, skip_rows={self.skip_rows}, {self.storage}"
+
+
+@dataclass(frozen=True)
+class Record:
+    """The fields of a row as they are written, with their quotes, and its range of lines."""
+
+    fields: list[str]
+    start: int
+    end: int
+
+    @cached_property
+    def cells(self) -> list[str]:
+        """The values, roughly: good enough to tell a header from data."""
+        return [one.strip(BLANKS).strip('"') for one in self.fields]
+
+
+def records(lines: Sequence[str], delimiter: str, quote: str | Literal[False]) -> Iterator[Record]:
+    """Yield the rows of lines that have their line ends. A quote that is not properly closed is an ordinary sign."""
+    text, mark, sign = "".join(lines), re.escape(delimiter), re.escape(quote or "")
+    quoted = rf" *{sign}[^{sign}]*(?:{sign}{sign}[^{sign}]*)*{sign} *(?![^{mark}\r\n])|" if quote else ""
+    pattern = re.compile(rf"{quoted}[^{mark}\r\n]*")
+    offsets = [0, *itertools.accumulate(map(len, lines))]
+    number = 0
+    while number < len(lines):
+        first, position = number, offsets[number]
+        if quote and quote in lines[number]:
+            fields = []
+            while match := pattern.match(text, position):
+                fields.append(match[0])
+                position = match.end() + 1
+                if text[match.end() : position] != delimiter:
+                    break
+            while number + 1 < len(lines) and offsets[number + 1] < position:
+                number += 1
+        else:
+            fields = lines[number].rstrip("\r\n").split(delimiter)
+        number += 1
+        yield Record(fields, first, number)
+
+
+def detect(file: File, options: Options) -> Dialect:
+    """Return the dialect of a file. It has no names if the file has no rows.
+
+    Raises:
+        ValueError: It is not a text file, or exceeds a limit.
+    """
+    storage = streams.probe(file, options.encoding)
+    source = _lines(file, storage)
+    skipped = options.skip_rows or 0
+    offset = storage.start + sum(map(len, itertools.islice(source, skipped)))
+    raw = _sample(source)
+    lines = [_decoded(line, file, storage) for line in raw]
+
+    delimiters = options.delimiters
+    if without_compression(file.path).endswith((".tsv", ".tab")) and "\t" in delimiters:
+        delimiters = tuple(dict.fromkeys(("\t", *delimiters)))
+    if lines and (declared := re.fullmatch(r'"?sep=(.)"?[,;\t]*\s*', lines[0], re.IGNORECASE)):
+        delimiters = delimiters if len(delimiters) == 1 else (declared[1],)
+        offset, skipped, raw, lines = offset + len(raw[0]), skipped + 1, raw[1:], lines[1:]
+    delimiter, rows = _find_table(lines, delimiters, options, file)
+    if not rows:
+        return Dialect(storage, delimiter)
+
+    header, has_header = rows[0], _has_header(options)
+    if len(header.fields) > streams.COLUMNS_MAX:
+        raise ValueError(f"{file.path} has {len(header.fields):,} columns; the limit is {streams.COLUMNS_MAX:,}")
+    if has_header:  # rows that are not in the given encoding may be left out, but the header may not
+        streams.to_utf8(b"".join(raw[header.start : header.end]), replace(file, skips=False), storage)
+    has_backslashes = _has_backslashes("".join(lines[header.start :]), delimiter, options.parsing)
+    names = _names(header, options, has_backslashes)
+    body = rows[has_header:]
+    used = (header.end if has_header else header.start) + options.reading.skip_rows_after_names
+    offset += sum(map(len, itertools.islice(itertools.chain(raw, source), used)))
+    quote = options.parsing.quote_char
+    quotes_text = has_header and bool(quote) and all(one.startswith(quote) for one in header.fields)
+    fields = [one.strip(BLANKS) for row in body for one in row.fields] if quotes_text else []
+    quoted = [one.strip(quote) for one in fields if one.startswith(quote)]
+    bare = [one for one in fields if not one.startswith(quote)]
+    return Dialect(
+        storage,
+        delimiter,
+        names,
+        data_start=offset,
+        data_line=skipped + used + 1,
+        skip_rows=skipped + header.start,
+        decimal=options.decimal or (_decimal(body, file) if delimiter == ";" else "."),
+        is_padded=has_header and len(names) > 1 and _is_padded(header),
+        quotes_text=quotes_text,
+        has_bare_nulls=bool(quoted) and all(map(_BARE_VALUE.fullmatch, bare)),
+        has_bare_values=quotes_text and (len(names) == 1 or any(bare) or not any(map(_VALUE.fullmatch, quoted))),
+        text_columns=(*_quoted_numbers(names, body, quote), *_quoted_times(names, body, quote)) if quotes_text else (),
+        has_backslashes=has_backslashes,
+        has_trailing_delimiter=bool(body) and all(_ends_in_delimiter(row, len(names)) for row in body),
+        is_multiline=any(row.end - row.start > 1 for row in body),
+    )
+
+
+def _lines(file: File, storage: Storage) -> Iterator[bytes]:
+    """Yield the lines. If there are rows before a truncation that is skipped, it is reported when they are read."""
+    count = 0
+    try:
+        for _, data in streams.chunks(file, storage, storage.start, size=streams.HEAD_BYTES):
+            count += len(data.strip())
+            yield from data.splitlines(keepends=True)
+    except streams.TruncatedError:
+        if not (file.skips and count):
+            raise
+
+
+def _sample(source: Iterator[bytes]) -> list[bytes]:
+    """Take the first lines; blank ones do not count."""
+    lines: list[bytes] = []
+    count = size = 0
+    for line in source:
+        lines.append(line)
+        count, size = count + bool(line.strip(b",;| \t\r\n")), size + len(line)
+        if count >= SAMPLE_LINES or (size > SAMPLE_BYTES and count > 2):
+            break
+    return lines
+
+
+def _decoded(line: bytes, file: File, storage: Storage) -> str:
+    if storage.encoding is None or storage.is_transcoded:
+        return streams.to_utf8(line, file, storage).decode()
+    return line.decode(storage.encoding, "replace")
+
+
+def _quoted_numbers(names: Sequence[str], rows: Sequence[Record], quote: str) -> tuple[str, ...]:
+    """Return the columns with numbers in quotes, if others have them without. R's unnamed row numbers do not count."""
+    number = re.compile(r"-?\d+(\.\d+)?|true|false")
+    quoted, is_selective = [], False
+    below = [row.fields for row in rows if len(row.fields) == len(names)]
+    for name, column in zip(names, zip(*below, strict=True), strict=False):
+        if any(map(number.fullmatch, column)):
+            is_selective = True
+        elif name and any(number.fullmatch(one.strip(quote)) for one in column):
+            quoted.append(name)
+    return tuple(quoted) if is_selective else ()
+
+
+def _quoted_times(names: Sequence[str], rows: Sequence[Record], quote: str) -> Iterator[str]:
+    """Yield the columns that have times with fractions in quotes. `write_csv` quotes those of a single column."""
+    time = re.compile(rf"{re.escape(quote)}\d\d:\d\d:\d\d\.\d")
+    below = [row.fields for row in rows if len(row.fields) == len(names) > 1]
+    for name, column in zip(names, zip(*below, strict=True), strict=False):
+        if any(map(time.match, column)):
+            yield name
+
+
+def _has_backslashes(text: str, delimiter: str, parsing: Any) -> bool:
+    """Return whether rows stay regular for longer if a backslash escapes a quote than if quotes are doubled."""
+    if not parsing.quote_char or parsing.escape_char or f"\\{parsing.quote_char}" not in text:
+        return False
+    q, edge = re.escape(parsing.quote_char), rf"{re.escape(delimiter)}\r\n"
+
+    def regular_length(inner: str) -> int:
+        found = re.match(rf"(?s)(?:(?: *{q}(?:{inner})*+{q} *|[^{q}{edge}]*+)(?:[{edge}]|\Z))*+", text)
+        return found.end() if found else 0
+
+    doubled, escaped = regular_length(f"[^{q}]|{q}{q}"), regular_length(rf"[^{q}\\]|\\.")
+    return f"\\{parsing.quote_char}" in text[doubled:escaped]
+
+
+def _has_header(options: Options) -> bool:
+    return not (options.reading.column_names or options.reading.autogenerate_column_names)
+
+
+def _names(header: Record, options: Options, has_backslashes: bool) -> tuple[str, ...]:
+    if not _has_header(options):
+        return tuple(
+            blocks.deduplicate_names(options.reading.column_names or [f"f{n}" for n in range(len(header.fields))])
+        )
+    quote, names = options.parsing.quote_char, []
+    for written in header.fields:
+        name = written.strip(" \t\xa0\ufeff")
+        is_quoted = quote and len(name) > 1 and name[0] == name[-1] == quote
+        if is_quoted and (has_backslashes or options.parsing.escape_char == "\\"):
+            names.append(re.sub(rf"\\([\\{re.escape(quote)}])", r"\1", name[1:-1]))
+        else:
+            names.append(name[1:-1].replace(2 * quote, quote) if is_quoted else name)
+    return tuple(blocks.deduplicate_names(names))
+
+
+def _is_padded(header: Record) -> bool:
+    pairs = itertools.pairwise(header.fields)
+    return 2 * sum(left.endswith(" ") or right.startswith(" ") for left, right in pairs) >= len(header.fields)
+
+
+def _ends_in_delimiter(row: Record, width: int) -> bool:
+    return len(row.fields) == width + 1 and not row.fields[-1].strip()
+
+
+def _find_table(
+    lines: Sequence[str], delimiters: Sequence[str], options: Options, file: File
+) -> tuple[str, list[Record]]:
+    """Return the delimiter, and the rows from the header on without the empty ones."""
+    default, text = delimiters[0], "".join(lines)
+    tables = {
+        one: [row for row in records(lines, one, options.parsing.quote_char) if _has_content(row, options)]
+        for one in delimiters
+        if one == default or one in text
+    }
+    if not all(tables.values()):
+        return default, []
+    if not _has_header(options):
+        width = len(options.reading.column_names)
+        fitting = (one for one, rows in tables.items() if len(rows[0].fields) == width or (not width and _fit(rows)))
+        found = next(fitting, default)
+        for other in fitting:
+            if _fit(tables[other]) >= REGULAR:
+                warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
+        return found, tables[found]
+
+    titles = {one: _title_rows(rows) if options.skip_rows is None else 0 for one, rows in tables.items()}
+    bodies = {one: rows[titles[one] :] for one, rows in tables.items()}
+    regular = [one for one, rows in bodies.items() if _fit(rows) >= REGULAR]
+    if regular:
+        found = max(regular, key=lambda one: len(bodies[one][0].fields))
+        for other in regular:
+            if other != found and not titles[other]:
+                warn("delimiter", f"{file.path} was split at {found!r}, but {other!r} fits too; pass delimiter=")
+    else:
+        found = max(bodies, key=lambda one: (_fit(bodies[one]), len(bodies[one][0].fields)))
+        if not _fit(bodies[found]) and len(delimiters) > 1:
+            _check_other_delimiters(lines, delimiters, options, file)
+            return _one_column(tables, default, options, file)
+    if titles[found]:
+        count = bodies[found][0].start
+        warn(
+            "title",
+            f"{file.path}: skipped a title or comment above the header in line {count + 1}; "
+            f"pass skip_rows={count} to confirm that, or skip_rows=0 to keep it",
+        )
+    elif options.skip_rows is None:
+        _check_title(bodies[found], file)
+    _check_names(bodies[found], file)
+    return found, bodies[found]
+
+
+def _has_content(row: Record, options: Options) -> bool:
+    is_filled = any(one.strip(BLANKS + '"') for one in row.fields)
+    return is_filled or (len(row.fields) > 1 and not _has_header(options)) or row.fields == ['""']
+
+
+def _fit(rows: Sequence[Record]) -> float:
+    """Return the share of rows that are as wide as the first, or 0 if that has only one field."""
+    width = len(rows[0].fields)
+    fitting = sum(len(row.fields) == width or _ends_in_delimiter(row, width) for row in rows)
+    return fitting / len(rows) if width > 1 else 0
+
+
+def _check_other_delimiters(lines: Sequence[str], tried: Sequence[str], options: Options, file: File) -> None:
+    """Warn if a file of one column fits a delimiter that `parse_options` has ruled out."""
+    for other in DELIMITERS:
+        if other not in tried:
+            rows = [row for row in records(lines, other, options.parsing.quote_char) if _has_content(row, options)]
+            if rows and _fit(rows) >= REGULAR:
+                warn(
+                    "delimiter",
+                    f"{file.path} seems to be separated by {other!r}, but parse_options has a comma; "
+                    f"pass delimiter={other!r}",
+                )
+
+
+def _one_column(
+    tables: Mapping[str, list[Record]], default: str, options: Options, file: File
+) -> tuple[str, list[Record]]:
+    """Return `_find_table` for a file whose first line has no delimiter."""
+    rows = tables[default]
+    if default == "," and any(len(row.fields) > 1 for row in rows):
+        if all(re.fullmatch(r"-?\d+(,\d+)?", ",".join(row.fields)) for row in rows[1:]):
+            if options.decimal is None and (below := _table_below(rows, 1)):
+                warn(
+                    "delimiter",
+                    f"{file.path} was read as one column with decimal commas; pass decimal=',' to confirm that, "
+                    f"or skip_rows={below.start} if its first line is a title above two columns",
+                )
+            return ";", [replace(row, fields=[",".join(row.fields)]) for row in rows]
+        return default, rows
+    for other, split in tables.items():
+        if below := _table_below(split, 2):
+            warn(
+                "delimiter",
+                f"{file.path} was read as one column; if it begins with a title, "
+                f"pass skip_rows={below.start} and delimiter={other!r}",
+            )
+            return default, rows
+    if options.skip_rows is None:
+        _check_title(rows, file)
+    _check_names(rows, file)
+    if " " in rows[0].fields[0].strip() and len(rows) > 1:
+        widths = {len(row.fields[0].split()) for row in rows}
+        has_quoted_names = re.fullmatch(r'"[^"]*"( +"[^"]*")+', rows[0].fields[0].strip())
+        if has_quoted_names or (len(widths) == 1 and any(map(_VALUE.fullmatch, rows[1].fields[0].split()))):
+            warn("delimiter", f"{file.path} was read as one column; pass delimiter=' ' if spaces separate its values")
+    return default, rows
+
+
+def _table_below(rows: Sequence[Record], least: int) -> Record | None:
+    """Return the first row with a delimiter, if a regular table of at least so many rows begins there."""
+    index = next((index for index, row in enumerate(rows) if len(row.fields) > 1), len(rows))
+    return rows[index] if len(rows) - index >= max(least, index) and _fit(rows[index:]) >= REGULAR else None
+
+
+def _title_rows(rows: Sequence[Record]) -> int:
+    """Return how many rows stand above the header. Without evidence for a later header, it is the first row."""
+    widths = Counter(len(row.fields) for row in rows)
+    width = max(widths, key=lambda one: (one > 1, one * widths[one]))
+
+    if len(rows[0].fields) == width and _is_written_header(rows[0]):
+        return 0
+
+    def is_title(row: Record) -> bool:
+        cells = row.cells
+        is_sparse = not cells[-1] and 2 * sum(map(bool, cells)) <= width + 1
+        return len(cells) != width or is_sparse or cells[0].startswith("#")
+
+    index = next((index for index, row in enumerate(rows) if not is_title(row)), 0)
+    if index and rows[index - 1].cells[0].startswith("#") and len(rows[index - 1].fields) == width:
+        index -= not _heads_values(rows[index], rows[index + 1 :])  # the header itself begins with "#"
+    if not index and _after_gaps(rows) == [1] and len(rows[1].fields) == width > 1:  # a title with a delimiter
+        return int(_heads_values(rows[1], rows[2:]))
+    if not index or width == 1:
+        return 0
+    header, above = rows[index], rows[index - 1]
+    is_spaced = all(row.start > header.end for row in rows[index + 1 : index + 2]) and index + 1 < len(rows)
+    is_set_apart = (above.end < header.start and not is_spaced) or above.cells[0].startswith(("#", "//"))
+    is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and header.cells[-1]
+    is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in rows[:index])
+    return index if _heads_values(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
+
+
+def _is_written_header(row: Record) -> bool:
+    """Return whether a row is like a header of `write_csv`: distinct names, all in quotes."""
+    return len({*row.fields}) == len(row.fields) and all(one.startswith('"') for one in row.fields)
+
+
+def _heads_values(header: Record, rows: Sequence[Record]) -> bool:
+    """Return whether a row has only words, and one of them stands above a column of numbers or dates."""
+    names = header.cells
+    if any(map(_VALUE.fullmatch, names)):
+        return False
+    below = [row.cells for row in rows if len(row.fields) == len(names)]
+    for name, column in zip(names, zip(*below, strict=True), strict=False):
+        values = [cell for cell in column if cell.lower() not in _MISSING]
+        if name.lower() not in _MISSING and values and all(map(_VALUE.fullmatch, values)):
+            return True
+    return False
+
+
+def _check_title(rows: Sequence[Record], file: File) -> None:
+    """Warn if the first row may be a title."""
+    if len(rows) < 2:
+        return
+    names = rows[0].cells
+    if len(names) > 2 and names[0] and not any(names[1:]):
+        warn("title", f"{file.path}: only the first column has a name; if that line is a title, pass skip_rows=")
+    elif not _is_written_header(rows[0]) and (later := _later_header(rows)):
+        warn(
+            "title",
+            f"{file.path}: line {rows[0].start + 1} was read as the header; if that is line "
+            f"{later.start + 1}, pass skip_rows={later.start}, or else skip_rows=0",
+        )
+
+
+def _check_names(rows: Sequence[Record], file: File) -> None:
+    """Warn if the header has only numbers, other than years or the column indexes that pandas writes."""
+    names = rows[0].cells
+    if len(rows) < 2 or _is_written_header(rows[0]) or not all(map(_VALUE.fullmatch, names)):
+        return
+    are_labels = names == [*map(str, range(len(names)))] or all(re.fullmatch(r"(19|20)\d\d", one) for one in names)
+    if not are_labels and any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in names):
+        warn(
+            "header",
+            f"{file.path}: the header has only numbers; if the file has no header, pass "
+            "read_options=pyarrow.csv.ReadOptions(autogenerate_column_names=True)",
+        )
+
+
+def _after_gaps(rows: Sequence[Record]) -> list[int]:
+    """Return the indexes of the rows that follow an empty line."""
+    return [index for index in range(1, len(rows)) if rows[index - 1].end < rows[index].start]
+
+
+def _later_header(rows: Sequence[Record]) -> Record | None:
+    """Return a row of names that follows a comment, a preamble or a row with few names, or that heads numbers."""
+    names, gaps = rows[0].cells, _after_gaps(rows)
+    candidates = [index for index in gaps if index > 1] if len(gaps) <= 3 and len(names) > 1 else []
+    if len(gaps) == 1 and gaps[0] <= TITLE_ROWS_MAX:  # more of them are spacing, or the nulls of a single column
+        candidates = gaps
+    if re.match(r"(#|//).", names[0]):
+        candidates[:0] = [index for index, row in enumerate(rows) if not row.cells[0].startswith(("#", "//"))][:1]
+    if names[0] and not names[-1] and 2 * sum(map(bool, names)) <= len(names) + 1:
+        candidates.append(1)
+    for index in candidates:
+        cells = rows[index].cells
+        is_named = not _VALUE.fullmatch(cells[0]) and (index == 1 or not any(map(_VALUE.fullmatch, cells)))
+        if index + 1 < len(rows) and all(cells) and is_named and cells[0].lower() not in _MISSING:
+            return rows[index]
+    last = next((index for index, row in enumerate(rows) if any(map(_VALUE.fullmatch, row.cells))), 0) - 1
+    is_near = 0 < last <= TITLE_ROWS_MAX and len(rows) > 2 * last + 1
+    return rows[last] if is_near and all(rows[last].cells) and _heads_values(rows[last], rows[last + 1 :]) else None
+
+
+def _decimal(rows: Sequence[Record], file: File) -> str:
+    """Return the decimal mark of a file with semicolons."""
+    numbers = [cell for row in rows for cell in row.cells if re.fullmatch(r"-?\d+[.,]\d+", cell)]
+    clear = [cell for cell in numbers if not re.fullmatch(AMBIGUOUS_NUMBER, cell)]
+    mark = "," if any("," in cell for cell in clear or numbers) else "."
+    if numbers and not clear:
+        warn("decimal", decimal_warning(file.path, next(cell for cell in numbers if mark in cell)))
+    return mark
+
+
+def decimal_warning(path: str, number: str) -> str:
+    """Return the warning for an `AMBIGUOUS_NUMBER` that was read as a fraction."""
+    return (
+        f"{path}: {number[-4]!r} in {number} was read as a decimal mark, not as a thousands separator; "
+        "pass decimal= to confirm or change that"
+    )

@@ -1,0 +1,377 @@
+"""Reads a range of a CSV file. Arrow splits it into strings, which are then profiled or converted."""
+
+import copy
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy, blocks
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.formats import csv_dialect, csv_quotes, csv_types, files, streams
+from zmesh.data._engine.formats.csv_dialect import BLANKS, Dialect, Options
+from zmesh.data._engine.formats.csv_types import Converter, Profile
+from zmesh.data._engine.formats.files import Span
+from zmesh.data._engine.formats.paths import File, changed_error
+from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.task_context import record_skipped, warn
+from zmesh.exceptions import ConfigError
+
+_TOTAL = re.compile(r"(grand )?totals?:?|sum:?|summe:?|gesamt\w*:?", re.IGNORECASE)
+
+
+class _Rows:
+    """The rows in a range of a file, as tables of strings.
+
+    Attributes:
+        row_starts: Offsets at which a row is known to begin.
+        spans_lines: Not every line begins a row.
+        is_cut_in_quotes: The range ends inside a quoted value, so the next range does not begin with a row.
+    """
+
+    def __init__(self, options: Options, file: File, dialect: Dialect, span: Span, *, ends_row: bool) -> None:
+        self._options, self._file, self._dialect, self._span = options, file, dialect, span
+        self._ends_row = ends_row or span.end is None or span.end >= file.size
+        self._is_first = span.start <= dialect.data_start
+        self._offset, self._line, self._text = 0, dialect.data_line, b""  # of the current chunk
+        self._numbers: list[int] | None = None
+        self._kept: Any = None
+        self.row_starts: list[int] = []
+        self.spans_lines = self.is_cut_in_quotes = False
+
+    def tables(self, names: Sequence[str], size: int | None = None) -> Iterator[Any]:
+        """Yield a table with these columns for each chunk."""
+        storage = self._dialect.storage
+        for checked in self._checked(size):
+            self._text, self._numbers = streams.to_utf8(checked.text, self._file, storage), None
+            if self._text:
+                yield self._table(names)
+        if self._span.end is None or self._span.end >= self._file.size:
+            self._check_last_row()
+
+    def _check_last_row(self) -> None:
+        """Warn of a row of totals, which would be counted twice."""
+        delimiter = self._dialect.delimiter
+        lines = self._text[-4096:].decode(errors="replace").splitlines()
+        lines = [line for line in lines[len(self._text) > 4096 :] if line.strip(BLANKS + delimiter)]
+        if lines and _ends_in_totals([[cell.strip(' "') for cell in line.split(delimiter)] for line in lines]):
+            warn(
+                "totals",
+                f"{self._file.path}: the last row seems to hold totals, and was read like the others; "
+                f"use filter to drop it: {blocks.short_repr(lines[-1])}",
+            )
+
+    def _checked(self, size: int | None) -> Iterator[csv_quotes.CheckedChunk]:
+        dialect, parsing = self._dialect, self._options.parsing
+        chunks = streams.chunks(self._file, dialect.storage, dialect.data_start, *self._span, size)
+        quote = (parsing.quote_char or "").encode()
+        pending: list[bytes] = []
+        done = b""
+        for offset, data in itertools.chain(chunks, [(0, b"")]):
+            if not data and not (pending and self._ends_row):
+                self.is_cut_in_quotes = bool(pending)
+                return
+            self._line += done.count(dialect.storage.newline) if self._is_first else 0
+            self._offset, done = self._offset if pending else offset, b""
+            pending.append(data)
+            is_last = not data or (len(pending) > 1 and sum(map(len, pending)) > streams.LINE_BYTES_MAX)
+            if len(pending) > 1 and not is_last and quote not in data:
+                continue
+            text = b"".join(pending)
+            checked = csv_quotes.check(text, dialect, parsing, is_last=is_last)
+            self.spans_lines |= checked.spans_lines
+            self._report_quotes(checked, text)
+            if checked.used:
+                self.row_starts.append(self._offset)
+                yield checked
+            pending = [text[checked.used :]] if checked.used < len(text) else []
+            self._offset, done = self._offset + checked.used, checked.text
+
+    def _report_quotes(self, checked: csv_quotes.CheckedChunk, text: bytes) -> None:
+        newline = self._dialect.storage.newline
+        line = position = 0
+        for start in checked.unclosed:
+            line, position = line + text.count(newline, position, start), start
+            shown = text[start : start + 60].splitlines()[0].decode(errors="replace")
+            advice = "close it, or pass parse_options=pyarrow.csv.ParseOptions(quote_char=False)"
+            self.reject(line, f"the quote that opens {shown!r} is not closed", advice)
+        if checked.has_doubtful_escapes:
+            warn(
+                "backslash",
+                f"{self._file.path}: backslashes were read as escapes only in some quoted values; if they are "
+                "escapes everywhere, pass parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\')",
+            )
+        for start in checked.suspicious[:1]:
+            shown = text[start : start + 60].decode(errors="replace")
+            warn(
+                "quote",
+                f"{self._file.path}: the quoted value {shown!r} near byte {self._offset + start:,} holds "
+                "lines that look like rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) if the "
+                "quote is a stray one, or newlines_in_values=True if not",
+            )
+
+    def reject(self, line: int, problem: str, advice: str) -> None:
+        """Leave out the row at a line of the current chunk, or raise an error that says where it is."""
+        if self._file.skips:
+            if self._is_first:
+                record_skipped(self._file.path, self._line + line, ValueError(problem))
+            else:
+                record_skipped(
+                    self._file.path, None, ValueError(f"{problem}, {line} lines after byte {self._offset:,}")
+                )
+            return
+        first = self._line if self._is_first else streams.line_at(self._file, self._dialect.storage, self._offset)
+        where = f"{self._file.path}, line {first + line}"
+        raise pa.ArrowInvalid(f"{where}: {problem}; {advice}; on_error='skip' skips such rows")
+
+    def line_of(self, row: int) -> int:
+        """Return the line in the current chunk of a row of its table."""
+        if self._numbers is None:
+            lines = [line.decode() for line in self._text.splitlines(keepends=True)]
+            found = csv_dialect.records(lines, self._dialect.delimiter, self._options.parsing.quote_char)
+            self._numbers = [
+                one.start for one in found if len(one.fields) == self._dialect.width and one.fields != [""]
+            ]
+        row = row if self._kept is None else int(self._kept[row])
+        return self._numbers[row] if row < len(self._numbers) else row
+
+    def _table(self, names: Sequence[str]) -> Any:
+        dialect = self._dialect
+        every = blocks.deduplicate_names([*dialect.names, *[""] * dialect.has_trailing_delimiter])
+        table = self._parse(every, [*(names or every[:1]), *every[len(dialect.names) :]], reports=True)
+        is_dropped = np.zeros(len(table), bool)
+        if dialect.width > 1 and self._options.skip_empty_rows is not False and _blank_rows(table).any():
+            is_empty = _blank_rows(table if table.num_columns == len(every) else self._parse(every, every))
+            if self._options.skip_empty_rows or not dialect.quotes_text:
+                is_dropped = is_empty
+            if self._options.skip_empty_rows is None and is_empty.any():
+                done = (
+                    "kept; pass skip_empty_rows=True to drop"
+                    if dialect.quotes_text
+                    else "skipped; pass skip_empty_rows=False to keep"
+                )
+                warn("empty rows", f"{self._file.path}: empty rows were {done} them")
+        self._kept = None
+        if dialect.has_trailing_delimiter:
+            for row in np.flatnonzero(~_blank_rows(table.select([every[-1]]))).tolist():
+                self.reject(self.line_of(row), "the row has more values than the header", "add the missing name")
+                is_dropped[row] = True
+        if is_dropped.any():
+            self._kept = np.flatnonzero(~is_dropped)
+            table = table.filter(arrow_numpy.array(~is_dropped))
+        return table.select(names)
+
+    def _parse(self, every: Sequence[str], names: Sequence[str], *, reports: bool = False) -> Any:
+        from pyarrow import csv
+
+        options, dialect = self._options, self._dialect
+        invalid: list[Any] = []
+
+        def handle(row: Any) -> str:
+            if reports and row.text.strip(BLANKS + dialect.delimiter):
+                invalid.append(row)
+            return "skip" if self._file.skips or options.parsing.invalid_row_handler or not invalid else "error"
+
+        parsing = copy.copy(options.parsing)
+        parsing.delimiter, parsing.invalid_row_handler, parsing.newlines_in_values = dialect.delimiter, handle, False
+        given = options.converting
+        has_words = dialect.has_bare_nulls and given.null_values == csv.ConvertOptions().null_values
+        bare_nulls = ["", "NA", "NULL", "\\N"] if has_words else [""]
+        converting = csv.ConvertOptions(
+            check_utf8=False,
+            column_types=dict.fromkeys(names, pa.string()),
+            include_columns=list(names),
+            strings_can_be_null=given.strings_can_be_null or dialect.quotes_text,
+            quoted_strings_can_be_null=given.strings_can_be_null and given.quoted_strings_can_be_null,
+            null_values=given.null_values if given.strings_can_be_null else bare_nulls,
+        )
+        reading = csv.ReadOptions(use_threads=False, block_size=len(self._text) + 1, column_names=list(every))
+        try:
+            table = csv.read_csv(pa.BufferReader(self._text), reading, parsing, converting)
+        finally:
+            self._report_invalid(invalid)
+        if dialect.is_padded:
+            table = pa.table([pc.ascii_trim(one, " ") for one in table.columns], table.column_names)
+        return table
+
+    def _report_invalid(self, rows: Sequence[Any]) -> None:
+        handler, newline = self._options.parsing.invalid_row_handler, self._dialect.storage.newline
+        text = b"\n" + self._text.replace(b"\r", b"\n") + b"\n" if rows else b""
+        line = position = 0
+        for row in rows:
+            if handler is not None and not self._file.skips and handler(row) == "skip":
+                continue
+            start = max(position, text.find(b"\n" + row.text.encode().replace(b"\r", b"\n") + b"\n", position))
+            line, position = line + self._text.count(newline, max(0, position - 1), start), start + 1
+            problem = (
+                f"Expected {row.expected_columns} columns, got {row.actual_columns}: {blocks.short_repr(row.text)}"
+            )
+            advice = (
+                f"it was read with delimiter={self._dialect.delimiter!r} and skip_rows={self._dialect.skip_rows}: "
+                "change these if the header is elsewhere, and quote values that contain the delimiter"
+            )
+            if row.actual_columns == row.expected_columns + 1 and not self._options.reading.column_names:
+                advice += (
+                    "; if each row begins with a name that the header lacks, as R writes it, pass "
+                    f"skip_rows={self._dialect.data_line - 1} and "
+                    "read_options=pyarrow.csv.ReadOptions(column_names=['row', ...])"
+                )
+            self.reject(line, problem, advice)
+
+
+def _ends_in_totals(rows: Sequence[Sequence[str]]) -> bool:
+    """Return whether the last row is labeled as totals, or alone lacks a label and has at least the sums of these."""
+    *above, last = rows
+    if _TOTAL.fullmatch(next(filter(None, last), "")):
+        return "" in last or any(re.search(r"\d", cell) for cell in last)
+    if last[0] or len(above) < 2 or not all(row[0] and len(row) == len(last) for row in above):
+        return False
+    filled = [column for column in zip(*rows, strict=True) if column[-1]]
+    try:
+        columns = [[float(cell.replace(",", ".") or 0) for cell in column] for column in filled]
+    except ValueError:
+        return False
+    return bool(columns) and all(abs(total) >= 0.999 * abs(sum(parts)) > 0 for *parts, total in columns)
+
+
+def _cells(column: Any) -> Any:
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+
+
+def _blank_rows(table: Table) -> Any:
+    """Return for each row whether all its cells are empty or blank."""
+    is_blank = np.ones(len(table), bool)
+    for column in table.columns:
+        is_blank &= csv_types.is_blank(_cells(column))
+        if not is_blank.any():
+            break
+    return is_blank
+
+
+@dataclass
+class Scan:
+    """What schema inference has found in a range of a file; see `_Rows`."""
+
+    dialect: Dialect
+    profiles: dict[str, Profile] = field(default_factory=dict)
+    row_starts: list[int] = field(default_factory=list)
+    spans_lines: bool = False
+    is_cut_in_quotes: bool = False
+
+
+def scan(options: Options, file: File, span: Span, size: int | None = None, chunks: int | None = None) -> Scan:
+    """Return the possible types of the columns in a range of a file, or in its first `chunks`."""
+    dialect = file.layout or csv_dialect.detect(file, options)
+    found = Scan(dialect, dict.fromkeys(dialect.names, Profile()) | dict.fromkeys(dialect.text_columns, csv_types.TEXT))
+    if not dialect.names:
+        return found
+    rows, converter = _Rows(options, file, dialect, span, ends_row=False), Converter(options, dialect)
+    names = [name for name in dialect.names if options.declared_type(name) is None]
+    with files.suppress_corruption():
+        for table in itertools.islice(rows.tables(names, size), chunks):
+            for name, column in zip(names, table.columns, strict=True):
+                if found.profiles[name].type != pa.string():
+                    found.profiles[name] &= converter.profile(_cells(column))
+    found.row_starts, found.spans_lines = rows.row_starts, rows.spans_lines
+    found.is_cut_in_quotes = rows.is_cut_in_quotes
+    return found
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What all files are read as.
+
+    Attributes:
+        types: The columns of all files and their types.
+        spellings: {name in some file: name of the column}, where they differ in case.
+        wanted: The columns to read.
+        is_guess: Only the first rows were seen, so a task must fail if it finds anything else.
+    """
+
+    types: Mapping[str, Any]
+    spellings: Mapping[str, str]
+    wanted: Sequence[str]
+    is_guess: bool = False
+
+
+def read(options: Options, plan: Plan, file: File, span: Span = files.WHOLE) -> Iterator[Any]:
+    """Yield the tables of a range of a file, with those of the wanted columns that the file has."""
+    dialect = file.layout or csv_dialect.detect(file, options)
+    if not dialect.names:
+        return
+    if file.layout:
+        streams.check_unchanged(file, dialect.storage)
+    columns = {name: plan.spellings.get(name, name) for name in dialect.names}
+    if not plan.types.keys() >= {*columns.values()}:
+        raise changed_error(file)
+    if any(
+        options.declared_type(name) is None and plan.types[columns[name]] != pa.string()
+        for name in dialect.text_columns
+    ):
+        raise changed_error(file)
+    wanted = {*plan.wanted}
+    names = [name for name in dialect.names if columns[name] in wanted]
+    rows, converter = _Rows(options, file, dialect, span, ends_row=not plan.is_guess), Converter(options, dialect)
+    types, is_empty = [plan.types[columns[name]] for name in names], True
+    for table in rows.tables(names):
+        if len(names) > 1 and _repeats_header(table):
+            warn("header", f"{file.path} repeats its header among the rows, which makes all columns text")
+        try:
+            arrays = _converted(table, options, types, converter)
+        except pa.ArrowInvalid:
+            table = _without_invalid(table, options, converter, rows)
+            arrays = _converted(table, options, types, converter)
+        if any(one is None for one in arrays):
+            raise changed_error(file)
+        is_empty = False
+        yield pa.table(arrays, [columns[name] for name in names]) if names else table
+    if rows.is_cut_in_quotes:
+        raise ConfigError(f"{file.path} was split inside a quoted value")
+    if is_empty:
+        yield pa.table({columns[name]: pa.nulls(0) for name in names})
+
+
+def _repeats_header(table: Table) -> bool:
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        is_as_long = csv_types.lengths(_cells(column)) == len(name.encode())
+        if not is_as_long.any() or not pc.equal(column, arrow_numpy.scalar(name)).combine_chunks().true_count:
+            return False
+    return True
+
+
+def _converted(table: Table, options: Options, types: Sequence[Any], converter: Converter) -> list[Any]:
+    """Return the columns with their types; None for one that does not fit the type inferred for it."""
+    return [
+        (converter.inferred if options.declared_type(name) is None else converter.declared)(_cells(column), kind)
+        for name, column, kind in zip(table.column_names, table.columns, types, strict=True)
+    ]
+
+
+def _without_invalid(table: Table, options: Options, converter: Converter, rows: _Rows) -> Any:
+    """Reject the rows with a value that is not of the type that the user gave."""
+    is_valid = np.ones(len(table), bool)
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        kind = options.declared_type(name)
+        for row in () if kind is None else _unconvertible(_cells(column), kind, converter, 0):
+            if is_valid[row]:
+                problem = f"{blocks.short_repr(column[row].as_py())} in column {name!r} is not a valid {kind}"
+                rows.reject(rows.line_of(row), problem, "check column_types= and decimal=")
+                is_valid[row] = False
+    return table.filter(arrow_numpy.array(is_valid))
+
+
+def _unconvertible(cells: Any, kind: Any, converter: Converter, first: int) -> Iterator[int]:
+    """Yield the rows whose values are not of a type, by bisection."""
+    try:
+        converter.declared(cells, kind)
+    except pa.ArrowInvalid:
+        half = len(cells) // 2
+        if half:
+            yield from _unconvertible(cells[:half], kind, converter, first)
+            yield from _unconvertible(cells[half:], kind, converter, first + half)
+        else:
+            yield first

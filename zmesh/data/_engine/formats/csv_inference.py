@@ -1,0 +1,301 @@
+"""Plans the reading of CSV files: which to read, where to split them, and one schema for all."""
+
+import codecs
+import logging
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh._base.validation import check_integer
+from zmesh.data._engine import blocks
+from zmesh.data._engine.formats import csv_dialect, files, streams
+from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
+from zmesh.data._engine.formats.csv_files import Plan, Scan, read, scan
+from zmesh.data._engine.formats.csv_types import Profile
+from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.formats.paths import File, without_compression
+from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.task_context import collect_diagnostics
+
+SAMPLE_BYTES = 256 << 10  # from which types are guessed
+EXPLAINED_FILES = 5
+_DOCUMENT_NAMES = (
+    r"(readme|read_me|licen[cs]e|copying|notice|changelog|changes|authors|citation|makefile|\w+sums)([-_.].*)?"
+)
+
+_log = logging.getLogger("zmesh.data")
+
+
+def build_options(
+    *,
+    delimiter: str | None,
+    encoding: str | None,
+    decimal: str | None,
+    skip_rows: int | None,
+    skip_empty_rows: bool | None,
+    column_types: Any,
+    read_options: Any = None,
+    parse_options: Any = None,
+    convert_options: Any = None,
+) -> Options:
+    """Validate the arguments of `read_csv`, and merge them with pyarrow's, over which they take precedence."""
+    from pyarrow import csv
+
+    if delimiter is not None and (
+        not isinstance(delimiter, str) or not re.fullmatch(r"(?![\r\n])[\x01-\x7f]", delimiter)
+    ):
+        raise ValueError(f"delimiter must be one ASCII character other than a line end; got {delimiter!r}")
+    if decimal not in (None, ".", ","):
+        raise ValueError(f"decimal must be '.' or ','; got {decimal!r}")
+    if skip_rows is not None:
+        check_integer("skip_rows", skip_rows, 0, error=ValueError)
+    reading, parsing = read_options or csv.ReadOptions(), parse_options or csv.ParseOptions()
+    converting = convert_options or csv.ConvertOptions()
+    delimiters: tuple[str, ...] = DELIMITERS
+    if delimiter is not None:
+        delimiters = (delimiter,)
+    elif parse_options is not None:
+        # Among other settings, a comma may just be pyarrow's default, which should not override the name *.tsv.
+        is_default = parsing.delimiter == "," and not parsing.equals(csv.ParseOptions())
+        delimiters = (",", "\t") if is_default else (parsing.delimiter,)
+    encoding = encoding or (None if reading.encoding == "utf8" else reading.encoding)
+    if encoding is not None:
+        codecs.lookup(encoding)
+    if isinstance(column_types, pa.Schema):
+        column_types = dict(zip(column_types.names, column_types.types, strict=True))
+    return Options(
+        reading,
+        parsing,
+        converting,
+        delimiters,
+        encoding,
+        decimal or (None if converting.decimal_point == "." else converting.decimal_point),
+        (reading.skip_rows or None) if skip_rows is None else skip_rows,
+        False if skip_empty_rows is None and not parsing.ignore_empty_lines else skip_empty_rows,
+        {name: _arrow_type(name, kind) for name, kind in (column_types or {}).items()},
+    )
+
+
+def _arrow_type(name: str, kind: Any) -> Any:
+    if isinstance(kind, pa.DataType):
+        return kind
+    try:
+        alias = {str: "string", int: "int64", float: "float64", "int": "int64", "float": "float64"}.get(kind, kind)
+        return pa.type_for_alias(alias) if isinstance(alias, str) else pa.from_numpy_dtype(np.dtype(alias))
+    except (TypeError, ValueError, NotImplementedError):
+        expected = "a pyarrow type, the name of one, or str, int, float or bool"
+        raise ValueError(f"column_types[{name!r}] must be {expected}; got {kind!r}") from None
+
+
+def exclude_non_tables(options: Options, found: list[File]) -> list[File]:
+    """Return the files of a directory without the `.txt` and extensionless ones that are not tables like the others."""
+    tables = [one for one in found if without_compression(one.path).endswith((".csv", ".tsv"))]
+    if len(tables) == len(found):
+        return found
+
+    def names(file: File) -> set[str]:
+        with collect_diagnostics():
+            dialect = files.try_read(partial(csv_dialect.detect, file, options))
+        return {name.casefold() for name in dialect.names} if dialect else set()
+
+    known = set().union(*map(names, tables[:EXPLAINED_FILES]))
+    kept = {one.path for one in tables}
+    for one in found:
+        is_note = re.fullmatch(_DOCUMENT_NAMES, one.path.rpartition("/")[2], re.IGNORECASE)
+        if one.path not in kept and not is_note and (not known or not one.size or known & names(one)):
+            kept.add(one.path)
+    if left_out := [one.path for one in found if one.path not in kept]:
+        _log.warning(
+            "%s files do not look like the tables beside them, and were skipped; pass file_extensions= to read "
+            "them: %s",
+            len(left_out),
+            ", ".join(left_out[:EXPLAINED_FILES]),
+        )
+    return [one for one in found if one.path in kept]
+
+
+class CsvInference(SchemaInference):
+    """The dialects of CSV files and one schema for all of them."""
+
+    kind = "csv"
+
+    def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
+        super().__init__(found, ordered, wanted)
+        self._options = options
+        self.reset()
+
+    def reset(self) -> None:
+        """See `SchemaInference`."""
+        self._dialects: dict[str, Dialect | None] = {}  # None: the file cannot be read, as the run will report
+        self._scans: dict[str, list[Scan]] = {}
+        self._plan: Plan | None = None
+        self._is_scanned = False
+
+    def _dialect(self, file: File) -> Dialect | None:
+        if file.path not in self._dialects:
+            with self.warnings.collecting():
+                self._dialects[file.path] = files.try_read(partial(csv_dialect.detect, file, self._options))
+        return self._dialects[file.path]
+
+    def _with_dialect(self, file: File) -> File:
+        return replace(file, layout=self._dialects.get(file.path))
+
+    def _cut(self, file: File, count: int) -> Sequence[int] | None:
+        """Return where a large file is split, or None if it is read as a stream."""
+        dialect, scans = self._dialect(file), self._scans.get(file.path)
+        if dialect is None or not dialect.storage.can_split:
+            return None
+        even = files.even_offsets(file, count)
+        if scans is None:
+            return None if dialect.is_multiline or self._options.parsing.newlines_in_values else even
+        if not any(one.spans_lines for one in scans):
+            return even
+        starts = sorted(start for one in scans for start in one.row_starts)[1:]
+        return sorted({starts[index] for index in np.searchsorted(starts, even) if index < len(starts)})
+
+    def pending_scans(self, sizes: SizeHints) -> list[Piece]:
+        """Scan all files. Then scan again, as a whole, those that were split inside a quoted value."""
+        if self._plan is not None:
+            return []
+        pending = self.found
+        if self._is_scanned:
+            pending = [one for one in pending if any(scan.is_cut_in_quotes for scan in self._scans.get(one.path, ()))]
+        if not pending:
+            self._plan = self._merge(self._scans)
+            self._advise(self._scans, self._plan)
+            return []
+        each = files.piece_bytes(sum(one.size for one in self.found), self.wanted, sizes)
+        cut = (lambda *_: None) if self._is_scanned else self._cut
+        size = int(min(streams.CHUNK_BYTES, max(1, each))) if self.wanted else None
+        return self.scans(partial(scan, self._options, size=size), pending, sizes, cut, self._with_dialect)
+
+    def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
+        """See `SchemaInference`."""
+        scans: dict[str, list[Scan]] = {}
+        for path, found in results:
+            self._dialects[path] = found.dialect
+            scans.setdefault(path, []).append(found)
+        if self._plan is None:  # else a run in another thread was faster
+            self._scans |= scans
+            self._is_scanned = True
+
+    def _merge(self, scans: Mapping[str, Sequence[Scan]]) -> Plan:
+        headers = [scans[file.path][0].dialect.names for file in self.found if file.path in scans]
+        spellings = _spellings(list(dict.fromkeys(headers)))
+        profiles = self._profiles(scans, spellings)
+        types = {name: self._options.declared_type(name, profile.type) for name, profile in profiles.items()}
+        converting = self._options.converting
+        known = {name.casefold() for name in types}
+        missing = [name for name in self._options.column_types if name.strip().casefold() not in known]
+        if types and len(scans) == len(self.found):
+            blocks.check_names([*types], missing, "column_types does not match: the CSV")
+            if not converting.include_missing_columns:
+                blocks.check_names([*types], converting.include_columns, "the CSV")
+        for name in converting.include_columns:
+            types.setdefault(name, self._options.declared_type(name, pa.null()))
+        return Plan(types, spellings, converting.include_columns or [*types])
+
+    def _profiles(self, scans: Mapping[str, Sequence[Scan]], spellings: Mapping[str, str]) -> dict[str, Profile]:
+        profiles: dict[str, Profile] = {}
+        for file in self.found:
+            for found in scans.get(file.path, ()):
+                for written, profile in found.profiles.items():
+                    name = spellings.get(written, written)
+                    profiles[name] = profiles[name] & profile if name in profiles else profile
+        return profiles
+
+    def _advise(self, scans: Mapping[str, Sequence[Scan]], plan: Plan) -> None:
+        source, wanted = files.describe_files(self.found) if self.found else "", {*plan.wanted}
+        has_parsers = bool(self._options.converting.timestamp_parsers)
+        for name, profile in self._profiles(scans, plan.spellings).items():
+            if name in wanted and (advice := profile.advice(has_timestamp_parsers=has_parsers)):
+                self.warnings.log("text column", f"{source}: column {name!r} is read as text: {advice}")
+            if name in wanted and profile.doubt and profile.type != pa.string():
+                advice = f"{profile.doubt}; pass column_types= to choose a type"
+                self.warnings.log("number column", f"{source}: column {name!r} is read as numbers: {advice}")
+        for path, ranges in scans.items():
+            profiles = [(plan.spellings.get(name, name), one) for part in ranges for name, one in part.profiles.items()]
+            numbers = [one.ambiguous for name, one in profiles if one.ambiguous and plan.types[name] == pa.float64()]
+            if numbers and not any(one.has_decimal_point for _, one in profiles):
+                self.warnings.log("decimal", csv_dialect.decimal_warning(path, numbers[0]))
+        for written, name in plan.spellings.items():
+            self.warnings.log("case", f"{source}: {written!r} and {name!r} differ only in case, and are one column")
+        first = next((found[0].dialect.names for found in scans.values() if found[0].dialect.names), ())
+        shared = {name.casefold() for name in first}
+        for path, (found, *_) in scans.items():
+            if found.dialect.names and shared.isdisjoint(name.casefold() for name in found.dialect.names):
+                self.warnings.log("columns", f"{path} shares no column with the first file; does it have a header?")
+
+    def _sample(self) -> dict[str, list[Scan]]:
+        """Return a scan of the first rows of the first file."""
+        for file in self.found[:1]:
+            if self._dialect(file) is not None:
+                lenient = replace(self._with_dialect(file), skips=True)
+                with collect_diagnostics():
+                    return {file.path: [scan(self._options, lenient, files.WHOLE, SAMPLE_BYTES, 1)]}
+        return {}
+
+    def guess(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece] | None:
+        """See `SchemaInference`."""
+        self.refresh()
+        declares = self._options.column_types or self._options.converting.column_types
+        if self._plan is not None or self.is_small or (declares and self.found[0].skips):
+            return None  # rows that a declared type rejects would not be checked
+        sample = self._sample()
+        plan = self._merge(sample)
+        known = {name.casefold() for name in plan.types}
+        named = [*self._options.column_types, *self._options.converting.include_columns]
+        if not plan.types or (len(self.found) > 1 and not known.issuperset(name.casefold() for name in named)):
+            return None
+        self._advise(sample, plan)
+        return self._pieces(replace(plan, is_guess=True), sizes, columns)
+
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
+        """See `SchemaInference`."""
+        assert self._plan is not None
+        return self._pieces(self._plan, sizes, columns)
+
+    def _pieces(self, plan: Plan, sizes: SizeHints, columns: Sequence[str]) -> list[Piece]:
+        skips = any(one.skips for one in self.found)  # then every column decides which rows there are
+        if columns and not skips and {*columns} <= {*plan.wanted}:
+            plan = replace(plan, wanted=[name for name in plan.wanted if name in columns])
+        types = {name: plan.types[name] for name in plan.wanted}
+        if self._options.converting.auto_dict_encode:
+            texts = [name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None]
+            types |= dict.fromkeys(texts, pa.dictionary(pa.int32(), pa.string()))
+        return self.reads(partial(read, self._options, plan), types, sizes, self._cut, self._with_dialect)
+
+    def schema(self) -> Any:
+        """See `SchemaInference`."""
+        assert self._plan is not None
+        return pa.schema(self._plan.types)
+
+    def describe(self) -> list[str]:
+        """See `SchemaInference`."""
+        lines = [f"{file.path}: {self._dialect(file) or 'cannot be read'}" for file in self.found[:EXPLAINED_FILES]]
+        if len(self.found) > EXPLAINED_FILES:
+            lines.append(f"and {len(self.found) - EXPLAINED_FILES:,} more files")
+        plan = self._plan or self._merge(self._sample())
+        columns = ", ".join(f"{name}: {plan.types[name]}" for name in plan.wanted)
+        return [*lines, f"columns{'' if self._plan else ' (from the first rows)'}: {columns}"]
+
+
+def _spellings(headers: Sequence[Sequence[str]]) -> dict[str, str]:
+    """Return {name: its first spelling} for names that differ only in case, unless one file has both."""
+    first: dict[str, str] = {}
+    distinct = set()
+    for names in headers:
+        seen = set()
+        for name in names:
+            key = name.casefold()
+            first.setdefault(key, name)
+            if key in seen:
+                distinct.add(key)
+            seen.add(key)
+    spelled = {name: first[name.casefold()] for names in headers for name in names if name.casefold() not in distinct}
+    return {name: chosen for name, chosen in spelled.items() if name != chosen}

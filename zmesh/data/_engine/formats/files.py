@@ -1,0 +1,223 @@
+"""Splits files into pieces, and reads text, binary and NumPy files.
+
+Small files are grouped into one piece, and large text files are split at line ends.
+"""
+
+import io
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.formats import streams
+from zmesh.data._engine.formats.paths import COMPRESSED, File, is_connection_lost, refresh_files
+from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.task_context import record_skipped, track_file
+from zmesh.exceptions import ConfigError
+
+PIECE_BYTES_MIN = 1 << 20  # smaller files are read together
+STREAM_BYTES = 64 << 20  # a larger file that is not split makes several blocks
+PIECES_PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
+PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
+EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2}  # {kind: bytes in memory for each on disk, about}
+
+
+Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
+SplitFunction = Callable[
+    [File, int], Sequence[int] | None
+]  # returns the offsets that split a file in about so many; None: none
+Result = TypeVar("Result")
+READ_ERRORS = (pa.ArrowException, ValueError, OSError)
+
+
+class Span(NamedTuple):
+    """The lines of a file that begin in a range of bytes. Without an end, the whole file as a stream."""
+
+    start: int
+    end: int | None
+
+
+WHOLE = Span(0, None)
+
+
+def whole_file_pieces(read: Reader, kind: str, files: Sequence[File], wanted: int, sizes: SizeHints) -> list[Piece]:
+    """Return pieces of whole files. Small files are read together, as long as there are enough pieces.
+
+    Args:
+        read: yields the tables of a file.
+        wanted: how many pieces there should be; 0: as their size asks for.
+    """
+    each = piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION.get(kind, 1))
+    together: list[list[File]] = []
+    size = 0.0
+    for file in files:
+        if not together or size + file.size > each:
+            together.append([])
+            size = 0.0
+        together[-1].append(file)
+        size += file.size
+    return [
+        Piece(partial(read_files, read, tuple(some)), (), None, sum(one.size for one in some), describe_files(some))
+        for some in together
+    ]
+
+
+def describe_files(files: Sequence[File]) -> str:
+    """Return a name for some files."""
+    return files[0].path if len(files) == 1 else f"{files[0].path} and {len(files) - 1} more files"
+
+
+def piece_bytes(total: int, wanted: int, sizes: SizeHints, grows: int = 1) -> float:
+    """Return how many of `total` bytes go into a piece. In memory they become `grows` times as many."""
+    if wanted:
+        return total / wanted
+    large = min(max(sizes.target_bytes / grows, total / PIECES_MAX), sizes.max_bytes / grows)
+    return min(max(PIECE_BYTES_MIN, total / (PIECES_PER_CPU * sizes.cpus)), large)
+
+
+def read_files(read: Reader, files: Sequence[File], first: int | None = 0) -> Iterator[Any]:
+    """Yield the tables of files. `first`: the number of the first row in its file; None: that is not known."""
+    for file in files:
+        try:
+            for table in track_file(file.path, first, read(file)):
+                yield _with_extra(table, file)
+        except READ_ERRORS as error:
+            if file.skips and is_corruption(error):
+                record_skipped(file.path, None, error)
+                continue
+            if file.path not in str(error):
+                error.add_note(f"zmesh.data: while reading {file.path}")
+            raise
+
+
+def is_corruption(error: Exception) -> bool:
+    """Return whether an error is the fault of one file, and not of the connection or of the plan for all files."""
+    return not isinstance(error, ConfigError | MemoryError) and not is_connection_lost(error)
+
+
+@contextmanager
+def suppress_corruption() -> Iterator[None]:
+    """Suppress the error of a damaged file. The run reports it when it gets there."""
+    try:
+        yield
+    except READ_ERRORS as error:
+        if not is_corruption(error):
+            raise
+
+
+def try_read(look: Callable[[], Result]) -> Result | None:
+    """Return the result of a function that reads a file, or None if the file is corrupt."""
+    with suppress_corruption():
+        return look()
+    return None
+
+
+def _with_extra(table: Table, file: File) -> Any:
+    for name, value in file.extra.items():
+        if name not in table.column_names:
+            table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
+    return table
+
+
+def spans(
+    kind: str, files: Sequence[File], wanted: int, sizes: SizeHints, cut: SplitFunction
+) -> list[list[tuple[File, Span]]]:
+    """Return the ranges of text files for each piece: large files are split, and small ones are read together."""
+    each = max(1, piece_bytes(sum(file.size for file in files), wanted, sizes, EXPANSION[kind]))
+    groups: list[list[tuple[File, Span]]] = []
+    size = each
+    for file in files:
+        count = round(file.size / each)
+        cuts = cut(file, count) if count > 1 else None
+        if cuts is not None:
+            groups += [[(file, Span(*pair))] for pair in itertools.pairwise([0, *cuts, file.size])]
+            size = each
+            continue
+        if not groups or size + file.size > each:
+            groups.append([])
+            size = 0
+        groups[-1].append((file, WHOLE))
+        size += file.size
+    return groups
+
+
+def even_offsets(file: File, count: int) -> list[int]:
+    """Return the offsets that split a file into equal parts."""
+    return [file.size * part // count for part in range(1, count)]
+
+
+def span_piece(read: Callable[[File, Span], Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Piece:
+    """Return the piece that reads ranges of files."""
+    size = sum((file.size if span.end is None else span.end) - span.start for file, span in group)
+    # One task reads a stream to its end: a second would have to read it from its start again.
+    is_stream = any(
+        span.end is None and (file.size > STREAM_BYTES or file.path.lower().endswith(COMPRESSED))
+        for file, span in group
+    )
+    where = describe_files([file for file, _ in group])
+    return Piece(partial(_read_spans, read, tuple(group)), (), None, size, where, is_single_task=is_stream)
+
+
+def line_pieces(
+    read: Callable[[File, Span], Iterable[Any]],
+    kind: str,
+    cut: SplitFunction,
+    files: Sequence[File],
+    wanted: int,
+    sizes: SizeHints,
+) -> list[Piece]:
+    """Return the pieces of text files that need no schema inference."""
+    return [span_piece(read, group) for group in spans(kind, refresh_files(files), wanted, sizes, cut)]
+
+
+def _read_spans(read: Callable[..., Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
+    for file, span in group:
+        yield from read_files(partial(read, span=span), (file,), None if span.start else 0)
+
+
+# Readers
+
+
+def split_text(encoding: str | None, file: File, count: int) -> Sequence[int] | None:
+    """Return where a large text file is split, or None if it is read as a stream."""
+    storage = try_read(partial(streams.probe, file, encoding))
+    return even_offsets(file, count) if storage and storage.can_split else None
+
+
+def read_lines(encoding: str | None, drop_empty: bool, file: File, span: Span = WHOLE) -> Iterator[Any]:
+    """Read lines."""
+    storage = streams.probe(file, encoding)
+    line, is_empty = None if span.start else 1, True
+    for _, data in streams.chunks(file, storage, storage.start, *span):
+        text = streams.to_utf8(data, file, storage, line).decode()
+        lines = (text.replace("\r\n", "\r").replace("\r", "\n") if storage.newline == b"\r" else text).split("\n")
+        if not lines[-1]:
+            lines.pop()
+        lines = [one.rstrip("\r") for one in lines]
+        line, is_empty = line and line + data.count(storage.newline), False
+        texts = arrow_numpy.array([one for one in lines if one.strip()] if drop_empty else lines)
+        yield pa.table({"text": texts.cast(pa.string())})
+    if is_empty:
+        yield pa.table({"text": pa.nulls(0, pa.string())})
+
+
+def read_bytes(file: File) -> Iterator[Any]:
+    """Read the bytes of a file as one row. A file whose name says that it is compressed is decompressed."""
+    name = file.path.lower()
+    is_compressed = name.endswith((*COMPRESSED, ".br")) and not name.endswith(".zip")
+    compression = streams.compression_of(file, streams.first_bytes(file)) if is_compressed else None
+    with streams.decompressed(file, compression) as stream:
+        yield pa.table({"bytes": arrow_numpy.array([bytes(stream.read())])})
+
+
+def read_array(file: File) -> Iterator[Any]:
+    """Read a file of numpy: a row for each entry of its first dimension."""
+    with file.open() as stream:
+        yield pa.table({"data": build_column(np.load(io.BytesIO(stream.read())), "data", file.path)})

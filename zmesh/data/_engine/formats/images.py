@@ -1,0 +1,87 @@
+"""Reads images."""
+
+import io
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine.block_builder import build_column
+from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.task_context import warn
+
+ORIENTATION = 0x0112  # the EXIF tag; 1 means upright
+BITS_PER_SAMPLE = 0x0102  # the TIFF tag
+
+
+def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | None, file: File) -> Iterator[Any]:
+    """Read an image as one row: an array of shape (height, width) or (height, width, channels)."""
+    from PIL import Image, ImageOps
+
+    with file.open() as stream:
+        data = stream.read()
+    try:
+        opened = Image.open(io.BytesIO(data))
+    except Image.DecompressionBombError as error:
+        raise ValueError(f"{file.path}: {error}") from None
+    with opened:
+        if mode is None or mode.startswith(("I", "F")):
+            _check_depth(opened, file)
+        opened.load()
+        picture: Any = opened
+        if getattr(opened, "is_animated", False) and opened.format != "MPO":  # a camera's JPEG with a preview
+            warn(
+                "frames",
+                f"{file.path} has several pages or frames, and only the first was read; for all of them, "
+                "use read_binary_files and PIL.ImageSequence in a flat_map",
+            )
+        if exif_transpose:
+            picture = ImageOps.exif_transpose(opened)
+        elif exif_transpose is None and opened.getexif().get(ORIENTATION, 1) in range(2, 9):
+            warn(
+                "orientation",
+                f"{file.path} has an EXIF orientation, which was not applied; pass exif_transpose=True "
+                "to turn such images upright, or False to keep them as stored",
+            )
+        if mode is None and picture.mode in ("P", "PA", "CMYK"):
+            what = "CMYK values" if picture.mode == "CMYK" else "indexes into its palette"
+            warn("palette", f"{file.path} is read as {what}; pass mode='RGB' for colors, or mode={picture.mode!r}")
+        if mode is not None and not mode.startswith(("I", "F")):
+            picture = _in_8_bits(picture, opened.format, file)
+        if mode is not None and picture.mode in ("P", "1"):  # Pillow cannot interpolate these
+            picture = picture.convert(mode)
+        if size:
+            picture = picture.resize((size[1], size[0]), Image.Resampling.BILINEAR)
+        pixels = np.asarray(picture.convert(mode) if mode else picture)
+    yield pa.table({"image": build_column([pixels], "image", file.path)})
+
+
+def _check_depth(opened: Any, file: File) -> None:
+    """Warn if Pillow will drop the low bits of an image that is not loaded yet: only gray has a 16-bit mode."""
+    if opened.mode.startswith(("I", "F")) or not opened.tile:
+        return
+    codec, _, _, arguments = opened.tile[0]
+    is_deep = codec == "SGI16" or re.search(r";16[BLN]", str(arguments))
+    if opened.format == "TIFF":
+        is_deep = max(opened.tag_v2.get(BITS_PER_SAMPLE, (1,))) > 8
+    elif codec.startswith("ppm") and isinstance(arguments, tuple):
+        is_deep = arguments[-1] > 255
+    if is_deep:
+        warn(
+            "depth",
+            f"{file.path} has 16 bits per channel, which were reduced to 8; pass mode={opened.mode!r} to confirm "
+            "that, or use read_binary_files and a decoder such as OpenCV in a map",
+        )
+
+
+def _in_8_bits(picture: Any, file_format: str | None, file: File) -> Any:
+    """Scale 16-bit gray to 8 bits. Pillow would clip it."""
+    from PIL import Image
+
+    if picture.mode.startswith("I;16") or (picture.mode == "I" and file_format in ("PNG", "PPM")):
+        return Image.fromarray((np.asarray(picture) >> 8).astype(np.uint8))
+    if picture.mode in ("I", "F"):
+        warn("range", f"{file.path} has 32-bit values, which were clipped to 0..255; pass mode=None to keep them")
+    return picture

@@ -1,0 +1,137 @@
+"""Schema inference for formats without a footer: one pass over all files, before the first execution."""
+
+import pickle
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.formats import files
+from zmesh.data._engine.formats.files import Span, SplitFunction
+from zmesh.data._engine.formats.paths import File, refresh_files
+from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.report import SourceWarnings
+from zmesh.data._engine.schemas import conform
+from zmesh.data._engine.task_context import collect_diagnostics, warn
+
+SMALL_BYTES, SMALL_FILES = 256 << 10, 16  # so little is scanned in the calling process, which is faster than a task
+
+
+class SchemaInference:
+    """Infers one schema for the files of a source.
+
+    The executor calls `refresh`, then `pending_scans` and `add_results` in turn until no scans remain, and then
+    `pieces`.
+
+    Args:
+        found: The files, in the order that determines the order of the columns.
+        ordered: The same files, in the order in which they are read.
+        wanted: The number of pieces, or 0 to choose it by size.
+    """
+
+    kind = ""  # see files.EXPANSION
+
+    def __init__(self, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
+        self.found, self.ordered, self.wanted = refresh_files(found), refresh_files(ordered), wanted
+        self.warnings = SourceWarnings()
+
+    @property
+    def is_small(self) -> bool:
+        """Whether the files are scanned in the calling process."""
+        return len(self.found) <= SMALL_FILES and sum(file.size for file in self.found) <= SMALL_BYTES
+
+    def refresh(self) -> None:
+        """Forget what is known of the files if one has been modified."""
+        found = refresh_files(self.found)
+        if any(
+            (new.size, new.mtime_ns) != (old.size, old.mtime_ns) for new, old in zip(found, self.found, strict=True)
+        ):
+            by_path = {file.path: file for file in found}
+            self.found, self.ordered = found, [by_path[file.path] for file in self.ordered]
+            self.reset()
+
+    def reset(self) -> None:
+        """Forget the results of all scans."""
+        raise NotImplementedError
+
+    def pending_scans(self, sizes: SizeHints) -> list[Piece]:
+        """Return the pieces whose results `add_results` needs next; none once the schema is known."""
+        raise NotImplementedError
+
+    def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
+        """Add (path, scan result) for each range that could be scanned."""
+        raise NotImplementedError
+
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
+        """Return the pieces that read the files, with at least these columns; by default all."""
+        raise NotImplementedError
+
+    def schema(self) -> Any:
+        """Return the columns of the files, once `pending_scans` has no more pieces."""
+        raise NotImplementedError
+
+    def guess(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece] | None:
+        """Return pieces that skip inference, or None. Unless one fails, they yield exactly what `pieces` would."""
+        return None
+
+    def describe(self) -> list[str]:
+        """Return what was detected, for `explain`."""
+        return []
+
+    def scans(
+        self,
+        scan: Callable[[File, Span], Any],
+        some: Sequence[File],
+        sizes: SizeHints,
+        cut: SplitFunction,
+        prepare: Callable[[File], File] = lambda file: file,
+    ) -> list[Piece]:
+        """Return pieces that call `scan` for each range. Errors are left for the execution to report."""
+        groups = files.spans(self.kind, some, self.wanted, sizes, cut)
+        lenient = [[(replace(prepare(file), skips=True), span) for file, span in group] for group in groups]
+        return [Piece(partial(_scan_all, scan, group), origin=group[0][0].path) for group in lenient]
+
+    def reads(
+        self,
+        read: Callable[[File, Span], Iterable[Any]],
+        types: Mapping[str, Any],
+        sizes: SizeHints,
+        cut: SplitFunction,
+        prepare: Callable[[File], File] = lambda file: file,
+    ) -> list[Piece]:
+        """Return pieces that call `read` for each range, and give each table these columns and those of the paths."""
+        extra: dict[str, Any] = {}
+        for file in self.found:
+            for name, value in file.extra.items():
+                if name not in types and extra.get(name, pa.null()) == pa.null():
+                    extra[name] = arrow_numpy.scalar(value).type
+        schema = pa.schema({**types, **extra})
+        groups = files.spans(self.kind, self.ordered, self.wanted, sizes, cut)
+        found = [files.span_piece(read, [(prepare(file), span) for file, span in group]) for group in groups]
+        return [replace(piece, load=partial(_conformed, schema, piece.load)) for piece in found]
+
+
+def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
+    """Return what the pieces of `SchemaInference.scans` have found."""
+    return [pickle.loads(cell) for table in tables if len(table) for cell in table["result"].to_pylist()]
+
+
+def _scan_all(scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
+    results = []
+    with collect_diagnostics() as notes:
+        for file, span in group:
+            found = files.try_read(partial(scan, file, span))
+            if found is not None:
+                results.append(pickle.dumps((file.path, found)))
+    for topic, message in notes.warnings:
+        warn(topic, message)
+    yield pa.table({"result": arrow_numpy.array(results)})
+
+
+def _conformed(schema: pa.Schema, make: Callable[[], Iterable[Any]]) -> Iterator[Any]:
+    for table in make():
+        yield conform(table, schema)

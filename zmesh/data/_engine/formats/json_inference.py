@@ -1,0 +1,116 @@
+"""Plans the reading of JSON files: merges the shapes that scans have found into one schema."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import blocks
+from zmesh.data._engine.formats import files, streams
+from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.formats.json_files import Layout, Options, Plan, detect, read, scan, split_offsets
+from zmesh.data._engine.formats.json_types import Shape
+from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.pieces import Piece, SizeHints
+
+SPARSE_COLUMNS_MAX = 2000  # if each row has few of them
+EXPLAINED_FILES = 5
+
+
+class JsonInference(SchemaInference):
+    """One schema for all rows of JSON files."""
+
+    kind = "json"
+
+    def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
+        super().__init__(found, ordered, wanted)
+        self._options = options
+        self.reset()
+
+    def reset(self) -> None:
+        """See `SchemaInference`."""
+        self._options = replace(self._options, usual={})
+        self._plan: Plan | None = None if self.found else Plan({}, frozenset(), {})
+        self._types: dict[str, Any] = {}
+        self._layouts: dict[str, Layout] = {}
+
+    def pending_scans(self, sizes: SizeHints) -> list[Piece]:
+        """See `SchemaInference`."""
+        if self._plan is not None:
+            return []
+        return self.scans(partial(scan, self._options), self.found, sizes, partial(split_offsets, self._options))
+
+    def add_results(self, results: Sequence[tuple[str, Any]]) -> None:
+        """See `SchemaInference`."""
+        if self.found[0].skips and not self._options.usual:
+            kinds: Counter[tuple[str, str]] = Counter()
+            for _, found in results:
+                kinds.update(found.kinds)
+            usual = dict(sorted(kinds, key=lambda pair: (kinds[pair], pair[1] == "a number", pair[1])))
+            if len(usual) < len(kinds):  # scan again without the lines that have a rare kind
+                self._options = replace(
+                    self._options, usual={name: usual[name] for name, kind in kinds if kind != usual[name]}
+                )
+                return
+        self._layouts = {path: found.layout for path, found in results}
+        refusals = {path: found.refusal for path, found in results if found.refusal}
+        rows, source = Shape(), files.describe_files(self.found)
+        for path, found in results:
+            if path not in refusals:
+                rows.merge(found.shape, is_row=True)
+        if len(rows.fields) > streams.COLUMNS_MAX or rows.is_sparse(SPARSE_COLUMNS_MAX):
+            raise ValueError(
+                f"{source}: the rows have {len(rows.fields):,} distinct keys; the limit is {streams.COLUMNS_MAX:,}, "
+                f"or {SPARSE_COLUMNS_MAX:,} if each row has few of them. If the keys are data, use read_text and a map"
+            )
+        types, mixed = {}, set()
+        spellings: dict[str, tuple[str, Shape]] = {}
+        for name, shape in rows.fields.items():
+            types[name], self._types[name] = shape.type(), shape.type(times=True)
+            if types[name] is None and "scalar" in shape.fits:
+                types[name] = self._types[name] = pa.string()
+                mixed.add(name)
+                self.warnings.log(
+                    "text column", f"{source}: column {name!r} is read as text, as no other type holds all its values"
+                )
+            elif types[name] is None:
+                self._types[name] = blocks.Objects()
+                self.warnings.log(
+                    "object column",
+                    f"{source}: column {name!r} is read as Python objects: its values "
+                    "have mixed types or too many distinct keys",
+                )
+            other, its_shape = spellings.setdefault(name.casefold(), (name, shape))
+            if other != name and shape.count + its_shape.count <= rows.count:
+                self.warnings.log(
+                    "case", f"{source}: the keys {other!r} and {name!r} differ only in case, and are two columns"
+                )
+        self._plan = Plan(types, frozenset(mixed), refusals)
+
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
+        """See `SchemaInference`."""
+        assert self._plan is not None
+        return self.reads(
+            partial(read, self._options, self._plan),
+            self._types,
+            sizes,
+            partial(split_offsets, self._options),
+            lambda file: replace(file, layout=self._layouts.get(file.path)),
+        )
+
+    def schema(self) -> Any:
+        """See `SchemaInference`."""
+        return pa.schema(self._types)
+
+    def describe(self) -> list[str]:
+        """See `SchemaInference`."""
+        shown = self.found[:EXPLAINED_FILES]
+        lines = [
+            f"{one.path}: {files.try_read(partial(detect, one, self._options)) or 'cannot be read'}" for one in shown
+        ]
+        if self._types:
+            lines.append("columns: " + ", ".join(f"{name}: {kind}" for name, kind in self._types.items()))
+        return lines

@@ -1,0 +1,166 @@
+"""Finds the types that hold JSON values without loss. Shapes merge in any order to the same result."""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine.blocks import EXACT_MAX
+from zmesh.data._engine.lazy_modules import pc
+
+DEPTH_MAX = 60  # Arrow cannot send deeper types between processes
+NESTED_KEYS_MAX = 10_000  # a nested object with more distinct keys is never a struct
+SPARSE_KEYS, SPARSE_SHARE = 500, 0.02  # nor one with more than this many, of which it has this share on average
+_SCALARS = {
+    "bool": pa.bool_(),
+    "int": pa.int64(),
+    "uint": pa.uint64(),
+    "float": pa.float64(),
+    "time": pa.timestamp("s"),
+    "text": pa.string(),
+}
+_ANY = frozenset({*_SCALARS, "list", "dict", "scalar"})
+
+
+class TooDeepError(ValueError):
+    """Values are nested beyond `DEPTH_MAX`."""
+
+
+@dataclass
+class Shape:
+    """What is known about the values at one place in the rows.
+
+    Attributes:
+        fits: The kinds that can hold all of them. "scalar" remains for a mix of numbers, strings and booleans.
+        count: How many are not null.
+        item: The shape of the items of lists.
+        fields: The shapes of the values of objects.
+    """
+
+    fits: frozenset[str] = _ANY
+    count: int = 0
+    item: "Shape | None" = None
+    fields: dict[str, "Shape"] = field(default_factory=dict)
+
+    def merge(self, other: "Shape", *, is_row: bool = False) -> None:
+        """Add the values of another shape, which must not be used afterwards."""
+        self.fits, self.count = self.fits & other.fits, self.count + other.count
+        if self.item is not None and other.item is not None:
+            self.item.merge(other.item)
+        self.item = self.item or other.item
+        for name, shape in other.fields.items():
+            if self.fields.setdefault(name, shape) is not shape:
+                self.fields[name].merge(shape)
+        if not self.fits or (len(self.fields) > NESTED_KEYS_MAX and not is_row):
+            self.fits, self.item, self.fields = frozenset(), None, {}
+
+    def keep_strings(self) -> None:
+        """Rule out timestamps."""
+        if self.count:
+            self.fits -= {"time"}
+        for shape in (*self.fields.values(), *([self.item] if self.item else [])):
+            shape.keep_strings()
+
+    def is_sparse(self, keys: int = SPARSE_KEYS) -> bool:
+        """Return whether the objects have more than this many distinct keys, but each has few of them."""
+        entries = sum(shape.count for shape in self.fields.values())
+        return len(self.fields) > keys and entries < SPARSE_SHARE * self.count * len(self.fields)
+
+    def type(self, *, times: bool = False) -> Any:
+        """Return the Arrow type, or None if there is none. With `times`, strings that are times become timestamps."""
+        if self.fits == _ANY:
+            return pa.null()
+        if "list" in self.fits:
+            item = (self.item or Shape()).type(times=times)
+            return None if item is None else pa.list_(item)
+        if "dict" in self.fits:
+            if self.is_sparse():
+                return None
+            types = {name: shape.type(times=times) for name, shape in self.fields.items()}
+            return None if any(one is None for one in types.values()) else pa.struct(types)
+        return next((kind for name, kind in _SCALARS.items() if name in self.fits and (times or name != "time")), None)
+
+
+def shape_of_values(values: Sequence[Any], depth: int = 0) -> Shape:
+    """Return the shape of Python values. At depth 0 they are rows."""
+    if depth > DEPTH_MAX:
+        raise TooDeepError
+    values = [value for value in values if value is not None]
+    kinds, shape = set(map(type, values)), Shape(count=len(values))
+    if kinds == {dict}:
+        columns = defaultdict(list)
+        for value in values:
+            for name, cell in value.items():
+                columns[name].append(cell)
+        is_struct = not depth or len(columns) <= NESTED_KEYS_MAX
+        shape.fits = frozenset({"dict"} if is_struct else ())
+        shape.fields = {name: shape_of_values(cells, depth + 1) for name, cells in columns.items()} if is_struct else {}
+    elif kinds == {list}:
+        shape.fits, shape.item = (
+            frozenset({"list"}),
+            shape_of_values(list(itertools.chain.from_iterable(values)), depth + 1),
+        )
+    elif kinds & {dict, list}:
+        shape.fits = frozenset()
+        for kind in kinds & {dict, list}:  # only to check the depth
+            shape_of_values([value for value in values if type(value) is kind], depth)
+    elif kinds == {str}:
+        shape.fits = _string_fits(arrow_numpy.array(values) if _may_be_time(values[0]) else None)
+    elif kinds:
+        shape.fits = frozenset({"scalar", *(["bool"] if kinds == {bool} else [])})
+        if kinds <= {int, float}:
+            integers = [value for value in values if type(value) is int]
+            fits = _integer_fits(min(integers, default=0), max(integers, default=0))
+            shape.fits = fits if kinds == {int} else fits - {"int", "uint"}
+    return shape
+
+
+def shape_of_array(array: Any) -> Shape | None:
+    """Return the shape of values that Arrow has parsed, or None if it may have rounded an integer."""
+    kind, shape = array.type, Shape(count=len(array) - array.null_count)
+    if not shape.count:
+        return shape
+    if pa.types.is_struct(kind) or pa.types.is_list(kind):
+        is_list = pa.types.is_list(kind)
+        inner = [shape_of_array(one) for one in ([array.flatten()] if is_list else array.flatten())]
+        known = [one for one in inner if one is not None]
+        if len(known) < len(inner):
+            return None
+        shape.fits = frozenset({"list" if is_list else "dict"})
+        shape.item = known[0] if is_list else None
+        shape.fields = {} if is_list else dict(zip((one.name for one in kind), known, strict=True))
+    elif kind == pa.string():
+        shape.fits = _string_fits(array if _may_be_time(array.drop_null()[0].as_py()) else None)
+    elif kind == pa.bool_():
+        shape.fits = frozenset({"scalar", "bool"})
+    else:
+        low, high = (one.as_py() for one in pc.min_max(array).values())
+        if kind == pa.float64() and max(-low, high) >= EXACT_MAX:
+            return None
+        shape.fits = frozenset({"scalar", "float"}) if kind == pa.float64() else _integer_fits(low, high)
+    return shape
+
+
+def _integer_fits(low: int, high: int) -> frozenset[str]:
+    ranges = {"int": (-(2**63), 2**63 - 1), "uint": (0, 2**64 - 1), "float": (-EXACT_MAX, EXACT_MAX)}
+    return frozenset({"scalar", *(name for name, (least, most) in ranges.items() if least <= low and high <= most)})
+
+
+def _may_be_time(text: str) -> bool:
+    return text[4:5] == text[7:8] == "-" and text[:4].isdigit() and len(text) <= len("2026-01-01 00:00:00")
+
+
+def _string_fits(candidates: Any) -> frozenset[str]:
+    """Return the kinds for strings, given as an array if they may be times. A time with a zone stays text."""
+    if candidates is not None:
+        try:
+            candidates.cast(_SCALARS["time"])
+        except pa.ArrowInvalid:
+            pass
+        else:
+            return frozenset({"scalar", "text", "time"})
+    return frozenset({"scalar", "text"})

@@ -1,0 +1,415 @@
+"""Resolves paths and URLs to filesystems, lists the files to read, and derives partition columns from directories."""
+
+import errno
+import io
+import logging
+import os
+import random
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, TypedDict, Unpack
+from urllib.parse import unquote
+
+import pyarrow as pa
+
+from zmesh._base.urls import redact, redacted_errors
+from zmesh.data._engine.formats.output_directory import recover_writes
+from zmesh.data._engine.lazy_modules import fs
+from zmesh.data._types import (
+    FileSystem,
+    Paths,
+)
+from zmesh.exceptions import ConfigError
+from zmesh.util._private_api import private_api
+
+HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
+COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
+LISTED_MAX = 5  # files that a message names
+_MARKERS = r"_(SUCCESS|(common_|spark_)?metadata|temporary|logs|(started|committed)_.*|delta_log|_MACOSX|_pycache__)"
+_TABLE_FORMATS = {
+    r"/_delta_log/": "Delta Lake",
+    r"/\.hoodie/": "Hudi",
+    r"/metadata/[^/]*\.metadata\.json$": "Iceberg",
+}
+_NETWORK_ERRORS = (errno.ENOTCONN, errno.ESTALE, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH)
+
+_log = logging.getLogger("zmesh.data")
+
+
+@dataclass(frozen=True)
+class File:
+    """A file to read.
+
+    Attributes:
+        filesystem: The pyarrow filesystem.
+        extra: {column: value} for all of its rows: partition columns, and the path if it was requested.
+        skips: Skip what cannot be read, instead of raising an error.
+        layout: The dialect or layout of the file, once its reader has detected it.
+        mtime_ns: The modification time of a local file at the last `refresh_files`.
+    """
+
+    path: str
+    size: int
+    filesystem: Any
+    extra: Mapping[str, Any] = field(default_factory=dict)
+    skips: bool = False
+    layout: Any = None
+    mtime_ns: int | None = None
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the file is on a mounted filesystem."""
+        return isinstance(self.filesystem, fs.LocalFileSystem)
+
+    def open(self, *, seekable: bool = True) -> Any:
+        """Open the file's bytes as they are stored. Failures of a remote store raise ConnectionError."""
+
+        def opened() -> Any:
+            if seekable:
+                return self.filesystem.open_input_file(self.path)
+            return self.filesystem.open_input_stream(self.path, compression=None)
+
+        if self.is_local:
+            return opened()
+        return pa.PythonFile(_RemoteFile(self.path, opened), "r")
+
+
+def refresh_files(files: Sequence[File]) -> list[File]:
+    """Return the files with the current size and time of the local ones. A store would take a request for each."""
+
+    def current(file: File) -> File:
+        try:
+            status = os.stat(file.path)
+        except OSError:  # the task that reads it reports that
+            return file
+        return replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
+
+    return [current(file) if file.is_local else file for file in files]
+
+
+def changed_error(file: File) -> ConfigError:
+    """Return the error for a file that does not fit what was found out about it earlier."""
+    return ConfigError(f"{file.path} has changed since it was first examined; create the dataset again")
+
+
+class _RemoteFile(io.RawIOBase):
+    """Distinguishes failures of a remote store from a corrupt file. Arrow raises a plain OSError for both."""
+
+    def __init__(self, path: str, opened: Callable[[], Any]) -> None:
+        self._path = path
+        self._stream: Any = None
+        self._stream = self._call(opened)
+
+    def _call(self, function: Callable[..., Any], *args: Any) -> Any:
+        try:
+            with redacted_errors():
+                return function(*args)
+        except (FileNotFoundError, PermissionError):
+            raise
+        except Exception as error:  # each client library has its own classes
+            raise ConnectionError(redact(f"cannot read {self._path} from its store: {error}")) from None
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return bool(self._stream.seekable())
+
+    def read(self, size: int | None = -1) -> Any:
+        return self._call(self._stream.read, None if size is None or size < 0 else size)
+
+    def seek(self, offset: int, whence: int = 0) -> Any:
+        return self._call(self._stream.seek, offset, whence)
+
+    def tell(self) -> Any:
+        return self._call(self._stream.tell)
+
+    def close(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+        super().close()
+
+
+def is_connection_lost(error: BaseException) -> bool:
+    """Return whether an error means that a store or a network file system cannot be reached."""
+    return isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None) in _NETWORK_ERRORS
+
+
+def without_compression(path: str) -> str:
+    """Return a path in lower case, without an extension such as `.gz`."""
+    path = path.lower()
+    return path.rpartition(".")[0] if path.endswith(COMPRESSED) else path
+
+
+@dataclass(frozen=True)
+class Partitioning:
+    """Describes how directory names become columns.
+
+    Attributes:
+        style: "hive" for directories such as `year=2026`, or "dir" for plain values such as `2026`.
+        base_dir: Only directories below this one count. By default, "hive" uses all directories and "dir" the last
+            ones.
+        field_names: For "dir", the column name of each directory level. None in place of a name skips that level.
+        field_types: {column: int, float, bool or str}. Other columns are strings.
+        filesystem: The filesystem of `base_dir`.
+
+    Example:
+        >>> from zmesh.data.datasource import Partitioning
+        >>> Partitioning("dir", field_names=["kind"]).columns_of("/pictures/cat/1.png")
+        {'kind': 'cat'}
+    """
+
+    style: Literal["hive", "dir"] = "hive"
+    base_dir: str | None = None
+    field_names: Sequence[str | None] | None = None
+    field_types: Mapping[str, type] | None = None
+    filesystem: FileSystem = None
+
+    def __post_init__(self) -> None:
+        if self.style not in ("hive", "dir"):
+            raise ValueError(f"Partitioning style must be 'hive' or 'dir'; got {self.style!r}")
+        if self.style == "dir" and not self.field_names:
+            raise ValueError("Partitioning('dir') requires field_names=, with a name for each directory")
+
+    def columns_of(self, path: str) -> dict[str, Any]:
+        """Return {column: value} for the rows of a file."""
+        folder = os.path.dirname(path)
+        if self.base_dir:
+            base = resolve_path(self.base_dir, self.filesystem)[1].rstrip("/")
+            if not f"{folder}/".startswith(f"{base}/"):
+                return {}
+            folder = folder[len(base) :]
+        parts = [part for part in folder.split("/") if part]
+        found_: dict[str, Any]
+        if self.style == "hive":
+            pairs = [part.partition("=") for part in parts if part.count("=") == 1]
+            found_ = {unquote(name): None if value == HIVE_NULL else unquote(value) for name, _, value in pairs}
+        else:
+            names = self.field_names or ()
+            if not self.base_dir:
+                parts = parts[-len(names) :]
+            if parts and len(parts) != len(names):
+                raise ValueError(f"{path} has {len(parts)} directories for the columns {', '.join(map(str, names))}")
+            found_ = {name: value for name, value in zip(names, parts, strict=False) if name is not None}
+        for name, kind in (self.field_types or {}).items():
+            value = found_.get(name)
+            if value is not None:
+                found_[name] = value.lower() == "true" if kind is bool else kind(value)
+        return found_
+
+
+HIVE = Partitioning()
+
+
+class PartitioningOptions(TypedDict, total=False):
+    """The attributes of a `Partitioning` other than its style."""
+
+    base_dir: str | None
+    field_names: Sequence[str | None] | None
+    field_types: Mapping[str, type] | None
+    filesystem: FileSystem
+
+
+@dataclass(frozen=True)
+class PathPartitionFilter:
+    """Selects files by the values of their partition columns, for `partition_filter=`.
+
+    Example:
+        >>> from zmesh.data.datasource import PathPartitionFilter
+        >>> PathPartitionFilter.of(lambda found: found["year"] == "2026")(["/sales/year=2025/a", "/sales/year=2026/b"])
+        ['/sales/year=2026/b']
+    """
+
+    partitioning: Partitioning
+    filter_fn: Callable[[dict[str, Any]], bool]
+
+    @staticmethod
+    def of(
+        filter_fn: Callable[[dict[str, Any]], bool],
+        style: Literal["hive", "dir"] = "hive",
+        **options: Unpack[PartitioningOptions],
+    ) -> "PathPartitionFilter":
+        """Create a filter from a predicate on {column: value}. The other arguments are those of `Partitioning`."""
+        return PathPartitionFilter(Partitioning(style, **options), filter_fn)
+
+    def __call__(self, paths: Sequence[str]) -> list[str]:
+        """Return the paths to read."""
+        return [path for path in paths if self.filter_fn(self.partitioning.columns_of(path))]
+
+
+@redacted_errors()
+def list_files(
+    paths: Paths,
+    endings: Sequence[str],
+    filesystem: Any = None,
+    partitioning: Any = "hive",
+    *,
+    include_paths: bool = False,
+    ignore_missing: bool = False,
+    skips: bool = False,
+    wanted: Callable[[list[str]], list[str]] | None = None,
+    sift: Callable[[list[File]], list[File]] | None = None,
+    is_text: bool = False,
+    is_parquet: bool = False,
+) -> list[File]:
+    """Return the files at paths, those in directories too if they have one of the endings, in their order.
+
+    Args:
+        endings: "" is that of a file without one.
+        wanted: returns those of the paths that shall be read; None: all.
+        sift: returns those of the files of a directory that shall be read; None: all.
+        is_text: an ending may be followed by that of a compression.
+        is_parquet: directories that a table format manages are refused.
+
+    Raises:
+        FileNotFoundError: a path is not there.
+        ValueError: a directory has no such file.
+    """
+    files: list[File] = []
+    missing = 0
+    given = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
+    for one in given:
+        space, path = resolve_path(os.fspath(one), filesystem)
+        info, shown = space.get_file_info(path), redact(os.fspath(one))
+        if info.type == fs.FileType.NotFound:
+            if not ignore_missing:
+                raise FileNotFoundError(f"{shown} does not exist{_missing_path_hint(space, path)}")
+            missing += 1
+        elif info.type == fs.FileType.Directory:
+            inside = space.get_file_info(fs.FileSelector(path, recursive=True))
+            if recover_writes(space, (each.path for each in inside)):
+                inside = space.get_file_info(fs.FileSelector(path, recursive=True))
+            if is_parquet:
+                _refuse_table_formats(space, path, [each.path for each in inside], shown)
+            sizes = {each.path: each.size for each in inside if each.is_file}
+            listed = [File(name, sizes[name], space) for name in _select(sizes, path, endings, is_text, shown)]
+            files += sift(listed) if sift else listed
+        else:
+            files.append(File(path, info.size, space))
+    if wanted is not None:
+        kept = set(wanted([one.path for one in files]))
+        files = [one for one in files if one.path in kept]
+    if missing:
+        _log.warning("%s of %s paths do not exist and were skipped", missing, len(given))
+    with_extra = [replace(one, extra=_partitions(one.path, partitioning), skips=skips) for one in files]
+    if include_paths:
+        with_extra = [replace(one, extra={**one.extra, "path": one.path}) for one in with_extra]
+    return with_extra
+
+
+def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
+    """Return the files of a directory to read, in order, and warn of others that may hold data."""
+    names, private = [], []
+    for path in sorted(paths):
+        parts = os.path.relpath(path, root).split("/")
+        underscored = [part for part in parts if part.startswith("_") and "=" not in part]
+        if any(part.startswith((".", "~$")) for part in parts) or any(
+            re.fullmatch(_MARKERS, one) for one in underscored
+        ):
+            continue
+        if not underscored:
+            names.append(path)
+        elif _has_extension(path, endings, is_text):
+            private.append("/".join(parts))
+    if private:
+        _log.warning(
+            "%s: %s files were skipped because a name begins with '_'; list them by path to read them: %s",
+            shown,
+            len(private),
+            ", ".join(private[:LISTED_MAX]),
+        )
+    fitting = [name for name in names if _has_extension(name, endings, is_text)]
+    if not fitting:
+        there = ", ".join(sorted({os.path.splitext(name)[1] or name for name in names})) or "no files"
+        kinds = " or ".join(filter(None, endings)) or "anything"
+        raise ValueError(f"{shown} has no file that ends in {kinds}; found {there}")
+    if len(fitting) < len(names):
+        others = sorted({os.path.splitext(name)[1] or os.path.basename(name) for name in {*names} - {*fitting}})
+        counts = len(names) - len(fitting), len(names)
+        listed = ", ".join(others[:LISTED_MAX])
+        _log.warning("%s: %s of %s files have other extensions and were skipped: %s", shown, *counts, listed)
+    return fitting
+
+
+def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: str) -> None:
+    """Raise a ValueError if only a table's log can tell which Parquet files of a directory are current."""
+    top = root.rstrip("/")
+    while "=" in os.path.basename(top):  # one partition of a table
+        top = os.path.dirname(top)
+    paths = [f"/{path.removeprefix(root)}" for path in inside]
+    if top != root.rstrip("/") and space.get_file_info(f"{top}/_delta_log").type == fs.FileType.Directory:
+        paths.append("/_delta_log/")
+    for pattern, name in _TABLE_FORMATS.items():
+        if any(map(re.compile(pattern).search, paths)):
+            raise ValueError(
+                f"{shown} holds a {name} table, whose files include deleted and replaced rows. Get the current files "
+                f"from a {name} library, and pass their paths"
+            )
+
+
+def check_url(path: str) -> None:
+    """Raise a ValueError if a URL has lost a slash, and would be taken for a local path."""
+    if re.match(r"(s3a?|gc?s|abfss?|az|hdfs|https?|s?ftp):/(?!/)", path):
+        raise ValueError(f"{redact(path)} is not a valid URL; pass it as a string, since pathlib turns '//' into '/'")
+
+
+@redacted_errors()
+def resolve_path(path: str, filesystem: Any = None) -> tuple[Any, str]:
+    """Return the pyarrow filesystem of a path or URL, and the path within it."""
+    check_url(path)
+    if filesystem is not None:
+        if not isinstance(filesystem, fs.FileSystem):
+            with private_api("fsspec", "2026.9"):
+                path = filesystem._strip_protocol(path)
+            return fs.PyFileSystem(fs.FSSpecHandler(filesystem)), path
+        if re.match(r"(?s)\w+://[^/]*:.*@", path):  # the credentials would become the name of a bucket
+            raise ValueError(f"pass the credentials of {redact(path)} to filesystem=, not in the URL")
+        return filesystem, path.partition("://")[2] or path
+    if "://" not in path:
+        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
+    try:
+        space, place = fs.FileSystem.from_uri(path)
+    except pa.ArrowInvalid:
+        if re.match(r"(?s)s3://([^/]*:.*@|.*\?\w+=)", path):  # s3fs would quote the credentials as a bucket's name
+            raise
+        import fsspec
+
+        other, place = fsspec.core.url_to_fs(path)
+        return fs.PyFileSystem(fs.FSSpecHandler(other)), place
+    return space, place
+
+
+def shuffle_files(files: list[File], shuffle: Any) -> list[File]:
+    """Return the files in a random order, if `shuffle` is "files"."""
+    if shuffle not in (None, "files") and not hasattr(shuffle, "seed"):
+        raise ValueError(f"shuffle must be None or 'files'; got {shuffle!r}")
+    return files if shuffle is None else random.Random(getattr(shuffle, "seed", None)).sample(files, len(files))
+
+
+def _missing_path_hint(space: Any, path: str) -> str:
+    parent = os.path.dirname(path)
+    while parent and parent != "/" and space.get_file_info(parent).type == fs.FileType.NotFound:
+        parent = os.path.dirname(parent)
+    pattern = "; for a pattern pass glob.glob(...), or the directory" if "*" in path else ""
+    return f"; the nearest existing parent is {parent}{pattern}" if parent else pattern
+
+
+def _has_extension(path: str, endings: Sequence[str], is_text: bool) -> bool:
+    name = os.path.basename(path).lower()
+    if is_text and name.endswith(COMPRESSED):
+        name = without_compression(name)
+        # Without another format's extension before it, as in part-0.gz or events.2026-01-01.gz, it may be anything.
+        if not re.search(r"\.(csv|tsv|json|jsonl|ndjson|parquet|tar|xml|md|sql)$", name):
+            return not path.lower().endswith(".zip") or _has_extension(
+                name, [one for one in endings if one], is_text=False
+            )
+    return not endings or name.endswith(tuple(filter(None, endings))) or ("" in endings and "." not in name)
+
+
+def _partitions(path: str, partitioning: Any) -> dict[str, Any]:
+    if isinstance(partitioning, Partitioning):
+        return partitioning.columns_of(path)
+    if partitioning not in ("hive", None):
+        raise ValueError(f"partitioning must be 'hive', None or a Partitioning; got {partitioning!r}")
+    return {} if partitioning is None else HIVE.columns_of(path)

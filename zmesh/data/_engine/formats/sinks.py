@@ -1,0 +1,320 @@
+"""Encodes blocks as files or SQL rows, in workers. A file has a temporary name until it is complete."""
+
+import io
+import os
+import re
+import tempfile
+import uuid
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import quote
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh._base.spreadsheets import ESCAPED, FORMULA, escape_formula
+from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.batch_formats import column_to_numpy, to_rows
+from zmesh.data._engine.block_builder import from_rows
+from zmesh.data._engine.formats.paths import HIVE_NULL, resolve_path
+from zmesh.data._engine.grouping import split_by_key
+from zmesh.data._engine.lazy_modules import fs, pc, pq
+from zmesh.data._engine.schemas import concat_tables, conform, rebatch, unify_schemas
+from zmesh.data._engine.task_context import TaskContext
+from zmesh.exceptions import SchemaError
+
+SAMPLE_VALUES = 1000  # values of a column, to see whether they repeat
+
+
+@dataclass(frozen=True)
+class FileSink:
+    """The step that writes each block to files.
+
+    Attributes:
+        write: Takes a table and an open stream, and writes one file.
+        ending: The file extension.
+        partition_cols: Columns whose values become directory names.
+        rows_max: The maximum number of rows in a file.
+        names: A `FilenameProvider`. With None, file names begin with `run`.
+        run: The ID of the write, which is part of its file names.
+        staging_dir: The directory within `path` that holds the files until all are complete; "" to write in place.
+    """
+
+    path: str = field(repr=False)  # a URL may have credentials
+    write: Callable[[Any, Any], None]
+    ending: str
+    filesystem: Any = None
+    partition_cols: tuple[str, ...] = ()
+    rows_max: int | None = None
+    names: Any = None
+    run: str = field(default_factory=lambda: uuid.uuid4().hex)
+    staging_dir: str = ""
+
+    def exists(self) -> bool:
+        """Return whether the directory is there."""
+        space, path = resolve_path(self.path, self.filesystem)
+        return bool(space.get_file_info(path).type != fs.FileType.NotFound)
+
+    def check_writable(self) -> None:
+        """Write a test byte if the directory is local.
+
+        Raises:
+            OSError: Permission is denied, or the disk is full.
+        """
+        space, path = resolve_path(self.path, self.filesystem)
+        if isinstance(space, fs.LocalFileSystem):
+            try:
+                with tempfile.TemporaryFile(dir=path, prefix=".", buffering=0) as file:
+                    file.write(b"0")
+            except OSError as error:
+                raise OSError(error.errno, error.strerror, path) from None
+
+    def __call__(self, table: Table | Frame, task: TaskContext) -> Any:
+        """Write a table or a frame, and return a table that says what was written."""
+        if not len(table):
+            return pa.table({})
+        if self.partition_cols or self.rows_max or self.ending != "parquet":
+            table = kernels.as_table(table)
+        written = []
+        for folder, part in self._by_folder(table):
+            parts = list(rebatch([part], self.rows_max)) if self.rows_max else [part]
+            for number, some in enumerate(parts):
+                path = self.write_file(folder, self._name(task, number, len(parts)), some)
+                schema = kernels.as_table(some[:0]).schema.serialize().to_pybytes()
+                written.append({"path": path, "folder": folder, "schema": schema})
+        return from_rows(written, "write")
+
+    def _name(self, task: TaskContext, number: int, count: int) -> str:
+        """Return the name of the `number`-th of `count` files of a block. Names have the order of the rows."""
+        part = f"{task.part:06}_{task.share:06}" if task.share else f"{task.part:06}"
+        if self.names is None:
+            return f"{self.run}_{task.number:06}_{part}-{number:0{len(str(count - 1))}}.{self.ending}"
+        name: str = self.names.get_filename_for_task(self.run, task.number)
+        if os.path.isabs(name) or os.pardir in name.split("/"):
+            raise ValueError(f"the filename_provider returned {name!r}, which is outside of the target directory")
+        if not (task.part or task.share or self.rows_max):
+            return name
+        base, ending = os.path.splitext(name)
+        return f"{base}_{task.part:06}_{task.share:06}_{number:06}{ending}"
+
+    def write_file(self, folder: str, name: str, table: Table | Frame) -> str:
+        """Write one file, and return its path."""
+        space, path = resolve_path(self.path, self.filesystem)
+        path = f"{path.rstrip('/')}/{self.staging_dir}".rstrip("/")
+        if folder:
+            space.create_dir(f"{path}/{folder}", recursive=True)
+        whole = "/".join(part for part in (path, folder, name) if part)
+        begun = "/".join(part for part in (path, folder, f".{name}.{self.run}{uuid.uuid4().hex[:8]}") if part)
+        try:
+            with space.open_output_stream(begun, compression=None) as stream:
+                self.write(table, stream)
+            space.move(begun, whole)
+        except BaseException:
+            if space.get_file_info(begun).type != fs.FileType.NotFound:
+                space.delete_file(begun)
+            raise
+        return whole
+
+    def unify_types(self, written: list[dict[str, Any]]) -> None:
+        """Write Parquet files again whose types are narrower than those of others: most readers take one file's.
+
+        Args:
+            written: the rows that calls have returned, each with "where" it is from.
+
+        Raises:
+            SchemaError: the types of a column do not fit together.
+        """
+        schemas = {
+            text: pa.ipc.read_schema(pa.py_buffer(text)) for text in dict.fromkeys(one["schema"] for one in written)
+        }
+        if len(schemas) < 2:
+            return
+        places = {one["schema"]: one["where"] for one in reversed(written)}
+        whole = unify_schemas([*schemas.values()], [places[text] for text in schemas])
+        space, _ = resolve_path(self.path, self.filesystem)
+        for one in written:
+            own = schemas[one["schema"]]
+            wanted = pa.schema([each.with_type(whole.field(each.name).type) for each in own])
+            if not wanted.equals(own) and space.get_file_info(one["path"]).is_file:  # else only another host has it
+                with space.open_input_file(one["path"]) as stream:
+                    table = pq.ParquetFile(stream).read()
+                self.write_file(one["folder"], one["path"].rpartition("/")[2], conform(table, wanted))
+
+    def _by_folder(self, table: Table) -> list[tuple[str, Any]]:
+        """Return (directory, its rows without the columns that the directory says)."""
+        if not self.partition_cols:
+            return [("", table)]
+        if set(table.column_names) <= set(self.partition_cols):
+            raise ValueError(f"partition_cols={list(self.partition_cols)} leaves no column for the files")
+        found: dict[str, list[Any]] = {}  # null and the text that stands for it have one directory
+        for group in split_by_key(table, self.partition_cols):
+            values = [(name, group[name][0].as_py()) for name in self.partition_cols]
+            folder = "/".join(f"{_name_in_path(name)}={_in_path(value)}" for name, value in values)
+            found.setdefault(folder, []).append(group.drop_columns(list(self.partition_cols)))
+        return [(folder, concat_tables(groups)) for folder, groups in found.items()]
+
+
+def _name_in_path(name: str) -> str:
+    """Percent-encode what would split a directory name, hide it, or be decoded by readers."""
+    return re.sub(r"^\.|[/\\=%\x00-\x1f]", lambda found: f"%{ord(found[0]):02X}", name)
+
+
+def _in_path(value: Any) -> str:
+    """Return how a value stands in the name of a directory. NaN is missing, as numpy has no other mark for that."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float) and value.is_integer():  # numpy makes floats of integers in blocks with a null
+        return str(int(value)) if abs(value) < 2**63 else str(value)
+    return HIVE_NULL if value is None or value != value else quote(str(value), safe="")
+
+
+def encode_parquet(options: dict[str, Any], table: Table | Frame, stream: Any) -> None:
+    """Write a table or a frame as parquet. `options` are those of pyarrow.parquet.write_table.
+
+    Raises:
+        SchemaError: a column has Python objects.
+    """
+    if not options and not isinstance(table, pa.Table):
+        kernels.write_parquet(table, stream)
+        return
+    table = kernels.as_table(table)
+    for one in table.schema:
+        if isinstance(one.type, blocks.Objects):
+            raise SchemaError(f"Parquet cannot store the Python objects in the column {one.name!r}; convert them first")
+    table = _without_range_index(table)
+    pq.write_table(table, stream, **{"use_dictionary": _dictionary_columns(table), **options})
+
+
+def _without_range_index(table: Table) -> Table:
+    """Remove a range index from the metadata of pandas: readers would apply it to rows that have since moved."""
+    described = table.schema.pandas_metadata
+    if not described or all(isinstance(one, str) for one in described.get("index_columns", ())):
+        return table
+    import json
+
+    return table.replace_schema_metadata(
+        {**table.schema.metadata, b"pandas": json.dumps({**described, "index_columns": []})}
+    )
+
+
+def _dictionary_columns(table: Table) -> list[str] | bool:
+    """Return all columns but those of numbers that rarely repeat: a dictionary of them takes time and room."""
+    if not len(table) or any(
+        pa.types.is_nested(one) or isinstance(one, pa.BaseExtensionType) for one in table.schema.types
+    ):
+        return True  # it would need the names of their parts
+    places = np.linspace(0, len(table) - 1, min(len(table), SAMPLE_VALUES), dtype="int64")
+
+    def repeats(name: str) -> bool:
+        kind = table[name].type
+        is_number = pa.types.is_integer(kind) or pa.types.is_floating(kind)
+        return (
+            not is_number or pc.count_distinct(table[name].take(arrow_numpy.array(places))).as_py() <= len(places) / 2
+        )
+
+    return [name for name in table.column_names if repeats(name)]
+
+
+def encode_csv(options: dict[str, Any], table: Table, stream: Any) -> None:
+    """Write CSV with a header. `options` are `escape_formulas` and those of pyarrow.csv.write_csv.
+
+    Raises:
+        SchemaError: a column has lists, dicts or arrays.
+    """
+    from pyarrow.csv import write_csv
+
+    for one in table.schema:
+        if pa.types.is_nested(one.type) or isinstance(one.type, pa.BaseExtensionType):
+            raise SchemaError(f"CSV cannot store the column {one.name!r} ({one.type}); drop it, or use Parquet or JSON")
+    options = dict(options)
+    if options.pop("escape_formulas", False):
+        table = pa.table([*map(_without_formulas, table.columns)], [*map(escape_formula, table.column_names)])
+    if table.num_columns == 1 and table[0].null_count:  # readers pass over empty lines
+        table = pa.table([table[0].cast(pa.string()).fill_null("")], table.column_names)
+    write_csv(table, stream, **options)
+
+
+def _without_formulas(column: Any) -> Any:
+    if pa.types.is_dictionary(column.type):
+        column = column.cast(column.type.value_type)
+    kind = column.type
+    is_text = (
+        kind in blocks.CANONICAL_TYPES or kind in (pa.string(), pa.binary()) or pa.types.is_fixed_size_binary(kind)
+    )
+    return pc.replace_substring_regex(column.cast(pa.large_string()), FORMULA, ESCAPED) if is_text else column
+
+
+def encode_json(force_ascii: bool, table: Table, stream: Any) -> None:
+    """Write an object of JSON in each line. NaN and infinity, which JSON has not, become null.
+
+    Args:
+        force_ascii: other letters become `\\u` and their number.
+    """
+    import json
+
+    encode = json.JSONEncoder(default=_json_default, ensure_ascii=force_ascii, allow_nan=False).encode
+    for row in to_rows(table):
+        try:
+            text = encode(row)
+        except ValueError:
+            text = encode(_finite(row))
+        stream.write(text.encode() + b"\n")
+
+
+def _finite(value: Any) -> Any:
+    """Return a value with None in place of floats that are no number or infinite."""
+    if isinstance(value, dict):
+        return {key: _finite(one) for key, one in value.items()}
+    if isinstance(value, list | np.ndarray):
+        return [_finite(one) for one in value]
+    return None if isinstance(value, float | np.floating) and not np.isfinite(value) else value
+
+
+def _json_default(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return value.decode()  # an error if it is no text
+    return value.tolist() if isinstance(value, np.ndarray) else str(value)
+
+
+def encode_numpy(column: str, table: Table, stream: Any) -> None:
+    """Write a column as a file of numpy."""
+    blocks.check_columns(table, [column])
+    buffer = io.BytesIO()
+    np.save(buffer, column_to_numpy(table[column]))
+    stream.write(buffer.getvalue())
+
+
+def encode_image(column: str, kind: str, table: Table, stream: Any) -> None:
+    """Write the image of the only row.
+
+    Raises:
+        SchemaError: The format would clip or round the pixels.
+    """
+    from PIL import Image
+
+    blocks.check_columns(table, [column])
+    buffer = io.BytesIO()
+    pixels = column_to_numpy(table[column])[0]
+    Image.fromarray(pixels).save(buffer, format=Image.registered_extensions().get(f".{kind}", kind))
+    if pixels.dtype not in (np.uint8, bool) and ((pixels < 0) | (pixels > 255) | (pixels != pixels.round())).any():
+        expected = pixels.astype(np.float32) if pixels.dtype.kind == "f" else pixels
+        with Image.open(io.BytesIO(buffer.getvalue())) as written:
+            if not np.array_equal(np.asarray(written), expected, equal_nan=True):
+                raise SchemaError(
+                    f"{kind} cannot store the {pixels.dtype} values of the column {column!r}; scale them to uint8, "
+                    "or use file_format='tiff' or write_numpy"
+                )
+    stream.write(buffer.getvalue())
+
+
+def insert_rows(statement: str, connection_factory: Callable[[], Any], table: Table, task: TaskContext) -> Any:
+    """Execute a statement for each row of a table, in one transaction."""
+    connection = connection_factory()
+    try:
+        connection.cursor().executemany(statement, [tuple(row.values()) for row in to_rows(table)])
+        connection.commit()
+    finally:
+        connection.close()
+    return table.slice(0, 0)

@@ -1,0 +1,338 @@
+"""Text files as chunks of whole lines, whatever their compression, encoding and line ends.
+
+Offsets and chunks are in *working bytes*: the decompressed bytes of the file if its encoding has ASCII's line ends and
+punctuation, else their translation to UTF-8. `to_utf8` makes UTF-8 of either.
+"""
+
+import codecs
+import io
+import lzma
+import re
+import zipfile
+import zlib
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh._base import text
+from zmesh.data._engine.formats.paths import File, changed_error
+from zmesh.data._engine.task_context import record_skipped, warn
+
+CHUNK_BYTES = 8 << 20  # parsed at once
+HEAD_BYTES = 64 << 10  # examined for the encoding and the line ends
+LINE_BYTES_MAX = 128 << 20
+COLUMNS_MAX = 100_000
+_MAGIC = {
+    "gzip": rb"\x1f\x8b",
+    "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
+    "xz": rb"\xfd7zXZ\0",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
+    "lz4": rb"\x04\x22\x4d\x18",
+    "zip": rb"PK\x03\x04",
+}
+_NOT_TEXT = {b"PAR1\x15": "a Parquet file: use read_parquet", b"\xd0\xcf\x11\xe0": "an Excel workbook: save it as CSV"}
+_NON_ASCII = bytes(range(128, 256))
+_ASCII_COMPATIBLE = ("utf-8", "ascii", "iso8859-", "cp125", "cp437", "cp850", "mac-roman", "koi8-")
+
+
+class TruncatedError(OSError):
+    """A compressed file ends too early. What was read before is intact."""
+
+
+@dataclass(frozen=True)
+class Storage:
+    """How a text file is stored.
+
+    Attributes:
+        encoding: None for UTF-8 with Windows-1252 as the fallback.
+        newline: The byte that ends a line.
+        start: The offset of the text, after a byte order mark.
+        head_size, head_checksum: Identify the first bytes of the file, from which its layout was detected.
+    """
+
+    compression: str | None
+    encoding: str | None
+    newline: bytes = b"\n"
+    start: int = 0
+    head_size: int = 0
+    head_checksum: int = 0
+
+    @property
+    def is_transcoded(self) -> bool:
+        """Whether the working bytes are a translation to UTF-8."""
+        return self.encoding is not None and not codecs.lookup(self.encoding).name.startswith(_ASCII_COMPATIBLE)
+
+    @property
+    def can_split(self) -> bool:
+        """Whether reading can begin in the middle of the file."""
+        return self.compression is None and not self.is_transcoded
+
+    def __str__(self) -> str:
+        return f"encoding={self.encoding or 'utf-8'!r}" + (f", {self.compression}" if self.compression else "")
+
+
+def first_bytes(file: File, compression: str | None = None) -> bytes:
+    """Return the first `HEAD_BYTES` of a file."""
+    with closing(_reads(file, compression, HEAD_BYTES)) as parts:
+        return bytes(next(parts))
+
+
+def _reads(file: File, compression: str | None, size: int) -> Generator[bytes, None, None]:
+    """Yield the decompressed bytes, `size` at a time, and then b"". With `skips`, all that precede a truncation."""
+    offset = 0
+    try:
+        with decompressed(file, compression) as stream:
+            while data := stream.read(size):
+                yield data
+                offset += len(data)
+    except TruncatedError:
+        rest = b""
+        for step in (4096, 1) if file.skips else ():  # a read that fails returns none of its bytes
+            rest += _until_truncated(file, compression, offset + len(rest), step)
+        if rest:
+            yield rest
+        raise
+    yield b""
+
+
+def _until_truncated(file: File, compression: str | None, offset: int, step: int) -> bytes:
+    parts = []
+    with suppress(TruncatedError), decompressed(file, compression) as stream:
+        while offset and (skipped := stream.read(min(offset, CHUNK_BYTES))):
+            offset -= len(skipped)
+        while data := stream.read(step):
+            parts.append(data)
+    return b"".join(parts)
+
+
+def compression_of(file: File, head: bytes) -> str | None:
+    """Return the compression that the first bytes of a file show."""
+    found = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
+    return found or ("brotli" if file.path.lower().endswith(".br") else None)
+
+
+@contextmanager
+def decompressed(file: File, compression: str | None) -> Iterator[Any]:
+    """Open a file as a stream of its decompressed bytes."""
+    with ExitStack() as stack:
+        stream = stack.enter_context(file.open(seekable=compression == "zip"))
+        try:
+            if compression == "zip":
+                archive = stack.enter_context(zipfile.ZipFile(stream))
+                yield stack.enter_context(archive.open(_only_member(archive, file)))
+            elif compression == "xz":
+                yield stack.enter_context(io.BufferedReader(_XzStreams(stream)))
+            else:
+                yield stack.enter_context(pa.CompressedInputStream(stream, compression)) if compression else stream
+        except (lzma.LZMAError, zipfile.BadZipFile, zlib.error) as error:
+            raise OSError(f"{file.path} is a damaged {compression} file: {error}") from None
+        except (EOFError, OSError) as error:
+            if isinstance(error, EOFError) or "Truncated compressed stream" in str(error):
+                raise TruncatedError(f"{file.path} is a damaged {compression} file: {error}") from None
+            raise
+
+
+class _XzStreams(io.RawIOBase):
+    """Decompresses all streams of an xz file. `lzma.open` silently stops at padding, or at a damaged later stream."""
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+        self._decompressor = lzma.LZMADecompressor(lzma.FORMAT_XZ)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while True:
+            data = b""
+            if self._decompressor.eof:
+                if not (data := self._next_stream()):
+                    return 0
+                self._decompressor = lzma.LZMADecompressor(lzma.FORMAT_XZ)
+            elif self._decompressor.needs_input and not (data := self._source.read(HEAD_BYTES)):
+                raise EOFError("it ends within a stream")
+            if output := self._decompressor.decompress(data, len(buffer)):
+                buffer[: len(output)] = output
+                return len(output)
+
+    def _next_stream(self) -> bytes:
+        """Return the first bytes after the padding, or none at the end of the file."""
+        data = self._decompressor.unused_data.lstrip(b"\0")
+        while not data and (more := self._source.read(HEAD_BYTES)):
+            data = more.lstrip(b"\0")
+        if data and not data.startswith(b"\xfd"):
+            raise EOFError("other data follows its last stream")
+        return data
+
+
+def _only_member(archive: zipfile.ZipFile, file: File) -> str:
+    names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
+    if "[Content_Types].xml" in names or "content.xml" in names:
+        raise ValueError(f"{file.path} is a spreadsheet workbook, not a text file: save it as CSV")
+    if len(names) != 1:
+        raise ValueError(f"{file.path} is a ZIP archive of {len(names)} files: extract them first")
+    return names[0]
+
+
+def probe(file: File, encoding: str | None) -> Storage:
+    """Return how a file is stored. A given `encoding` overrides detection.
+
+    Raises:
+        ValueError: It is not a text file.
+    """
+    stored = head = first_bytes(file)
+    compression = compression_of(file, head)
+    head = first_bytes(file, compression) if compression else head
+    for magic, what in _NOT_TEXT.items():
+        if head.startswith(magic):
+            raise ValueError(f"{file.path} is {what}")
+    if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
+        raise ValueError(f"{file.path} is a tar archive: extract its files first")
+    detected = text.detect_encoding(head)
+    if encoding is None and detected is None and b"\0" in head[:1024] and not _is_utf8(head[:1024].rstrip(_NON_ASCII)):
+        raise ValueError(f"{file.path} is not a text file, or needs encoding=")
+    encoding = encoding or (None if detected == "utf-8" else detected)
+    if encoding and codecs.lookup(encoding).name == "utf-8-sig":
+        encoding = "utf-8"
+    if Storage(compression, encoding).is_transcoded:
+        head = text.Decoder(file.path, encoding).decode(head).encode()
+    newline = b"\r" if b"\n" not in head and b"\r" in head[: HEAD_BYTES - 1] else b"\n"
+    start = len(codecs.BOM_UTF8) if head.startswith(codecs.BOM_UTF8) else 0
+    return Storage(compression, encoding, newline, start, len(stored), zlib.crc32(stored))
+
+
+def check_unchanged(file: File, storage: Storage) -> None:
+    """Raise a ConfigError if a file no longer begins as it did when it was probed."""
+    if zlib.crc32(first_bytes(file)[: storage.head_size]) != storage.head_checksum:
+        raise changed_error(file)
+
+
+def working_bytes(file: File, storage: Storage, start: int, size: int) -> Iterator[bytes]:
+    """Yield the working bytes from `start` on, about `size` at a time, without regard to lines."""
+    decoder = text.Decoder(file.path, storage.encoding, partial(warn, "encoding")) if storage.is_transcoded else None
+    step = min(size, max(HEAD_BYTES, file.size)) if storage.compression is None else size
+    with closing(_reads(file, storage.compression, step)) as parts:
+        for raw in parts:
+            data = decoder.decode(raw, final=not raw).encode() if decoder else raw
+            if len(data) > start:
+                yield data[start:]
+            start = max(0, start - len(data))
+
+
+def chunks(
+    file: File, storage: Storage, first: int, start: int = 0, end: int | None = None, size: int | None = None
+) -> Iterator[tuple[int, bytes]]:
+    """Yield (offset, whole lines) for the lines that begin in a range of a file.
+
+    Args:
+        first: The offset of the first line that counts.
+        end: None for the whole file.
+        size: Approximate bytes per chunk.
+    """
+    size = size or CHUNK_BYTES
+    if end is None:
+        yield from _streamed(file, storage, first, size)
+        return
+    with file.open() as stream:
+        if not file.is_local and stream.size() != file.size:  # see `refresh_files`
+            raise changed_error(file)
+        start = first if start <= first else _next_line(stream, start, file, storage)
+        while start < end:
+            stop = _next_line(stream, end if end - start < 1.5 * size else start + size, file, storage)
+            stream.seek(start)
+            data = stream.read(stop - start)
+            if not data:
+                raise OSError(f"{file.path} has become shorter since it was listed")
+            yield start, data
+            start = stop
+
+
+def _streamed(file: File, storage: Storage, offset: int, size: int) -> Iterator[tuple[int, bytes]]:
+    pending: list[bytes] = []
+    length = 0
+    for data in working_bytes(file, storage, offset, size):
+        cut = data.rfind(storage.newline) + 1
+        check_line(length + (data.find(storage.newline) if cut else len(data)), file)
+        if cut:
+            lines = b"".join([*pending, data[:cut]])
+            yield offset, lines
+            offset, pending, length = offset + len(lines), [], 0
+        if cut < len(data):
+            pending.append(data[cut:])
+            length += len(data) - cut
+    if pending:
+        yield offset, b"".join(pending)
+
+
+def _next_line(stream: Any, offset: int, file: File, storage: Storage) -> int:
+    """Return the offset of the first line that begins at or after `offset`."""
+    position = offset - 1
+    stream.seek(position)
+    while data := stream.read(HEAD_BYTES):
+        found = data.find(storage.newline)
+        if found >= 0:
+            return position + int(found) + 1
+        position += len(data)
+        check_line(position - offset, file)
+    return position
+
+
+def check_line(length: int, file: File) -> None:
+    """Raise a ValueError if a line, or a JSON value, of this many bytes is too long."""
+    if length > LINE_BYTES_MAX:
+        raise ValueError(f"{file.path} has a row longer than the limit of {LINE_BYTES_MAX:,} bytes")
+
+
+def line_at(file: File, storage: Storage, offset: int) -> int:
+    """Return the number of the line at an offset, counted from 1. This reads the file up to there."""
+    line = 1
+    for data in working_bytes(file, storage, 0, min(CHUNK_BYTES, offset + 1)):
+        line += data.count(storage.newline, 0, offset)
+        offset -= len(data)
+        if offset <= 0:
+            break
+    return line
+
+
+def to_utf8(data: bytes, file: File, storage: Storage, first_line: int | None = None) -> bytes:
+    """Return whole lines of working bytes as UTF-8. `first_line` numbers lines that are left out.
+
+    Raises:
+        UnicodeDecodeError: They are invalid in an encoding that the user gave.
+    """
+    if not storage.is_transcoded:
+        text.check_appended_utf16(data, file.path, partial(warn, "encoding"))
+    if storage.is_transcoded or data.isascii() or (storage.encoding is None and _is_utf8(data)):
+        return data
+    if storage.encoding is None:
+        return text.decode(codecs.BOM_UTF8 + data, file.path, warn=warn_of_encoding).encode()
+    try:
+        return data.decode(storage.encoding).encode()
+    except UnicodeDecodeError:
+        if not file.skips:
+            raise
+    lines = []
+    for number, line in enumerate(data.splitlines(keepends=True)):
+        try:
+            lines.append(line.decode(storage.encoding))
+        except UnicodeDecodeError as error:
+            record_skipped(file.path, first_line and first_line + number, error)
+    return "".join(lines).encode()
+
+
+def warn_of_encoding(message: str) -> None:
+    """Pass on the decoder's warning."""
+    warn("encoding", f"{message}; pass encoding= to confirm that or to choose another")
+
+
+def _is_utf8(data: bytes) -> bool:
+    offsets = pa.py_buffer(bytes(8) + len(data).to_bytes(8, "little"))
+    try:
+        pa.Array.from_buffers(pa.large_string(), 1, [None, offsets, pa.py_buffer(data)]).validate(full=True)
+    except pa.ArrowInvalid:
+        return False
+    return True

@@ -1,0 +1,110 @@
+"""Validates the options of an operator, and turns them into the `Resources` of its tasks or actors."""
+
+import difflib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from zmesh._base.validation import is_integer
+from zmesh._options import actors, tasks
+from zmesh.data._engine.steps import is_callable_class
+from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
+
+UDF_OPTIONS = (  # of methods that take a function, beside those of tasks and actors
+    "batch_size",
+    "batch_format",
+    "zero_copy_batch",
+    "compute",
+    "concurrency",
+    "on_error",
+    "fn_args",
+    "fn_kwargs",
+    "fn_constructor_args",
+    "fn_constructor_kwargs",
+    "enable_true_multi_threading",
+)
+
+
+@dataclass(frozen=True)
+class Resources:
+    """Where a step runs, and with how much concurrency.
+
+    Attributes:
+        options: Options of the tasks or actors, as (name, value) pairs.
+        pool: The (minimum, maximum) number of actors; a maximum of None means one for each CPU. None selects tasks.
+        limit: The maximum number of concurrent tasks; None for no limit other than resources.
+        ahead: The number of calls in flight for each actor; None for the default.
+    """
+
+    options: tuple[tuple[str, Any], ...] = ()
+    pool: tuple[int, int | None] | None = None
+    limit: int | None = None
+    ahead: int | None = None
+
+    def parallelism(self, cpus: int) -> int:
+        """Return the number of tasks or actors that can run concurrently on this many CPUs."""
+        if self.pool is not None:
+            least, most = self.pool
+            return most or max(least, cpus)
+        return self.limit or max(1, int(cpus / (dict(self.options).get("num_cpus") or 1)))
+
+    def takes_all(self, cpus: int) -> bool:
+        """Return whether there may be a task or actor for each of so many CPUs, and none needs more than a CPU."""
+        return self.parallelism(cpus) >= cpus and all(name in ("num_cpus", "memory") for name, _ in self.options)
+
+
+def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
+    """Pop the concurrency options from `given`, and treat the rest as options of the tasks or actors.
+
+    Raises:
+        ValueError: The options select tasks for a class, or actors for a function.
+    """
+    compute, concurrency = given.pop("compute", None), given.pop("concurrency", None)
+    threads = given.pop("enable_true_multi_threading", False) or getattr(compute, "enable_true_multi_threading", False)
+    is_pool = is_callable_class(function)
+    name = getattr(function, "__name__", repr(function))
+    pool = limit = None
+    if compute is not None and concurrency is not None:
+        raise ValueError("pass either compute= or concurrency=, not both")
+    if isinstance(compute, TaskPoolStrategy) or compute == "tasks":
+        if is_pool:
+            raise ValueError(f"{name} is a class, so it must run in actors; pass compute=ActorPoolStrategy(size=2)")
+        limit = getattr(compute, "size", None)
+    elif isinstance(compute, ActorPoolStrategy) or compute == "actors":
+        if not is_pool:
+            raise ValueError(f"{name} is a function, so it must run in tasks; pass a class to use actors")
+        pool = (compute.initial_size, compute.max_size) if isinstance(compute, ActorPoolStrategy) else (1, None)
+    elif compute is not None:
+        raise ValueError(f"compute must be ActorPoolStrategy(...) or TaskPoolStrategy(...); got {compute!r}")
+    elif isinstance(concurrency, tuple):
+        if not is_pool:
+            raise ValueError(f"{name} is a function, so concurrency must be a maximum number of tasks, not a tuple")
+        sizes = ActorPoolStrategy(**dict(zip(("min_size", "max_size", "initial_size"), concurrency, strict=False)))
+        pool = (sizes.initial_size, sizes.max_size)
+    elif concurrency is not None:
+        pool, limit = ((concurrency, concurrency), None) if is_pool else (None, concurrency)
+    elif is_pool:
+        pool = (1, None)
+    for count in (*(pool or ()), limit):
+        if count is not None and not is_integer(count, 1, allow_bool=True):
+            raise ValueError(
+                f"concurrency must be a positive integer, or a pair of them for a class; got {concurrency!r}"
+            )
+    options = {key: value for key, value in given.items() if value is not None}
+    if options:
+        (tasks.parse if pool is None else actors.parse)(options)  # a wrong one is said here, not when it runs
+    if not threads:  # as in Ray, the user's class need not be thread-safe
+        options.pop("max_concurrency", None)
+    ahead = getattr(compute, "max_tasks_in_flight_per_actor", None)
+    return Resources(tuple(sorted(options.items())), pool, limit, ahead)
+
+
+def check_options(caller: str, given: Iterable[str], known: Iterable[str]) -> None:
+    """Raise a TypeError that names the nearest option, if `caller` does not know one of those that were given."""
+    names = (*known, *tasks.VALID, *actors.VALID)
+    for one in given:
+        if one not in names:
+            near = difflib.get_close_matches(one, names, 1)
+            owner = caller if caller.startswith("read_") else f"Dataset.{caller}".replace("map_groups", "map_batches")
+            hint = f"did you mean {near[0]!r}?" if near else f"see help(zmesh.data.{owner})"
+            raise TypeError(f"{caller} has no option {one!r}: {hint}")

@@ -1,0 +1,201 @@
+"""The units of data flow: a `Block` is rows in the object store, and a `Piece` is the input of one task."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh._api import functions as api
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.batch_formats import to_rows
+from zmesh.data._engine.schemas import common_type, is_flat, promoted_columns
+
+SLACK = 2  # blocks and parts are cut only if they are so many times as large as they should be
+
+
+def pass_through(*tables: Table) -> Iterator[Table]:
+    """Yield the tables unchanged. This is the `load` function of a piece that consists of blocks."""
+    yield from tables
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A range of rows of a table in the object store. Several blocks may be views of the same table.
+
+    Attributes:
+        ref: The object ref of the table.
+        rows, bytes: The size of this range.
+        schema: The schema of the table.
+        start: The first row of the range.
+        is_part: The table also has other rows.
+        is_replicated: Two hosts store the table, because it is not a task result that lineage could recompute.
+        lineage_refs: Refs of the replicated tables that it derives from, which must live as long as it may be
+            recomputed.
+        origin: The file or other source of its rows, for error messages; "" if there are several.
+    """
+
+    ref: Any
+    rows: int
+    bytes: int
+    schema: pa.Schema
+    start: int = 0
+    is_part: bool = False
+    is_replicated: bool = False
+    lineage_refs: tuple[Any, ...] = ()
+    origin: str = ""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Block, tuple([getattr(self, name) for name in self.__slots__])  # in a third of the usual time
+
+    def view(self, start: int, rows: int) -> "Block":
+        """Return `rows` rows from row `start` on, without a copy."""
+        if rows == self.rows:
+            return self
+        return replace(self, start=self.start + start, rows=rows, bytes=self.bytes * rows // self.rows, is_part=True)
+
+    def table(self) -> Table:
+        """Return the rows, as views of the store."""
+        return api.get(self.ref).slice(self.start, self.rows)
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """The input of one task.
+
+    Attributes:
+        load: Called in the worker with the tables of `blocks`. Yields tables or `LazyTable` objects.
+        blocks: The blocks that it reads.
+        rows: The number of rows that it yields, or None if unknown.
+        bytes: The approximate size of what it yields, or 0 if unknown.
+        origin: The file or other source, for error messages.
+        is_single_task: One task must process all of it, because calling `load` again may yield another order.
+        has_batches: Each table that it yields is one batch of the first function; see `SizeHints.batches_bytes`.
+    """
+
+    load: Callable[..., Iterable[Any]]
+    blocks: tuple[Block, ...] = ()
+    rows: int | None = None
+    bytes: int = 0
+    origin: str = ""
+    is_single_task: bool = False
+    has_batches: bool = False
+
+    @classmethod
+    def of(cls, block: Block) -> "Piece":
+        """Return a block as a piece."""
+        return cls(pass_through, (block,), block.rows, block.bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class LazyTable:
+    """A table that `load` computes on demand, so that a task can skip rows that an earlier task has processed."""
+
+    rows: int
+    load: Callable[[], Any]
+
+    def __len__(self) -> int:
+        return self.rows
+
+
+@dataclass(frozen=True, slots=True)
+class SizeHints:
+    """Tells a source how to split its rows into pieces.
+
+    Attributes:
+        cpus: The number of CPUs that the execution may use.
+        target_bytes: The in-memory size of a piece, if the source is neither small nor very large.
+        max_bytes: The size of a piece of a very large source.
+        batch: The batch size of the first user function.
+        min_pieces: The minimum number of pieces, because a function may be slow for each row.
+        sees_blocks: Block boundaries are observable, for example by a function that takes whole blocks.
+        batches_bytes: Replaces `target_bytes` for a source whose tables are large enough to be a batch each, which
+            avoids the copy that concatenates them. It is 0 unless the first step is a function without a batch size.
+    """
+
+    cpus: int
+    target_bytes: int
+    max_bytes: int
+    batch: int
+    min_pieces: int
+    sees_blocks: bool
+    batches_bytes: int
+
+
+def check_block_types(blocks: Iterator[Block]) -> Iterator[Block]:
+    """Yield the blocks of a generator, check the types of their flat columns, and close the generator.
+
+    Raises:
+        SchemaError: The type of a column is incompatible with that in an earlier block.
+    """
+    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its type so far, where that is from)}
+    last = None
+    with closing(blocks):  # type: ignore[type-var]  # it is a generator
+        for block in blocks:
+            if block.rows and (last is None or not block.schema.equals(last)):
+                last = block.schema
+                for field in last:
+                    if is_flat(field.type):
+                        before, place = kinds.get(field.name, (field.type, block.origin))
+                        kind = common_type(field.name, before, field.type, (place, block.origin))
+                        kinds[field.name] = kind, place if kind == before else block.origin
+            yield block
+
+
+def collect_rows(blocks: Iterable[Block]) -> list[dict[str, Any]]:
+    """Return all rows, without retaining blocks. Integers become floats if their column has floats elsewhere."""
+    rows: list[dict[str, Any]] = []
+    schemas = []
+    for block in blocks:
+        rows += to_rows(block.table())
+        schemas += [block.schema] if block.rows else []
+    for name in promoted_columns(schemas):
+        for row in rows:
+            if row.get(name) is not None and float(row[name]) == row[name]:  # a larger integer would be rounded
+                row[name] = float(row[name])
+    return rows
+
+
+def lineage_refs_of(blocks: Iterable[Block]) -> tuple[Any, ...]:
+    """Return the `lineage_refs` of a block that is computed from these blocks."""
+    return tuple(
+        {ref: None for block in blocks for ref in ((block.ref,) if block.is_replicated else ()) + block.lineage_refs}
+    )
+
+
+PackedPiece = tuple[
+    Callable[..., Iterable[Any]], tuple[tuple[int, int], ...]
+]  # (make, (start, rows) of each of its blocks)
+
+
+def pack_pieces(pieces: list[Piece]) -> tuple[list[PackedPiece], list[Any]]:
+    """Return the arguments of a task for these pieces: their descriptions, and the refs of their blocks."""
+    parts = [(piece.load, tuple((block.start, block.rows) for block in piece.blocks)) for piece in pieces]
+    return parts, [block.ref for piece in pieces for block in piece.blocks]
+
+
+def load_pieces(parts: list[PackedPiece], tables: Iterable[Table]) -> Iterator[Any]:
+    """Yield the tables of pieces in a worker. `tables` are the values of the refs."""
+    rest = iter(tables)
+    for make, spans in parts:
+        yield from make(*[next(rest).slice(*span) for span in spans])
+
+
+def split_blocks(blocks: Iterable[Block], sizes: Iterable[int]) -> Iterator[list[Block]]:
+    """For each size, yield views of the next that many rows, or of fewer if the blocks run out."""
+    source = iter(blocks)
+    rest = next(source, None)
+    for size in sizes:
+        found: list[Block] = []
+        while size > 0 and rest is not None:
+            if rest.rows <= size:
+                if rest.rows:
+                    found.append(rest)
+                size -= rest.rows
+                rest = next(source, None)
+            else:
+                found.append(rest.view(0, size))
+                rest = rest.view(size, rest.rows - size)
+                size = 0
+        yield found

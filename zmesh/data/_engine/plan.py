@@ -1,0 +1,362 @@
+"""The logical plan of a dataset: a tree of operators, with functions that build and inspect it."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from zmesh.data._engine.blocks import check_names
+from zmesh.data._engine.columns import reorder
+from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
+from zmesh.data._engine.pieces import Block, Piece, SizeHints
+from zmesh.data._engine.report import SourceWarnings
+from zmesh.data._engine.steps import FILTER, RowStep, Step, UdfStep, is_callable_class
+from zmesh.data._engine.task_context import parse_on_error
+from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
+
+Names = Sequence[str] | None  # of all columns; None or empty: only a run finds them
+
+
+def udf_node(
+    node: "Node", step: type[UdfStep], name: str, fn: Any, options: dict[str, Any], **attributes: Any
+) -> "Apply":
+    """Return the operator that applies a user function.
+
+    Args:
+        step: The class of the step; `attributes` are passed to it.
+        name: The name of the method, for error messages.
+        options: The options of that method; see `Dataset.map_batches`.
+
+    Raises:
+        TypeError: `fn` is not callable, or an option is unknown.
+        ValueError: The options select tasks for a class, or actors for a function.
+    """
+    if not callable(fn):
+        raise TypeError(f"{name} requires a function or a class; got {fn!r}")
+    if isinstance(fn, partial) and is_callable_class(fn.func):
+        raise TypeError(f"{name} does not accept a partial of a class; pass the class and fn_constructor_args=")
+    check_options(name, options, UDF_OPTIONS)
+    made = step(
+        name=f"{name}({getattr(fn, '__name__', type(fn).__name__)})",
+        function=fn,
+        args=tuple(options.pop("fn_args", None) or ()),
+        kwargs=dict(options.pop("fn_kwargs", None) or {}),
+        constructor_args=tuple(options.pop("fn_constructor_args", None) or ()),
+        constructor_kwargs=dict(options.pop("fn_constructor_kwargs", None) or {}),
+        skips=parse_on_error(options.pop("on_error", "raise")),
+        **attributes,
+    )
+    return Apply(node, made, parse_resources(fn, options))
+
+
+@dataclass(frozen=True)
+class Read:
+    """A source of rows.
+
+    Attributes:
+        name: The name in `explain` and `stats`.
+        pieces: Splits the source into pieces when the dataset executes.
+        count: Returns the number of rows without reading them; None if that is impossible.
+        files: Returns the paths that it reads; None if it reads no files.
+        schema: Returns the schema of all rows; None if it is unknown before reading.
+        narrow: Takes column names, and returns a source that may omit the others; None if it always reads all.
+        names: The column names. A source may fill them in once it has found them.
+        prune: Takes a predicate, and returns a source that may omit rows for which it is false.
+        inference: Finds one schema for all files before execution; None if all pieces have the same schema.
+        guess: Returns pieces to try before inference; see `SchemaInference.guess`.
+        warnings: The warnings logged about its files.
+        converts_objects: Reading may convert strings or other non-numeric Python values to Arrow.
+        is_numeric: Returns whether all columns are numeric; None if that need not be checked.
+    """
+
+    name: str
+    pieces: Callable[[SizeHints], Iterable[Piece]]
+    count: Callable[[], int] | None = None
+    files: Callable[[], list[str]] | None = None
+    schema: Callable[[], Any] | None = None
+    narrow: "Callable[[Sequence[str]], Read] | None" = None
+    names: Names = None
+    prune: "Callable[[Expr], Read] | None" = None
+    inference: SchemaInference | None = None
+    guess: Callable[[SizeHints], list[Piece] | None] | None = None
+    warnings: SourceWarnings = field(default_factory=SourceWarnings)
+    converts_objects: bool = True
+    is_numeric: Callable[[], bool] | None = None
+
+
+@dataclass(frozen=True)
+class Materialized:
+    """The blocks of a dataset that has been executed."""
+
+    blocks: tuple[Block, ...]
+
+    @property
+    def name(self) -> str:
+        """What `explain` shows of it."""
+        columns = ", ".join(next((block.schema.names for block in self.blocks if len(block.schema)), ()))
+        return f"{sum(block.rows for block in self.blocks):,} rows: {columns}"
+
+
+@dataclass(frozen=True)
+class Apply:
+    """A step applied to each piece of the input.
+
+    Attributes:
+        names: The output columns, if they are known.
+        reads: The columns that the step reads, if all others pass through unchanged; None if it may need any.
+        sets: The columns that it adds or replaces.
+    """
+
+    input: "Node"
+    step: Step
+    resources: Resources = field(default_factory=Resources)
+    names: Names = None
+    reads: Sequence[str] | None = None
+    sets: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Limit:
+    """The first rows of the input."""
+
+    input: "Node"
+    rows: int
+
+
+@dataclass(frozen=True)
+class Union:
+    """The concatenation of all inputs."""
+
+    inputs: tuple["Node", ...]
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """An operator that builds pieces from the blocks of its inputs. Most need all blocks before their first piece.
+
+    Attributes:
+        function: Takes the blocks of each input and the `RunSettings`, and returns pieces.
+        needs_rows: Only the rows matter, not how they are divided into blocks.
+        names: The output columns, if they are known.
+        keys: The key columns of each input of a join; None for other exchanges.
+    """
+
+    name: str
+    inputs: tuple["Node", ...]
+    function: Callable[..., Iterable[Piece]]
+    needs_rows: bool = True
+    names: Names = None
+    keys: tuple[Sequence[str], Sequence[str]] | None = None
+
+
+Node = Read | Materialized | Apply | Limit | Union | Exchange
+
+
+def parse_columns(given: str | Sequence[str], *, unique: bool = False) -> list[str]:
+    """Return one column name or several as a list.
+
+    Raises:
+        TypeError: A name is not a string.
+        ValueError: A name is repeated although `unique` is set.
+    """
+    names = [given] if isinstance(given, str) or not isinstance(given, Iterable) else list(given)
+    for name in names:
+        if not isinstance(name, str):
+            raise TypeError(f"column names must be strings; got {name!r}")
+        if unique and names.count(name) > 1:
+            raise ValueError(f"the column {name!r} is listed more than once")
+    return names
+
+
+def known_columns(node: Node) -> Names:
+    """Return the names of the columns if nothing has to run or be read for them."""
+    if isinstance(node, Limit):
+        return known_columns(node.input)
+    if isinstance(node, Union):
+        each = [known_columns(one) for one in node.inputs]
+    elif isinstance(node, Materialized):  # without rows there may be columns that no function has made yet
+        each = [block.schema.names for block in node.blocks if block.rows]
+    else:
+        return node.names
+    return list(dict.fromkeys(name for names in each for name in names or ())) if all(each) else None
+
+
+def may_have_uneven_blocks(node: Node) -> bool:
+    """Return whether some blocks that an operator of the plan receives may lack a column that others have."""
+
+    def is_uneven(one: Node) -> bool:
+        if isinstance(one, Apply):
+            return one is not node and isinstance(one.step, RowStep) and one.step.kind != FILTER
+        if isinstance(one, Materialized):
+            return len({frozenset(block.schema.names) for block in one.blocks if block.rows}) > 1
+        return isinstance(one, Union) or (isinstance(one, Read) and one.name == "from_items")
+
+    return any(map(is_uneven, walk(node)))
+
+
+def require_columns(node: Node, needed: Iterable[str]) -> Names:
+    """Return `known_columns`.
+
+    Raises:
+        KeyError: they are known, and one that is needed is not among them.
+    """
+    there = known_columns(node)
+    if there:
+        check_names(there, needed)
+    return there
+
+
+def checked_names(node: Node, given: str | Sequence[str]) -> list[str]:
+    """Return `parse_columns` what is given, `checked`."""
+    names = parse_columns(given)
+    require_columns(node, names)
+    return names
+
+
+def filter_node(node: Node, condition: Expr) -> Apply:
+    """Return the operator that keeps the rows for which an expression is true. A source may pass over others."""
+    reads = referenced_columns(condition)
+    there = require_columns(node, reads)
+    source = node.prune(condition) if isinstance(node, Read) and node.prune is not None else node
+    divides = tuple(divided_columns(condition))
+    function = partial(where, condition, step=_depth(node) if divides else None)
+    step = Step(
+        f"filter({condition})",
+        function,
+        takes_frames=True,
+        divides=divides,
+        converts_objects=not has_only_numbers(condition),
+    )
+    return Apply(source, step, names=there, reads=reads)
+
+
+def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
+    """Return the operator that adds or replaces columns: {name: expression}."""
+    reads = referenced_columns(*expressions.values())
+    there = require_columns(node, reads)
+    divides = tuple(divided_columns(*expressions.values()))
+    function = partial(with_columns, expressions, step=_depth(node) if divides else None)
+    step = Step(
+        f"with_column({', '.join(expressions)})",
+        function,
+        keeps_rows=True,
+        divides=divides,
+        converts_objects=not has_only_numbers(*expressions.values()),
+    )
+    after = there and list(dict.fromkeys([*there, *expressions]))
+    return Apply(node, step, names=after, reads=reads, sets=tuple(expressions))
+
+
+def _depth(node: Node) -> int:
+    """Return the number of steps since the source."""
+    depth = 0
+    while isinstance(node, Apply):
+        node, depth = node.input, depth + 1
+    return depth
+
+
+def union_node(*nodes: Node) -> Union:
+    """Return the union of operators. Nested unions are flattened, so that a loop can add any number of inputs.
+
+    Known columns are put in the order of the first input, because some steps refer to columns by position.
+    """
+    inputs: list[Node] = list(nodes[0].inputs) if isinstance(nodes[0], Union) else [nodes[0]]
+    first = known_columns(inputs[0]) or ()
+    for one in (one for node in nodes[1:] for one in (node.inputs if isinstance(node, Union) else (node,))):
+        own = list(known_columns(one) or ())
+        names = [*(name for name in first if name in own), *(name for name in own if name not in first)]
+        step = Step("columns in one order", partial(reorder, names), keeps_rows=True)
+        inputs.append(one if names == own else Apply(one, step, names=names))
+    return Union(tuple(inputs))
+
+
+def nodes_of(datasets: Iterable[Any]) -> list[Node]:
+    """Return the operators of datasets.
+
+    Raises:
+        TypeError: one is no dataset.
+    """
+    for one in datasets:
+        if not isinstance(getattr(one, "_node", None), Node):
+            raise TypeError(f"expected datasets as separate arguments; got {one!r}")
+    return [one._node for one in datasets]
+
+
+def known_row_count(node: Node) -> int | None:
+    """Return the number of rows if nothing has to run for it, else None."""
+    if isinstance(node, Read):
+        return None if node.count is None else node.count()
+    if isinstance(node, Materialized):
+        return sum(block.rows for block in node.blocks)
+    if isinstance(node, Apply) and node.step.keeps_rows:
+        return known_row_count(node.input)
+    if isinstance(node, Limit):
+        count = known_row_count(node.input)
+        return None if count is None else min(count, node.rows)
+    if isinstance(node, Union):
+        counts = [known_row_count(one) for one in node.inputs]
+        return None if None in counts else sum(count for count in counts if count is not None)
+    return None
+
+
+def without_unions(node: Node) -> Iterator[Node]:
+    """Yield plans that give the same rows together. Each takes them from one source, so its first block shows them."""
+    if isinstance(node, Union):
+        for one in node.inputs:
+            yield from without_unions(one)
+    elif isinstance(node, Apply | Limit):
+        yield from (replace(node, input=one) for one in without_unions(node.input))
+    else:
+        yield node
+
+
+def walk(node: Node) -> Iterator[Node]:
+    """Yield all operators of a plan."""
+    nodes = [node]
+    while nodes:
+        node = nodes.pop()
+        nodes += _inputs(node)
+        yield node
+
+
+def task_cpus(node: Node) -> float:
+    """Return the largest number of CPUs that a task of the plan requests; at least 1."""
+    in_tasks = [one.resources for one in walk(node) if isinstance(one, Apply) and one.resources.pool is None]
+    return float(max([1, *(dict(one.options).get("num_cpus", 0) for one in in_tasks)]))
+
+
+def _inputs(node: Node) -> Sequence[Node]:
+    return [node.input] if isinstance(node, Apply | Limit) else getattr(node, "inputs", ())
+
+
+def input_files(node: Node) -> list[str]:
+    """Return the paths of all files that are read."""
+    if isinstance(node, Read):
+        return [] if node.files is None else node.files()
+    return [path for one in _inputs(node) for path in input_files(one)]
+
+
+def explain_lines(node: Node, depth: int = 0) -> list[str]:
+    """Return the tree as lines of text, the last operator first."""
+    inputs = _inputs(node)
+    if isinstance(node, Apply):
+        text = node.step.name
+        if node.resources.pool:
+            least, most = node.resources.pool
+            text += f" in {least} actors" if least == most else f" in {least} to {most or 'all CPUs'} actors"
+        if node.resources.limit:
+            text += f" in up to {node.resources.limit} tasks"
+        text += "".join(f", {name}={value}" for name, value in node.resources.options)
+    elif isinstance(node, Limit):
+        text = f"limit({node.rows})"
+    elif isinstance(node, Union):
+        text = "union"
+    else:
+        text = node.name
+    if isinstance(node, Read) and node.inference is not None:
+        text += "".join(f"\n{'  ' * (depth + 2)}{line}" for line in node.inference.describe())
+    return [
+        "  " * depth + ("+- " if depth else "") + text,
+        *(row for one in inputs for row in explain_lines(one, depth + 1)),
+    ]

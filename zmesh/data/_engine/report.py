@@ -1,0 +1,177 @@
+"""Execution statistics, and their display in the status line, the dashboard and `Dataset.stats()`."""
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from zmesh._base.status_line import StatusLine
+from zmesh.data._engine.chain import TaskResult
+from zmesh.data._engine.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
+from zmesh.data._types import (
+    SkippedRecord,
+)
+from zmesh.util.metrics import Gauge
+
+REFRESH_INTERVAL_S = 1.0  # a run that takes longer is seen; so often the line and the dashboard get new numbers
+OPERATORS_MAX = 100  # operators of a program on the dashboard, as a process has room for 1,000 numbers
+
+_log = logging.getLogger("zmesh.data")
+_tasks = Gauge("zmesh_data_tasks", "Tasks of an operator of datasets.", tag_keys=("operator", "state"))
+_published_operators: dict[str, None] = {}  # {operator: None}
+
+
+class SourceWarnings:
+    """The warnings about one source. Each is logged once, however often the source is read."""
+
+    def __init__(self) -> None:
+        self._logged: dict[str, set[str]] = {}  # {topic: messages}
+
+    def log(self, topic: str, message: str) -> None:
+        """Log a warning, unless it was logged before or its topic has had enough."""
+        logged = self._logged.setdefault(topic, set())
+        if message not in logged and len(logged) < WARNINGS_MAX:
+            logged.add(message)
+            _log.warning("%s%s", message, " (further warnings like this are omitted)" * (len(logged) == WARNINGS_MAX))
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Log what readers warn of in this thread."""
+        with collect_diagnostics() as notes:
+            yield
+        for topic, message in notes.warnings:
+            self.log(topic, message)
+
+
+@dataclass(slots=True)
+class OperatorStats:
+    """Totals over the tasks of one chain.
+
+    Attributes:
+        running: The number of running tasks.
+        waiting: The number of queued blocks or pieces.
+        blocked_on: What the chain waits for if no task is running; see `Scheduler.blocked_on`.
+        parts: The number of rows in each partition, if it partitions its input.
+    """
+
+    name: str
+    tasks: int = 0
+    rows: int = 0
+    bytes: int = 0
+    seconds: float = 0.0
+    longest: float = 0.0
+    running: int = 0
+    waiting: int = 0
+    blocked_on: str = ""
+    parts: list[int] = field(default_factory=list)
+
+    def add(self, result: TaskResult) -> None:
+        """Add the result of a task."""
+        self.tasks += 1
+        self.rows += sum(block.rows for block in result.blocks)
+        self.bytes += sum(block.bytes for block in result.blocks)
+        self.seconds += result.seconds
+        self.longest = max(self.longest, result.seconds)
+
+    def largest(self) -> str:
+        """Return a line about the largest partition, which reveals skewed keys, or "" without partitions."""
+        if not self.parts:
+            return ""
+        rows = max(self.parts)
+        which = f"number {self.parts.index(rows)} of {len(self.parts)} (counted from 0)"
+        return f"\n* largest partition: {which}, with {rows:,} of {sum(self.parts):,} rows"
+
+    def __str__(self) -> str:
+        now = (
+            f"{self.running} running"
+            if self.running
+            else f"waiting for {self.blocked_on}"
+            if self.blocked_on
+            else "done"
+        )
+        return f"{self.name}: {self.tasks} blocks, {now}"
+
+
+@dataclass(slots=True)
+class RunStats:
+    """The statistics of one execution.
+
+    Attributes:
+        name: The name of the dataset, or "".
+        show_progress: Show a status line on the terminal.
+        skipped: The error records, keyed by piece and content, because several tasks of a piece may report the same
+            one.
+    """
+
+    name: str = ""
+    operators: list[OperatorStats] = field(default_factory=list)
+    began: float = field(default_factory=time.monotonic)
+    ended: float | None = None
+    show_progress: bool = False
+    skipped: dict[Any, SkippedRecord] = field(default_factory=dict)
+    _last: float = field(default_factory=time.monotonic)  # when it was shown, or began
+    _status: StatusLine | None = None
+
+    def add(self, names: list[str]) -> list[OperatorStats]:
+        """Add chains that are upstream of the existing ones, and return their statistics."""
+        counts = [OperatorStats(name) for name in names]
+        self.operators[:0] = counts
+        return counts
+
+    def show(self) -> None:
+        """Refresh the status line and the dashboard metrics, at most once in REFRESH_INTERVAL_S."""
+        now = time.monotonic()
+        if now - self._last < REFRESH_INTERVAL_S:
+            return
+        self._last = now
+        self._publish_metrics()
+        if self.show_progress:
+            parts = [str(one) for one in self.operators if one.running or one.blocked_on]
+            line = " | ".join([*filter(None, [self.name]), f"{now - self.began:.0f} s", *parts])
+            self._status = self._status or StatusLine(in_place=True)
+            self._status.show(line)
+
+    def hide(self) -> None:
+        """Remove the line, as the caller may print."""
+        if self._status is not None:
+            self._status.hide()
+
+    def end(self) -> None:
+        """Record the end of the execution, and warn if anything was skipped."""
+        self.ended = time.monotonic()
+        self.hide()
+        for one in self.operators:
+            one.running = one.waiting = 0
+        if self.ended - self.began > REFRESH_INTERVAL_S:
+            self._publish_metrics()
+        if self.skipped:
+            first = next(iter(self.skipped.values()))
+            where = f" in {first['file']}" if first["file"] else ""
+            _log.warning(
+                "%s rows, batches or parts of files were skipped (see Dataset.errors()); first error%s: %s",
+                f"at least {len(self.skipped)}" if len(self.skipped) >= SKIPPED_MAX else len(self.skipped),
+                where,
+                first["text"],
+            )
+
+    def _publish_metrics(self) -> None:
+        for one in self.operators:
+            operator = f"{self.name}: {one.name}" if self.name else one.name
+            if operator in _published_operators or len(_published_operators) < OPERATORS_MAX:
+                _published_operators[operator] = None
+                for state, count in (("done", one.tasks), ("running", one.running), ("waiting", one.waiting)):
+                    _tasks.set(count, {"operator": operator, "state": state})
+
+    def text(self) -> str:
+        """Return a paragraph for each chain."""
+        paragraphs = [
+            f"Operator {number} {one.name}: {one.tasks} tasks, {one.rows:,} rows, {one.bytes / 1e6:,.1f} MB\n"
+            f"* task time: {one.seconds:.3f} s total, {one.seconds / max(one.tasks, 1):.3f} s mean, "
+            f"{one.longest:.3f} s max{one.largest()}"
+            for number, one in enumerate(self.operators)
+            if one.tasks
+        ]
+        seconds = (self.ended or time.monotonic()) - self.began
+        return "\n\n".join([*paragraphs, f"Dataset{self.name and f' {self.name}'}: {seconds:.3f} s"])

@@ -1,0 +1,232 @@
+"""Decides which task starts next. This is a state machine without I/O, clocks or object refs.
+
+An execution is a sequence of stages. Pieces enter the first stage and blocks leave the last, in the same order; the
+output of a stage is queued for the next. `Pipeline` calls `start`, submits that task, and later calls `done`.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
+
+INITIAL_ESTIMATE_BYTES = 64 << 20  # what a task is taken to make before one of its stage has ended
+
+
+class Sized(Protocol):
+    """What the scheduler knows about a piece or block."""
+
+    @property
+    def rows(self) -> int | None:
+        """Its rows, None if that is not known yet."""
+
+    @property
+    def bytes(self) -> int:
+        """The room it takes in the store."""
+
+
+@dataclass(slots=True, eq=False)
+class OutputSlot:
+    """Holds the output of one input until the outputs of all earlier inputs have been forwarded."""
+
+    blocks: deque[Sized] = field(default_factory=deque)
+    is_done: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class Assignment:
+    """A task to start: the `part`-th task of `stage` for `items`, beginning at row `row`.
+
+    Attributes:
+        first: The number of input rows of the stage before these items, or None if it is unknown.
+    """
+
+    stage: int
+    items: list[Any]
+    slot: OutputSlot
+    number: int
+    part: int = 0
+    row: int = 0
+    first: int | None = None
+
+
+@dataclass(slots=True)
+class Stage:
+    """The scheduling state of one chain.
+
+    Attributes:
+        slots: The maximum number of concurrent tasks. It rises as an actor pool grows.
+        min_rows: Smaller inputs are combined until they have this many rows.
+    """
+
+    slots: int
+    min_rows: int = 0
+    waiting: deque[Any] = field(default_factory=deque)
+    continuations: list[Assignment] = field(default_factory=list)  # pieces that were too much for one task
+    running: int = 0
+    outputs: deque[OutputSlot] = field(default_factory=deque)
+    largest: int = 0  # bytes that one of its tasks has made at most
+    count: int = 0  # inputs that were started
+    rows: int | None = 0  # of those; None if that is not known
+    input_ended: bool = False  # no further input comes
+
+
+class Scheduler:
+    """Schedules the tasks of one execution within a memory budget.
+
+    Args:
+        stages: The stages, from first to last.
+        budget_bytes: The limit on the total size of existing blocks and the expected output of running tasks.
+        keeps_order: Deliver blocks in the order of the pieces, instead of as soon as they are ready.
+        window: The initial limit on concurrent pieces, which doubles whenever one finishes; None for no limit.
+    """
+
+    def __init__(
+        self, stages: Sequence[Stage], budget_bytes: int, *, keeps_order: bool = True, window: int | None = None
+    ) -> None:
+        self.stages = stages
+        self._budget, self._keeps_order, self._window = budget_bytes, keeps_order, window
+        self._buffered_bytes = 0  # bytes of blocks that were made and not taken yet, also of those that a task works on
+        self._out: deque[Any] = deque()
+
+    @property
+    def running(self) -> int:
+        """Tasks that were started and are not done."""
+        return sum(stage.running for stage in self.stages)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all was made and taken."""
+        return not self._out and all(
+            stage.input_ended and not (stage.waiting or stage.outputs) for stage in self.stages
+        )
+
+    def needs_input(self) -> bool:
+        """Return whether the first stage needs another piece before it can start a task."""
+        first = self.stages[0]
+        return not first.input_ended and not self._is_ready(first)
+
+    def add(self, piece: Any) -> None:
+        """Add the next piece."""
+        self.stages[0].waiting.append(piece)
+
+    def end(self) -> None:
+        """Signal that there are no more pieces."""
+        self.stages[0].input_ended = True
+        self._forward_blocks()
+
+    def start(self) -> Assignment | None:
+        """Return the next task to start, or None. Stages nearer to the end have priority.
+
+        If no task is running and no block can be taken, one starts regardless of the budget, which prevents deadlock.
+        """
+        is_stuck = not self.running and not self._out
+        expected = sum(stage.running * (stage.largest or INITIAL_ESTIMATE_BYTES) for stage in self.stages)
+        for index in reversed(range(len(self.stages))):
+            stage = self.stages[index]
+            if not (stage.continuations or self._is_ready(stage)):
+                continue
+            if stage.running >= self._slots(index):
+                is_stuck = False  # it goes on when its first actor has started
+                continue
+            has_room = self._buffered_bytes + expected + (stage.largest or INITIAL_ESTIMATE_BYTES) <= self._budget
+            if is_stuck or (has_room and not self._is_ahead(index)):
+                stage.running += 1
+                return self._next(index)
+        return None
+
+    def done(self, start: Assignment, blocks: Sequence[Sized], rest: int | None) -> None:
+        """Record the output of a task.
+
+        Args:
+            rest: The row from which another task must resume, or None if the items are finished.
+        """
+        stage = self.stages[start.stage]
+        stage.running -= 1
+        size = sum(block.bytes for block in blocks)
+        stage.largest = max(stage.largest, size)
+        start.slot.blocks.extend(blocks)
+        self._buffered_bytes += size
+        if rest is None:
+            start.slot.is_done = True
+            self._buffered_bytes -= sum(item.bytes for item in start.items) if start.stage else 0
+            if self._window is not None:
+                self._window *= 2
+        else:
+            stage.continuations.append(replace(start, part=start.part + 1, row=rest))
+        self._forward_blocks()
+
+    def take(self) -> Any:
+        """Return the next block of the run, None if it is not there yet."""
+        if not self._out:
+            return None
+        block = self._out.popleft()
+        self._buffered_bytes -= block.bytes
+        return block
+
+    def blocked_on(self, index: int) -> str:
+        """Return what a stage of which no task runs waits for; "" if it is done."""
+        stage = self.stages[index]
+        if not (stage.continuations or self._is_ready(stage)):
+            return "" if stage.input_ended and not stage.waiting else "input"
+        if stage.running >= stage.slots:
+            return "an actor"
+        return "the reader" if self._out else "the next step" if self._is_ahead(index) else "object store memory"
+
+    def _is_ahead(self, index: int) -> bool:
+        """Return whether so many blocks of a stage wait or are being made that more would only fill the store."""
+        stage = self.stages[index]
+        if index == len(self.stages) - 1:
+            return len(self._out) > stage.slots  # one is taken next
+        following = self.stages[index + 1]
+        coming = len(following.waiting) + stage.running
+        return coming >= max(stage.slots, following.slots) and self._is_ready(following)
+
+    def _slots(self, index: int) -> int:
+        slots = self.stages[index].slots
+        return slots if index or self._window is None else min(slots, self._window)
+
+    def _is_ready(self, stage: Stage) -> bool:
+        """Return whether enough waits for a task."""
+        if not stage.waiting or stage.input_ended or not stage.min_rows:
+            return bool(stage.waiting)
+        rows = 0
+        for item in stage.waiting:
+            if item.rows is None:
+                return True
+            rows += item.rows
+            if rows >= stage.min_rows:
+                return True
+        return False
+
+    def _next(self, index: int) -> Assignment:
+        stage = self.stages[index]
+        if stage.continuations:  # the first in the order, as all that was made of later ones waits for it
+            start = min(stage.continuations, key=lambda one: one.number)
+            stage.continuations.remove(start)
+            return start
+        items = [stage.waiting.popleft()]
+        rows = items[0].rows
+        while stage.waiting and rows is not None and rows < stage.min_rows and stage.waiting[0].rows is not None:
+            rows += stage.waiting[0].rows
+            items.append(stage.waiting.popleft())
+        slot = OutputSlot()
+        stage.outputs.append(slot)
+        stage.count += 1
+        first = stage.rows
+        stage.rows = None if first is None or rows is None else first + rows
+        return Assignment(index, items, slot, stage.count - 1, first=first)
+
+    def _forward_blocks(self) -> None:
+        """Move blocks whose turn it is to the next stage, or to where the caller takes them."""
+        for index, stage in enumerate(self.stages):
+            is_last = index == len(self.stages) - 1
+            following = self._out if is_last else self.stages[index + 1].waiting
+            for slot in list(stage.outputs):
+                following.extend(slot.blocks)
+                slot.blocks.clear()
+                if slot.is_done:
+                    stage.outputs.remove(slot)
+                elif self._keeps_order:
+                    break
+            if not is_last and stage.input_ended and not (stage.waiting or stage.outputs):
+                self.stages[index + 1].input_ended = True

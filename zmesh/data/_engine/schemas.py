@@ -1,0 +1,262 @@
+"""Unifies the schemas of blocks, and concatenates tables whose schemas may differ."""
+
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.batch_formats import column_to_numpy
+from zmesh.data._engine.block_builder import ragged_column
+from zmesh.data._engine.blocks import (
+    PER_TABLE,
+    RaggedTensor,
+    is_tensor_or_object,
+    single_chunk,
+    table_without_columns,
+    tensor_value_type,
+    without_metadata,
+)
+from zmesh.data._engine.lazy_modules import pc
+from zmesh.exceptions import SchemaError
+
+# The exact totals of `aggregate_block` are decimals. If another block has floats, the result is rounded in any case.
+_PARTIAL_TOTAL = re.compile(r"\d+\.(sum|max|origin)")
+
+
+def concat_tables(tables: Sequence[Table], origins: Sequence[str] | None = None) -> Table:
+    """Concatenate tables. Missing columns become null. See `unify_schemas` for `origins`.
+
+    Raises:
+        SchemaError: A column has incompatible types.
+    """
+    if not any(table.num_columns for table in tables):
+        return table_without_columns(sum(map(len, tables)))
+    known = [table for table in tables if table.shape != (0, 0)]
+    if len(known) == 1:
+        return known[0]
+    try:
+        schema = unify_schemas([table.schema for table in known])
+    except SchemaError:  # the types of a table without rows may be anything: numpy takes an empty list for floats
+        known = [table for table in known if len(table)] or known[:1]
+        named = origins and [origin for origin, table in zip(origins, tables, strict=True) if len(table)]
+        schema = unify_schemas([table.schema for table in known], named)
+    try:
+        return pa.concat_tables([conform(table, schema) for table in known])
+    except SchemaError:  # integers that no float holds; the floats may be integers too, with NaN for null
+        for name in promoted_columns([table.schema for table in known]):
+            known = _as_integers(known, name)
+        schema = unify_schemas([table.schema for table in known])
+        return pa.concat_tables([conform(table, schema) for table in known])
+
+
+def _as_integers(tables: list[Table], name: str) -> list[Table]:
+    """Return tables with integers in place of the floats of a column, if all of these are whole or NaN."""
+    converted = []
+    for table in tables:
+        if name in table.column_names and pa.types.is_floating(table[name].type):
+            try:
+                values = pc.if_else(pc.is_nan(table[name]), None, table[name]).cast(pa.int64())
+            except pa.ArrowInvalid:
+                return tables
+            converted.append(table.set_column(table.column_names.index(name), name, values))
+        else:
+            converted.append(table)
+    return converted
+
+
+def as_floats(table: Table, names: Sequence[str]) -> Table:
+    """Return a table in which those of the named columns that hold integers hold floats."""
+    fields = [
+        field.with_type(pa.float64()) if field.name in names and pa.types.is_integer(field.type) else field
+        for field in table.schema
+    ]
+    return conform(table, pa.schema(fields))
+
+
+def unify_schemas(schemas: Sequence[pa.Schema], origins: Sequence[str] | None = None) -> pa.Schema:
+    """Return a schema that can hold the rows of all. Null yields to any type, and integers are promoted.
+
+    Args:
+        origins: The source of each schema, for error messages.
+
+    Raises:
+        SchemaError: A column has incompatible types.
+    """
+    first = next((schema for schema in schemas if len(schema)), pa.schema([]))
+    if all(schema is first or not len(schema) or schema.equals(first) for schema in schemas):
+        return first.remove_metadata()
+    kinds: dict[str, tuple[Any, str]] = {}  # {column: (its type, where that is from)}
+    for schema, origin in zip(schemas, origins or [""] * len(schemas), strict=False):
+        for field in schema:
+            before, earlier_origin = kinds.get(field.name, (field.type, origin))
+            kind = (
+                before
+                if before == field.type
+                else common_type(field.name, before, field.type, (earlier_origin, origin))
+            )
+            kinds[field.name] = kind, earlier_origin if kind == before else origin
+    return pa.schema([(name, kind) for name, (kind, _) in kinds.items()])
+
+
+def promoted_columns(schemas: Sequence[pa.Schema]) -> list[str]:
+    """Return the columns that are integers in one schema and floats in another."""
+    if all(schema.equals(schemas[0]) for schema in schemas[1:]):
+        return []
+    whole = {field.name for schema in schemas for field in schema if pa.types.is_integer(field.type)}
+    floats = {field.name for schema in schemas for field in schema if pa.types.is_floating(field.type)}
+    return sorted(whole & floats)
+
+
+def is_flat(kind: pa.DataType) -> bool:
+    """Return whether a type is neither nested, dictionary-encoded nor an extension."""
+    return not (pa.types.is_nested(kind) or pa.types.is_dictionary(kind) or isinstance(kind, pa.BaseExtensionType))
+
+
+def common_type(name: str, one: pa.DataType, other: pa.DataType, origins: tuple[str, str] = ("", "")) -> pa.DataType:
+    """Return a type that holds the values of both. `name` and `origins` ("" if unknown) are for error messages."""
+    if one == other or pa.types.is_null(one):
+        return other
+    if pa.types.is_null(other):
+        return one
+    if (one, other) in ((pa.int64(), pa.uint64()), (pa.uint64(), pa.int64())):
+        return pa.uint64()  # `build_column` takes it only in blocks whose numbers need it
+    if any(map(pa.types.is_decimal, (one, other))) and any(map(pa.types.is_floating, (one, other))):
+        return pa.float64()
+    if pa.types.is_dictionary(one) != pa.types.is_dictionary(other):  # categories become their words
+        return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (one, other)))
+    if all(pa.types.is_timestamp(kind) and kind.tz for kind in (one, other)) and one.tz != other.tz:
+        return common_type(name, pa.timestamp(one.unit, "UTC"), pa.timestamp(other.unit, "UTC"))
+    if all(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in (one, other)):
+        values = common_type(name, tensor_value_type(one), tensor_value_type(other), origins)
+        if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (one, other)) and one.shape == other.shape:
+            return pa.fixed_shape_tensor(values, one.shape)
+        return RaggedTensor(values)
+    try:
+        merged = pa.unify_schemas([pa.schema({name: one}), pa.schema({name: other})], promote_options="permissive")
+    except (pa.ArrowInvalid, pa.ArrowTypeError):
+        here, there = origins[0] or "one block", origins[1] or "another"
+        if here == there:
+            here, there = f"one block of {here}", "another"
+        raise SchemaError(
+            f"the column {name!r} is {one} in {here} and {other} in {there}; convert it with map, or set its type "
+            "when reading: mode= for images, column_types= for CSV"
+        ) from None
+    return merged.field(name).type
+
+
+def conform(table: Table, schema: pa.Schema, *, may_round: bool = False) -> Table:
+    """Convert a table to a schema that `unify_schemas` has derived from its own.
+
+    Raises:
+        SchemaError: A value would change. With `may_round`, decimals may become the nearest floats.
+    """
+    if table.schema.equals(schema):
+        return without_metadata(table)
+    columns = []
+    present = {*table.column_names}
+    for field in schema:
+        if field.name not in present:
+            columns.append(_nulls(len(table), field.type))
+        elif is_tensor_or_object(field.type) and table[field.name].type != field.type:
+            columns.append(_cast_extension(table[field.name], field.type))
+        else:
+            try:
+                rounds = may_round or bool(_PARTIAL_TOTAL.fullmatch(field.name))
+                columns.append(cast_column(table[field.name], field.type, may_round=rounds))
+            except pa.ArrowInvalid as error:
+                raise SchemaError(f"the column {field.name!r} is {field.type} in other rows: {error}") from None
+    return pa.table(columns, schema=schema)
+
+
+def cast_column(values: pa.ChunkedArray, kind: pa.DataType, *, may_round: bool = False) -> pa.ChunkedArray:
+    """Cast a column. Decimals become floats by way of text, as Arrow's own cast misses the nearest float.
+
+    Raises:
+        pyarrow.ArrowInvalid: A value would change; see `conform`.
+    """
+    as_text = kind if values.type == kind else _decimals_as_text(values.type, kind)
+    if as_text == values.type:
+        return values.cast(kind)
+    for chunk in () if may_round else values.chunks:
+        _check_decimals(chunk, kind)
+    return values.cast(as_text).cast(kind)
+
+
+def _decimals_as_text(own: pa.DataType, kind: pa.DataType) -> pa.DataType:
+    """Return a type with strings in place of those decimals that are floats in `kind`."""
+    if pa.types.is_decimal(own) and pa.types.is_floating(kind):
+        return pa.string()
+    if pa.types.is_struct(own) and pa.types.is_struct(kind):
+        types = {field.name: field.type for field in kind}
+        return pa.struct([one.with_type(_decimals_as_text(one.type, types.get(one.name, one.type))) for one in own])
+    if pa.types.is_map(own) and pa.types.is_map(kind):
+        items = _decimals_as_text(own.item_type, kind.item_type)
+        return own if items == own.item_type else pa.map_(own.key_type, items)
+    if all(isinstance(one, pa.ListType | pa.LargeListType | pa.FixedSizeListType) for one in (own, kind)):
+        items = _decimals_as_text(own.value_type, kind.value_type)
+        return own if items == own.value_type else pa.large_list(items)
+    return own
+
+
+def _check_decimals(values: pa.Array, kind: pa.DataType) -> None:
+    """Raise pyarrow.ArrowInvalid if a decimal, also within lists and structs, would lose digits as a float."""
+    if _decimals_as_text(values.type, kind) == values.type:
+        return
+    if pa.types.is_decimal(values.type):
+        restored = values.cast(pa.string()).cast(kind).cast(pa.string()).cast(values.type, safe=False)
+        if len(changed := values.filter(pc.not_equal(values, restored))):
+            raise pa.ArrowInvalid(f"{changed[0]} has more digits than a float holds")
+    elif pa.types.is_struct(kind):
+        for field in kind:
+            if values.type.get_field_index(field.name) >= 0:
+                _check_decimals(pc.struct_field(values, [field.name]), field.type)
+    elif pa.types.is_map(kind):
+        _check_decimals(values.items, kind.item_type)
+    else:
+        _check_decimals(values.flatten(), kind.value_type)
+
+
+def _nulls(count: int, kind: pa.DataType) -> Any:
+    if isinstance(kind, pa.BaseExtensionType):
+        return pa.ExtensionArray.from_storage(kind, pa.nulls(count, kind.storage_type))
+    return pa.nulls(count, kind)
+
+
+def _cast_extension(chunks: pa.ChunkedArray, kind: pa.DataType) -> Any:
+    if pa.types.is_null(chunks.type):
+        return _nulls(len(chunks), kind)
+    if isinstance(kind, RaggedTensor):
+        return ragged_column(column_to_numpy(chunks), kind)
+    return pa.ExtensionArray.from_storage(kind, single_chunk(chunks).storage.cast(kind.storage_type))
+
+
+def rebatch(
+    tables: Iterable[Table], size: int | None, *, drop_last: bool = False, origin: Callable[[], str] = str
+) -> Iterator[Table]:
+    """Yield tables of `size` rows; the last may be smaller. None yields one table, and PER_TABLE the input tables.
+
+    Args:
+        origin: Returns the source of the most recent table, for error messages.
+    """
+    if size == PER_TABLE:
+        yield from tables
+        return
+    kept: list[Any] = []
+    origins: list[str] = []
+    count = 0
+    for table in tables:
+        kept.append(table)
+        origins.append(origin())
+        count += len(table)
+        if size is None or count < size:
+            continue
+        whole = concat_tables(kept, origins)
+        for start in range(0, count - count % size, size):
+            yield whole.slice(start, size)
+        kept = [whole.slice(count - count % size)] if count % size else []
+        origins = origins[-1:] if kept else []
+        count %= size
+    if kept and (count or size is None) and not drop_last:
+        yield concat_tables(kept, origins)

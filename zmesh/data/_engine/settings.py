@@ -1,0 +1,117 @@
+"""The limits and shared state of one execution, derived from the `DataContext` and the resources of the mesh."""
+
+import functools
+import math
+import os
+import sys
+import threading
+import time
+from concurrent.futures import CancelledError
+from typing import Any
+
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh.data._engine.chain import count_live_hosts
+from zmesh.data._engine.pieces import (
+    SLACK,
+)
+from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
+from zmesh.data.context import DataContext
+from zmesh.runtime_context import get_runtime_context
+
+POLARS_THREADS = "POLARS_MAX_THREADS"
+TASKS_IN_FLIGHT = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
+PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
+STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
+
+
+class RunSettings:
+    """Settings that all operators of one execution share.
+
+    Args:
+        readers: The number of tasks or actors that consume the rows; 0 if this process does. Readers such as training
+            workers may hold all CPUs, in which case the dataset's tasks reserve none.
+        stop: Set by another thread when the rows are no longer needed.
+
+    Attributes:
+        cpus: The number of CPUs that the execution may use.
+        ahead: Tasks in flight for each CPU. It is 1 if the mesh has more CPUs, on which a queued task would start.
+        budget_bytes: The maximum total size of the blocks in flight.
+        block_bytes: The approximate maximum size of a block.
+        part_bytes: Larger inputs are partitioned before they are sorted, grouped or joined.
+        is_followed: A consumer processes blocks while others are being computed.
+        errors_left: The number of tasks that may still fail and have their output dropped; negative for no limit.
+        warned_of_size: The warning about blocks that are smaller than requested has been logged.
+        report: The statistics of the execution.
+        task_cpus: The most CPUs that any task of the plan, or downstream of it, requests.
+        modules: The modules to preload in workers, for the part of the plan examined so far.
+    """
+
+    def __init__(
+        self, report: RunStats | None = None, *, readers: int = 0, stop: threading.Event | None = None
+    ) -> None:
+        self._stop = stop
+        self.readers, self.is_followed = readers, readers > 0 or stop is not None
+        context = DataContext.get_current()
+        there = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
+        limits = context.execution_options.resource_limits
+        self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
+        self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(there.get("CPU", 1)) else 1
+        store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
+        self._store_bytes = store
+        self.budget_bytes = int(limits.object_store_memory or STORE_SHARE * store)
+        self.block_bytes = max(1, min(context.target_max_block_size or self.budget_bytes, self.budget_bytes // 2))
+        self.part_bytes = max(1, min(PART_BYTES, self.budget_bytes // 2))
+        self.keeps_order = context.execution_options.preserve_order
+        self.warned_of_size = False
+        self.errors_left = context.max_errored_blocks
+        self.report = report or RunStats()
+        self.report.show_progress = context.enable_progress_bars and sys.stderr.isatty()
+        are_booked = readers and cluster.available_resources().get("CPU", 0) < 1
+        self._options: dict[str, Any] = {"num_cpus": 0} if are_booked else {}
+        inherited = get_runtime_context().runtime_env.get("env_vars", {})
+        is_local = internal.node_info().is_in_process  # tasks run in this process
+        self._limits_polars = not (is_local or POLARS_THREADS in os.environ or POLARS_THREADS in inherited)
+        self.task_cpus = 1.0
+        self.modules: tuple[str, ...] = ()
+
+    @functools.cached_property
+    def largest_bytes(self) -> int:
+        """Of a block that the program has asked for, as by `repartition`: a task needs room for it several times."""
+        return max(SLACK * self.block_bytes, int(STORE_SHARE * self._store_bytes / count_live_hosts()))
+
+    def options_for(self, own: dict[str, Any]) -> dict[str, Any]:
+        """Return the options of a task or actor of this run that asks for `own`.
+
+        polars gets as many threads as the task books CPUs. Its thread pool lasts as long as the process, so the limit
+        is a runtime environment, whose workers the program's other tasks do not share.
+        """
+        options = own | self._options
+        if self._limits_polars:
+            environment = options.get("runtime_env") or {}
+            variables = {POLARS_THREADS: str(max(1, int(own.get("num_cpus") or 1))), **environment.get("env_vars", {})}
+            options["runtime_env"] = {**environment, "env_vars": variables}
+        return options
+
+    def max_bytes(self, given_bytes: int) -> int:
+        """Return how large a block may be that a task makes of so many bytes: what has not grown is not cut."""
+        if given_bytes <= self.block_bytes:
+            return SLACK * self.block_bytes
+        return min(SLACK * given_bytes, self.largest_bytes)
+
+    def wait(self, refs: list[Any]) -> list[Any]:
+        """Wait up to REFRESH_INTERVAL_S for one of the refs, and return a list with the ready one, if any.
+
+        Raises:
+            CancelledError: The rows are no longer needed.
+        """
+        ready: list[Any] = api.wait(refs, timeout=REFRESH_INTERVAL_S)[0]
+        if self._stop is not None and self._stop.is_set():
+            raise CancelledError
+        return ready
+
+
+@functools.lru_cache(maxsize=1)
+def _cluster_resources(program: str, second: int) -> dict[str, float]:
+    """Return what the mesh has. The node is asked once a second at most: that takes as long as a run of ten rows."""
+    return cluster.cluster_resources()

@@ -1,0 +1,280 @@
+"""Steps: the per-block operations of a plan. A step takes tables and yields tables, and may call a user function."""
+
+import functools
+import inspect
+import itertools
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from zmesh.data._engine import arrow_numpy, blocks
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.batch_formats import to_batch, to_rows
+from zmesh.data._engine.block_builder import from_batch, from_rows
+from zmesh.data._engine.lazy_modules import asyncio
+from zmesh.data._engine.schemas import rebatch
+from zmesh.data._engine.task_context import (
+    TaskContext,
+    last_file,
+    locate_row,
+    record_skipped,
+)
+
+_local = threading.local()
+FIRST_ROWS = 16  # so many rows go through user functions before it is known how much they make of them
+GROWTH = 8  # the next share of the input is at most so many times the last
+BUFFERED_ROWS_MAX = 1 << 15  # so many dicts of a function are held at most before they become a table
+ASYNC_MAX = 16  # calls of an `async def` function that run at once
+
+
+@dataclass(frozen=True)
+class Step:
+    """A built-in step that maps each table to another.
+
+    Attributes:
+        name: The name in `explain`, `stats` and error messages.
+        function: Takes a table and the `TaskContext`, and returns a table.
+        whole: The step needs all rows of a block in one table.
+        keeps_rows: The step does not change the number of rows.
+        takes_frames: The step also accepts polars frames.
+        reduces: The step reduces each table to a few numbers.
+        divides: Columns used in divisions, whose results depend on whether they hold integers.
+        converts_objects: The step converts strings or other non-numeric Python values to Arrow.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    whole: bool = False
+    keeps_rows: bool = False
+    takes_frames: bool = False
+    reduces: bool = False
+    divides: tuple[str, ...] = ()
+    converts_objects: bool = False
+
+    def apply(self, tables: Iterable[Table | Frame], task: TaskContext) -> Iterator[Table | Frame]:
+        """Yield the output tables."""
+        for share, table in enumerate(tables):
+            task = replace(task, share=share) if share and self.whole else task
+            # Of a function that got no rows the columns are not known, so none is missing.
+            yield table if table.shape == (0, 0) else self.function(table, task)
+
+    def instantiate(self) -> "Step":
+        """Return the step ready to run, with an instance in place of a user's class."""
+        return self
+
+    @property
+    def is_udf(self) -> bool:
+        """Whether the step calls a user function, whose output may be much larger than its input."""
+        return False
+
+    @property
+    def gathers(self) -> bool:
+        """Whether the input tables are concatenated into blocks first."""
+        return self.whole
+
+    @property
+    def shifts(self) -> bool:
+        """Whether the step may change the index of a row."""
+        return not self.keeps_rows
+
+
+@dataclass(frozen=True)
+class UdfStep(Step):
+    """A step that calls a user-defined function.
+
+    Attributes:
+        args, kwargs: Additional arguments of the function.
+        constructor_args, constructor_kwargs: Arguments of the constructor, if `function` is a class.
+        skips: Drop the rows or batches for which the function raises an exception.
+    """
+
+    args: tuple[Any, ...] = ()
+    kwargs: Mapping[str, Any] = field(default_factory=dict)
+    constructor_args: tuple[Any, ...] = ()
+    constructor_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    skips: bool = False
+
+    def instantiate(self) -> "UdfStep":
+        """Make the instance, if the function is a class."""
+        if not is_callable_class(self.function):
+            return self
+        return replace(self, function=self.function(*self.constructor_args, **self.constructor_kwargs))
+
+    @property
+    def is_udf(self) -> bool:
+        """See `Step`."""
+        return True
+
+    @functools.cached_property
+    def _is_async(self) -> bool:
+        """Whether the function is `async def`, or an object whose `__call__` is."""
+        return any(
+            inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)
+            for one in (self.function, type(self.function).__call__)
+        )
+
+    def invocations(self, items: Iterable[Any]) -> Iterator[tuple[Any, Callable[[], Any]]]:
+        """Yield each item with a callable that returns the function's result for it."""
+        if not self._is_async:
+            for item in items:
+                yield item, partial(self.function, item, *self.args, **self.kwargs)
+            return
+        loop = _event_loop()
+        running: deque[tuple[Any, Any]] = deque()
+        try:
+            for item in items:
+                running.append((item, loop.create_task(_resolve(self.function(item, *self.args, **self.kwargs)))))
+                if len(running) == ASYNC_MAX:
+                    item, task = running.popleft()
+                    yield item, partial(loop.run_until_complete, task)
+            while running:
+                item, task = running.popleft()
+                yield item, partial(loop.run_until_complete, task)
+        finally:
+            for _, task in running:
+                task.cancel()
+
+    def fail(self, error: Exception, task: TaskContext, row: int, item: Any = None) -> None:
+        """Re-raise an exception of the function with a note about its location, or record the row as skipped."""
+        file, number = locate_row(row, task)
+        if self.skips:
+            is_found = bool(file) and number is not None
+            record_skipped(file, number, error, row, None if item is None or is_found else blocks.short_repr(item))
+            return
+        text = f"zmesh.data: {self.name} raised this exception"
+        if number is not None:
+            place = f"row {number:,} of {file or 'its input'} (counted from 0)"
+            text += f" in the batch starting at {place}" if item is None else f" at {place}"
+        elif file:
+            text += f" in {file}"
+        if item is not None:
+            text += f": {blocks.short_repr(item)}"
+        if "read-only" in str(error):
+            text += "; the batch is read-only: copy it" + (", or pass zero_copy_batch=False" if item is None else "")
+        if isinstance(error, StopIteration):  # a generator would raise another error in its place, without the note
+            error = RuntimeError("the function raised StopIteration").with_traceback(error.__traceback__)
+        object.__setattr__(error, "__notes__", [*getattr(error, "__notes__", ()), text])  # it may be a frozen dataclass
+        raise error
+
+
+@dataclass(frozen=True)
+class BatchStep(UdfStep):
+    """`map_batches` and `map_groups`: the function takes a batch, and returns or yields batches.
+
+    Attributes:
+        size: The number of rows in a batch. None means a block, and PER_TABLE each input table, such as a group.
+        batch_format: One of `BATCH_FORMATS`.
+        writable: The function may modify the batch.
+    """
+
+    size: int | None = None
+    batch_format: str | None = "default"
+    writable: bool = False
+
+    @property
+    def gathers(self) -> bool:
+        """See `Step`."""
+        return self.size is None
+
+    def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
+        """Yield the tables that the function returns."""
+        lengths: deque[int] = deque()
+
+        def batches() -> Iterator[Any]:
+            for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
+                if len(table):
+                    lengths.append(len(table))
+                    yield to_batch(table, self.batch_format, writable=self.writable)
+
+        row = task.start
+        for _, call in self.invocations(batches()):
+            try:
+                made = call()
+                for one in made if hasattr(made, "__next__") else (made,):
+                    yield from_batch(one, self.name)
+            except Exception as error:
+                self.fail(error, task, row)
+            row += lengths.popleft()
+
+
+def is_callable_class(function: Any) -> bool:
+    """Return whether it is a class whose instances are functions. One like `dict` is a function itself."""
+    return inspect.isclass(function) and any("__call__" in vars(base) for base in function.__mro__)
+
+
+def _event_loop() -> Any:
+    """Return the event loop of this thread: what a function keeps open, as connections, belongs to one."""
+    if not hasattr(_local, "loop"):
+        _local.loop = asyncio.new_event_loop()
+    return _local.loop
+
+
+async def _resolve(made: Any) -> Any:
+    """Return what a coroutine returns, or an iterator over what an async generator yields."""
+    return iter([one async for one in made]) if hasattr(made, "__aiter__") else await made
+
+
+MAP, FLAT_MAP, FILTER = "map", "flat_map", "filter"
+
+
+@dataclass(frozen=True)
+class RowStep(UdfStep):
+    """`map`, `flat_map` and `filter`: the function takes one row at a time."""
+
+    kind: str = MAP
+
+    @property
+    def shifts(self) -> bool:
+        """See `Step`."""
+        return self.kind != MAP or self.skips
+
+    def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
+        """Yield a table for each table, or several if the function makes much of it."""
+        row = task.start
+        for table in tables:
+            made = self._outputs(table, task, row)
+            row += len(table)
+            if self.kind == FILTER:
+                kept = [bool(one) for one in made]
+                yield table if all(kept) else table.filter(arrow_numpy.array(kept))
+            else:
+                yield from self._tables(made, task.block_bytes / GROWTH)  # as dicts, rows take many times the room
+
+    def _tables(self, rows: Iterator[Any], enough: float) -> Iterator[Table]:
+        """Yield rows as tables of about `enough` bytes. How large they are is asked of ever fewer of them."""
+        held: list[Any] = []
+        size, count = 0.0, FIRST_ROWS
+        while True:
+            before = len(held)
+            held += itertools.islice(rows, count)
+            if len(held) < before + count:
+                break
+            each = from_rows(held[-1:], self.name).nbytes + 1
+            size += each * count
+            if size >= enough or len(held) >= BUFFERED_ROWS_MAX:
+                yield from_rows(held, self.name)
+                held, size = [], 0.0
+            count = max(1, min(GROWTH * count, int(enough / each), BUFFERED_ROWS_MAX))
+        if held:
+            yield from_rows(held, self.name)
+
+    def _outputs(self, table: Table | Frame, task: TaskContext, first: int) -> Iterator[Any]:
+        """Yield the rows that the function makes of a table; of a filter, whether each is kept."""
+        for row, (item, call) in enumerate(self.invocations(to_rows(table)), first):
+            try:
+                if self.kind == FLAT_MAP:
+                    yield from map(_copied, call())
+                else:
+                    yield _copied(call())
+            except Exception as error:
+                self.fail(error, task, row, item)
+                if self.kind == FILTER:
+                    yield False
+
+
+def _copied(row: Any) -> Any:
+    """Return a copy of a row, as the function may change its dict for the next one."""
+    return row.copy() if type(row) is dict else row

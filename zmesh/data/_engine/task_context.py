@@ -1,0 +1,150 @@
+"""What a running task knows about its input, and the diagnostics that it collects for the driver."""
+
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from zmesh.data._types import (
+    SkippedRecord,
+)
+
+_local = threading.local()
+SKIPPED_MAX = 1000  # files and rows that a task leaves out: more are not listed
+WARNINGS_MAX = 5  # of one topic, for each source
+ERROR_TEXT_MAX = 500  # characters of their errors
+
+
+@dataclass(frozen=True)  # with slots it takes longer to pickle
+class TaskContext:
+    """Identifies a task and the piece that it processes.
+
+    Attributes:
+        number: The position of the piece in the dataset.
+        part: The number of earlier tasks for this piece.
+        start: The number of rows of the piece that those tasks have processed.
+        origin: The file or other source of the piece, for error messages.
+        reads: The piece comes from a source, and may become several blocks.
+        is_shifted: Earlier steps have removed or added rows, so row numbers no longer match the file.
+        first: The number of input rows of the chain before this piece, or None if it is unknown.
+        is_single_task, has_batches: See `Piece`.
+        block_bytes: The size at which the block is full, and another task takes over.
+        max_bytes: Output larger than this is split into blocks of `block_bytes`.
+        share: For a step that needs whole blocks, the number of earlier calls in this task because the output was
+            split.
+    """
+
+    number: int = 0
+    part: int = 0
+    start: int = 0
+    origin: str = ""
+    reads: bool = False
+    is_shifted: bool = False
+    first: int | None = None
+    is_single_task: bool = False
+    has_batches: bool = False
+    block_bytes: int = 1
+    max_bytes: int = 1
+    share: int = 0
+
+
+@dataclass
+class Diagnostics:
+    """What a thread records while it computes a block.
+
+    Attributes:
+        skipped: (row of the piece, error record) for each skipped row or file.
+        warnings: (topic, message) pairs.
+        divisions: See `record_division`.
+        files: For each file read, (its first row in the piece, its path, the number of that row in the file).
+        rows: The number of rows read.
+    """
+
+    skipped: list[tuple[int | None, SkippedRecord]] = field(default_factory=list)
+    warnings: list[tuple[str, str]] = field(default_factory=list)
+    divisions: set[tuple[int, str, bool]] = field(default_factory=set)
+    files: list[tuple[int, str, int | None]] = field(default_factory=list)
+    rows: int = 0
+
+
+@contextmanager
+def collect_diagnostics() -> Iterator[Diagnostics]:
+    """Collect the diagnostics of this thread.
+
+    Skipped rows are keyed by their row in the piece, because several may have the same error and an unknown position in
+    the file.
+    """
+    before, _local.notes = getattr(_local, "notes", None), Diagnostics()
+    try:
+        yield _local.notes
+    finally:
+        _local.notes = before
+
+
+def record_skipped(
+    where: str, row: int | None, error: BaseException, row_of_piece: int | None = None, shown: str | None = None
+) -> None:
+    """Record a skipped row. `row` is None for a whole file, or for a row that only `shown` identifies."""
+    found = _local.notes.skipped
+    if len(found) < SKIPPED_MAX:
+        text = f"{type(error).__name__}: {error}"[:ERROR_TEXT_MAX]
+        if shown is not None:
+            text += f" at {shown}"
+        found.append((row_of_piece, {"file": where, "row": row, "text": text}))
+
+
+def warn(topic: str, message: str) -> None:
+    """Have the program log a warning about a file. It logs each message once, and only the first few of a topic."""
+    found = _local.notes.warnings
+    if (topic, message) not in found and sum(one == topic for one, _ in found) <= WARNINGS_MAX:
+        found.append((topic, message))
+
+
+def record_division(step: int, expression: str, is_truncated: bool) -> None:
+    """Note that a division in a step has dropped a remainder, or else that its operands were not integers."""
+    _local.notes.divisions.add((step, expression, is_truncated))
+
+
+def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[Any]:
+    """Yield the tables of a file, and record which rows of the piece they are.
+
+    Args:
+        first: The number of their first row in the file, or None if it is unknown.
+    """
+    notes = _local.notes
+    notes.files.append((notes.rows, path, first))
+    for table in tables:
+        yield table
+        notes.rows += len(table)
+
+
+def last_file() -> str:
+    """Return the path of the file that this thread read last, or ""."""
+    return _local.notes.files[-1][1] if _local.notes.files else ""
+
+
+def locate_row(row: int, task: TaskContext) -> tuple[str, int | None]:
+    """Return the origin of a row of the piece and its number there, if known.
+
+    If the origin is "", the number refers to the input of the chain.
+    """
+    if task.is_shifted:
+        return task.origin, None
+    if not task.origin:
+        return "", None if task.first is None else task.first + row
+    for begin, path, first in reversed(_local.notes.files):
+        if begin <= row:
+            return path, None if first is None else first + row - begin
+    return task.origin, row
+
+
+def parse_on_error(on_error: str) -> bool:
+    """Return whether errors are skipped.
+
+    Raises:
+        ValueError: `on_error` is neither "raise" nor "skip".
+    """
+    if on_error not in ("raise", "skip"):
+        raise ValueError(f"on_error must be 'raise' or 'skip'; got {on_error!r}")
+    return on_error == "skip"

@@ -1,0 +1,264 @@
+"""`Dataset.streaming_split`: a coordinator actor executes the dataset and distributes its blocks to several readers."""
+
+import asyncio
+import logging
+import threading
+import uuid
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+from zmesh._api import functions as api
+from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.dependencies import PANDAS_MODULES
+from zmesh.data._engine.executor import execute
+from zmesh.data._engine.pieces import Block, split_blocks
+from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
+from zmesh.data._engine.settings import RunSettings
+from zmesh.data.context import DataContext
+from zmesh.data.dataset import Dataset
+from zmesh.data.iterator import DataIterator
+from zmesh.exceptions import OwnerDiedError
+from zmesh.remote_function import remote
+
+STALL_WARNING_S = 10.0  # so often a reader that waits for others says for whom
+HEARTBEAT_INTERVAL_S = 1.0  # so often it is looked whether the process of a reader still lives
+
+_log = logging.getLogger("zmesh.data")
+
+
+class Epoch:
+    """One execution of the dataset, and the blocks assigned to each reader.
+
+    Attributes:
+        shares: The queued blocks of each reader.
+        reading: The readers that have not finished their loop.
+        error: The exception that ended the execution, if any.
+    """
+
+    def __init__(self, dataset: Dataset, readers: int, equal: bool) -> None:
+        dataset._report = RunStats(dataset.name or "")
+        settings = RunSettings(dataset._report, readers=readers)
+        self.budget_bytes = settings.budget_bytes
+        self.shares: list[deque[Block]] = [deque() for _ in range(readers)]
+        self.reading = set(range(readers))
+        self.error: Exception | None = None
+        self._source = execute(dataset._node, settings)
+        self._rows_assigned = [0] * readers  # rows
+        self._equal = equal
+        self._rest: list[Block] = []  # fewer rows than readers
+
+    def advance(self) -> bool:
+        """Distribute the next block, and return whether there was one."""
+        block = next(self._source, None)
+        if block is None:
+            return False
+        if self._equal:
+            self._rest.append(block)
+            each, left = divmod(sum(one.rows for one in self._rest), len(self.shares))
+            *parts, self._rest = split_blocks(self._rest, [each] * len(self.shares) + [left])
+        else:  # whole, to the reader that had the fewest rows
+            first = self._rows_assigned.index(min(self._rows_assigned))
+            self._rows_assigned[first] += block.rows
+            parts = [[block] if reader == first else [] for reader in range(len(self.shares))]
+        for reader in self.reading:
+            self.shares[reader].extend(parts[reader])
+        return True
+
+    def leave(self, reader: int) -> None:
+        """Remove a reader that needs no more blocks. The execution stops when the last one has left."""
+        self.reading.discard(reader)
+        self.shares[reader].clear()
+        if not self.reading:
+            self._source.close()  # type: ignore[attr-defined]  # it is a generator
+
+
+class SplitCoordinator:
+    """The actor that serves all readers. They may be in different epochs, but queued bytes are limited.
+
+    Args:
+        readers: The number of readers.
+        equal: Give every reader the same number of rows, and drop the remainder.
+    """
+
+    __preload__ = PANDAS_MODULES
+
+    def __init__(self, dataset: Dataset, readers: int, equal: bool, context: DataContext) -> None:
+        DataContext._current = context
+        self._dataset = dataset
+        self._epoch_args = dataset, readers, equal
+        self._epochs: dict[int, Epoch] = {}  # {number: epoch}, those that not all readers have ended
+        self._epochs_started = [0] * readers  # epochs of each reader
+        self._leaving: set[str] = set()  # streams of readers that need no more of them
+        self._progress = asyncio.Event()  # set when less waits than before, or a reader has died
+        self._died: dict[int, int] = {}  # {reader that has died: its first epoch without an end}
+
+    async def read(self, reader: int, stream: str) -> AsyncIterator[Block]:
+        """Yield the blocks of the next epoch of a reader. `stream` names this call for `leave`."""
+        number = self._epochs_started[reader]
+        self._epochs_started[reader] += 1
+        if self._died.get(reader) == number:  # between two epochs; this is another process, which goes on for it
+            del self._died[reader]
+            self._progress.set()
+        if number not in self._epochs:
+            self._epochs[number] = Epoch(*self._epoch_args)
+        epoch = self._epochs[number]
+        try:
+            while await self._has_more(number, reader, stream):
+                self._progress.set()
+                yield epoch.shares[reader].popleft()
+        except GeneratorExit:
+            self._closed(stream, reader, number)
+            raise
+        finally:
+            epoch.leave(reader)
+            if not epoch.reading:
+                del self._epochs[number]
+            self._progress.set()
+
+    async def heartbeat(self, reader: int, stream: str) -> AsyncIterator[None]:
+        """Yield periodically. The stream is closed if its reader dies, even between epochs."""
+        try:
+            while True:
+                yield None
+                await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+        except GeneratorExit:
+            self._closed(stream, reader, self._epochs_started[reader])
+            raise
+
+    async def schema(self) -> Schema | None:
+        """Return the columns and their types."""
+        return self._dataset.schema()
+
+    async def stats(self) -> str:
+        """Return what the last epoch did."""
+        return self._dataset.stats()
+
+    async def leave(self, stream: str) -> None:
+        """Record that a reader has finished with a stream. A stream closed without this means that it died."""
+        self._leaving.add(stream)
+        self._progress.set()
+
+    def _closed(self, stream: str, reader: int, number: int) -> None:
+        """Hear that a stream was closed before its end; `number` is the epoch that is missing if its reader died."""
+        if stream not in self._leaving:
+            self._died[reader] = min(number, self._died.get(reader, number))
+            self._progress.set()
+        self._leaving.discard(stream)
+
+    async def _has_more(self, number: int, reader: int, stream: str) -> bool:
+        """Return whether there is a block for a reader. While one is made, all calls wait."""
+        epoch = self._epochs[number]
+        while epoch.error is None and not epoch.shares[reader]:
+            if stream in self._leaving:  # a stream is closed only where it yields
+                self._leaving.discard(stream)
+                return False
+            self._check_readers(number)
+            slow = self._lagging_readers(epoch.budget_bytes)
+            if not slow:
+                try:
+                    if epoch.advance():
+                        continue
+                except Exception as error:  # of the user's functions, most likely
+                    epoch.error = error
+                    break
+                if not any(missing <= number for missing in self._died.values()):
+                    return False
+            self._progress.clear()
+            try:
+                await asyncio.wait_for(self._progress.wait(), STALL_WARNING_S)
+            except TimeoutError:
+                self._check_readers(number, may_return=False)
+                _log.warning(
+                    "reader %s of streaming_split is waiting for reader %s; all must read concurrently", reader, slow
+                )
+        self._check_readers(number)
+        if epoch.error is not None:
+            raise epoch.error
+        return True
+
+    def _check_readers(self, number: int, *, may_return: bool = True) -> None:
+        """Raise an error if a reader has died that did not end this epoch: nobody would get its rows.
+
+        Args:
+            may_return: the next process may go on for one that died between two epochs.
+        """
+        for reader, missing in self._died.items():
+            if missing <= number and not (may_return and missing == self._epochs_started[reader]):
+                raise OwnerDiedError(f"reader {reader} of streaming_split has died")
+
+    def _lagging_readers(self, budget_bytes: int) -> str:
+        """Return the readers that have queued blocks if the queues exceed the budget, and otherwise ""."""
+        waiting = [
+            (reader, sum(block.bytes for block in share))
+            for epoch in self._epochs.values()
+            for reader, share in enumerate(epoch.shares)
+        ]
+        if sum(size for _, size in waiting) < budget_bytes:
+            return ""
+        return ", ".join(str(reader) for reader in sorted({reader for reader, size in waiting if size}))
+
+
+def streaming_split(dataset: Dataset, count: int, equal: bool) -> list[DataIterator]:
+    """Return an iterator for each reader."""
+    if count < 1:
+        raise ValueError(f"n must be a positive integer; got {count!r}")
+    actor: Any = remote(SplitCoordinator)
+    coordinator = actor.options(num_cpus=0).remote(dataset, count, equal, DataContext.get_current())
+    return [DataIterator(_SplitSource(coordinator, number)) for number in range(count)]
+
+
+class _SplitSource:
+    """The block source of one reader. Each call of `_run` starts an epoch."""
+
+    def __init__(self, coordinator: Any, number: int, is_sent: bool = False) -> None:
+        self._coordinator, self._number = coordinator, number
+        self._is_sent = is_sent  # to another process than that which owns the actor, and ends it by its own end
+        self._finalizer: weakref.finalize[..., Any] | None = None
+
+    def __reduce__(self) -> Any:
+        return _SplitSource, (self._coordinator, self._number, True)
+
+    def schema(self) -> Schema | None:
+        """See Dataset.schema."""
+        schema: Schema | None = api.get(self._coordinator.schema.remote())
+        return schema
+
+    def stats(self) -> str:
+        """See Dataset.stats."""
+        text: str = api.get(self._coordinator.stats.remote())
+        return text
+
+    def _run(self, rows_max: int | None = None, stop: threading.Event | None = None) -> Iterator[Block]:
+        if self._is_sent:
+            self._start_heartbeat()
+        name = uuid.uuid4().hex
+        # The next block is looked for while this one is read.
+        stream = self._coordinator.read.options(generator_backpressure=1).remote(self._number, name)
+        try:
+            while stop is None or not stop.is_set():
+                if not api.wait([stream], timeout=REFRESH_INTERVAL_S)[0]:
+                    continue
+                ref = next(stream, None)
+                if ref is None:
+                    stream = None
+                    return
+                yield api.get(ref)
+        finally:
+            if stream is not None:
+                _leave(self._coordinator, name, stream)
+
+    def _start_heartbeat(self) -> None:
+        """Let the actor notice if this process dies while it has this object. Each epoch has a new stream."""
+        if self._finalizer is not None:
+            self._finalizer()
+        name = uuid.uuid4().hex
+        stream = self._coordinator.heartbeat.remote(self._number, name)
+        self._finalizer = weakref.finalize(self, _leave, self._coordinator, name, stream)
+        self._finalizer.atexit = False  # the session has ended by then
+
+
+def _leave(coordinator: Any, name: str, stream: Any) -> None:
+    """Release a stream. It is kept alive until the actor has replied, or closing it could look like a death."""
+    coordinator.leave.remote(name).future().add_done_callback(lambda _: stream)

@@ -1,0 +1,215 @@
+"""Executes a dataset into files or a database, for the `write_*` methods of `Dataset`.
+
+This part runs in the driver: it checks the options, prepares the directory, and commits or rolls back the write. The
+tasks that write single blocks are in `_engine/formats/sinks.py`.
+"""
+
+import contextlib
+import io
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from zmesh._base.urls import redacted_errors
+from zmesh.data._engine import exchange
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.columns import reorder
+from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
+from zmesh.data._engine.formats.paths import check_url, resolve_path
+from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
+from zmesh.data._engine.lazy_modules import fs
+from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.plan import Exchange
+from zmesh.data._engine.settings import RunSettings
+from zmesh.data._engine.task_context import TaskContext
+from zmesh.data._types import (
+    Path,
+)
+
+if TYPE_CHECKING:
+    from zmesh.data.dataset import Dataset
+
+
+LISTED_MAX = 20  # files in an error
+MODES = ("append", "overwrite", "error", "ignore")
+
+
+def _encode_with_options(
+    write: Any, make: Callable[[], dict[str, Any]], options: dict[str, Any], table: Table, stream: Any
+) -> None:
+    """Write with the options that `make` returns, too: some, as pyarrow.csv.WriteOptions, cannot be pickled."""
+    write({**options, **make()}, table, stream)
+
+
+def _align_columns(source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
+    """Yield blocks with the columns of those before them, in that order: a statement knows values by their places."""
+    names: dict[str, None] = {}
+    for block in source:
+        names |= dict.fromkeys(block.schema.names if block.rows else ())
+        yield Piece(partial(_ordered, tuple(names)), (block,), block.rows, block.bytes)
+
+
+def _ordered(names: tuple[str, ...], table: Table) -> Iterator[Any]:
+    yield reorder(names, table, TaskContext())
+
+
+def write_sql(
+    dataset: "Dataset", statement: str, connection_factory: Callable[[], Any], options: Mapping[str, Any]
+) -> None:
+    """Execute a statement for each row. Tasks are not retried, because one that died may have committed its rows."""
+    options = dict(options)
+    options = {"max_retries": 0, **(options.pop("ray_remote_args", None) or {}), **options}
+    # Through the store, so that the tasks before may run again.
+    source = dataset._derive(Exchange("columns in one order", (dataset._node,), _align_columns, needs_rows=False))
+    written = source._add_step(
+        "write_sql", partial(insert_rows, statement, connection_factory), options, whole=True, converts_objects=True
+    )
+    try:
+        for _ in written._run_for(dataset):
+            pass
+    except BaseException as error:
+        error.add_note("zmesh.data: each block is a transaction; blocks committed earlier remain in the database")
+        raise
+
+
+def _absolute_path(path: str | os.PathLike[str], filesystem: Any) -> str:
+    """Return a path as a string. A local path becomes absolute, because workers may run in another directory."""
+    text = os.fspath(path)
+    if not text:
+        raise ValueError('the output path is empty; pass a directory, or "." for the current one')
+    check_url(text)
+    if filesystem is not None and not isinstance(filesystem, fs.LocalFileSystem):
+        return resolve_path(text, filesystem)[1]
+    return text if "://" in text else os.path.abspath(os.path.expanduser(text))
+
+
+@redacted_errors()
+def write_files(
+    dataset: "Dataset",
+    path: Path,
+    ending: str,
+    function: Callable[..., None],
+    options: Mapping[str, Any],
+    **attributes: Any,
+) -> None:
+    """Execute a dataset and write either all of its files or none. See `Dataset.write_parquet` for the options.
+
+    Raises:
+        FileExistsError: The mode is "error" and the directory exists.
+        OSError: The directory is not writable, or the disk is full.
+    """
+    options = dict(options)
+    mode, may_make = options.pop("mode", "append"), options.pop("try_create_dir", True)
+    least, most = options.pop("min_rows_per_file", None), options.pop("max_rows_per_file", None)
+    resources = {"concurrency": options.pop("concurrency", None), **(options.pop("ray_remote_args", None) or {})}
+    filesystem, names = options.pop("filesystem", None), options.pop("filename_provider", None)
+    if mode not in MODES:
+        raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
+    if least is not None and most is not None and least > most:
+        raise ValueError(f"min_rows_per_file={least} is greater than max_rows_per_file={most}")
+    if function in (encode_parquet, encode_csv):
+        function = partial(_encode_with_options, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
+        function(pa.table({}), io.BytesIO())  # a wrong option is said here, not by the first task
+    elif options:
+        raise TypeError(f"unknown write option {next(iter(options))!r}")
+    sink = FileSink(
+        _absolute_path(path, filesystem),
+        function,
+        ending,
+        filesystem,
+        **{"rows_max": most, "names": names, **attributes},
+    )
+    is_new = not sink.exists()
+    if not is_new and mode == "error":
+        raise FileExistsError(
+            f"{sink.path} already exists; choose another path, or pass mode='append' or mode='overwrite'"
+        )
+    if not is_new and mode == "ignore":
+        return
+    space, root = resolve_path(sink.path, filesystem)
+    folder = OutputDirectory(space, root.rstrip("/"))
+    if may_make:
+        space.create_dir(root, recursive=True)
+    recover_writes(space, folder.files())
+    before = folder.files() if mode == "overwrite" else []
+    waits = mode == "overwrite" or names is not None  # names of a provider may be those of files that are there
+    waiting = f"{folder.path}/{STAGING_PREFIX}{sink.run}"
+    try:
+        sink.check_writable()
+        if waits:
+            space.create_dir(waiting)
+            sink = replace(sink, staging_dir=f"{STAGING_PREFIX}{sink.run}")
+        made = _run_sink(dataset, sink, least, resources)
+        there = {*folder.files(sink.run)}
+        if waits and not there >= made:
+            raise FileNotFoundError(
+                f"{min(made - there)} was written, but is missing on this host; all hosts must share {root}"
+            )
+        folder.remove(one for one in there - made if os.path.basename(one).startswith("."))  # of killed tasks
+        if waits:
+            now = folder.files() if mode == "overwrite" else []  # another write may have ended meanwhile
+            replaced = {*before, *(one for one in now if "/." not in one.removeprefix(folder.path))}
+            folder.commit(sink.run, replaced - {folder.path + one.removeprefix(waiting) for one in made})
+    except BaseException as error:
+        error.add_note(_roll_back(folder, sink.run, is_new))
+        raise
+    if waits:
+        try:
+            folder.apply_manifest(f"{waiting}.json")
+        except BaseException as error:
+            error.add_note(
+                f"zmesh.data: all files are complete; the next read or write of {root} moves them into place"
+            )
+            raise
+
+
+def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: dict[str, Any]) -> set[str]:
+    """Execute a dataset into a sink, and return the paths of the files. `least` is their minimum number of rows."""
+    source = dataset
+    if least is not None and sink.rows_max:
+        source = dataset.repartition(target_num_rows_per_block=sink.rows_max)
+    elif least is not None:
+        source = dataset._add_exchange(f"at least {least:,} rows", partial(exchange.coalesce, least))
+    written = source._add_step(
+        f"write {sink.ending}", sink, resources, whole=True, takes_frames=True, converts_objects=True
+    )
+    made = [one | {"where": block.origin} for block in written._run_for(dataset) for one in block.table().to_pylist()]
+    paths = {one["path"] for one in made}
+    if len(paths) < len(made):
+        raise ValueError(
+            "the filename_provider returned a duplicate name, which would lose rows; include task_index in it"
+        )
+    if sink.ending == "parquet":
+        sink.unify_types(made)
+    if not made and sink.ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
+        schema = source.schema()
+        empty = pa.table({}) if schema is None else schema.base_schema.empty_table()
+        return {sink.write_file("", f"{sink.run}_000000_000000-0.{sink.ending}", empty)}
+    return paths
+
+
+def _roll_back(folder: OutputDirectory, run: str, is_new: bool) -> str:
+    """Remove the files of a failed write, and return an exception note that says which files remain."""
+    with contextlib.suppress(OSError):  # the error of the write is the one to tell
+        folder.remove(sorted(folder.files(run)), [f"{folder.path}/{STAGING_PREFIX}{run}"])  # a plan before its files
+        if is_new and folder.is_empty(folder.path):
+            folder.filesystem.delete_dir(folder.path)
+    try:
+        there = sorted(one.removeprefix(f"{folder.path}/") for one in folder.files())
+    except OSError:
+        return f"zmesh.data: files in {folder.path} whose names begin with {run} are complete files of this write"
+    whole = [one for one in there if "/." not in f"/{one}"]
+    own, others = [one for one in whole if run in one], [one for one in whole if run not in one]
+    note = f"zmesh.data: no file of this write is left in {folder.path}"
+    if own:
+        note = f"zmesh.data: these files of this write are complete, and remain in {folder.path}: {_listed(own)}"
+    return f"{note}; earlier files are unchanged: {_listed(others)}" if others else note
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
+    return ", ".join(names[:LISTED_MAX]) + more

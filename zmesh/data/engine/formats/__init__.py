@@ -1,1 +1,0 @@
-"""Files of datasets: where they are, and how they are read and written."""

@@ -1,1 +1,0 @@
-"""`init(local=True)`: tasks and actors inline in this process."""

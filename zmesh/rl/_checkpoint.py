@@ -1,0 +1,122 @@
+"""The checkpoint format: JSON and NumPy arrays without pickle, so it is stable and loading it runs no code."""
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from zmesh._base.formats import check_format
+from zmesh._runs import scratch
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runs.storage import plain_path
+from zmesh._version import __version__
+from zmesh.exceptions import ConfigError
+from zmesh.rl._learners.networks import Array
+
+FORMAT = 1
+STATE = "state.json"
+ABSENT = "given again"  # the stored placeholder for a value that JSON cannot represent
+
+Arrays = dict[str, dict[str, Array]]  # {name of a file: {name: array}}
+
+
+def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
+    """Write a checkpoint. An existing one is replaced in a single step, so a crash leaves the old one intact.
+
+    Other files in the directory are preserved.
+    """
+    path = os.path.realpath(path)  # write through a symbolic link instead of replacing it
+    with contextlib.suppress(OSError, json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError):
+        check_format(json.loads(Path(path, STATE).read_text())["format"], FORMAT, f"the checkpoint in {path}")
+    names = [*(f"{name}.npz" for name in arrays), STATE]
+    with scratch.folder() as folder:
+        told = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **facts}
+        Path(folder, STATE).write_text(json.dumps(told, indent=1))
+        for name, content in arrays.items():
+            np.savez(Path(folder, f"{name}.npz"), **content)  # type: ignore[arg-type]  # its stub takes one for a flag
+        present = os.listdir(path) if os.path.isdir(path) else names
+        if STATE in present and set(present) <= set(names) and not os.path.ismount(path):
+            Checkpoint.from_directory(folder).keep(path)
+            return
+        Path(path, STATE).unlink(missing_ok=True)  # it is written last and marks the checkpoint as complete
+        for name in names:
+            shutil.copyfile(Path(folder, name), Path(path, name))
+
+
+def read(path: Any) -> tuple[dict[str, Any], Arrays]:
+    """Return the state and arrays that were passed to `write`.
+
+    Raises:
+        ConfigError: The checkpoint is missing, is corrupt, or has a newer format.
+    """
+    path = getattr(path, "path", path)  # a Checkpoint or a path
+    folder = Path(plain_path(path))
+    try:
+        facts = dict(json.loads((folder / STATE).read_text()))
+    except (OSError, TypeError, ValueError) as error:
+        raise ConfigError(f"no zmesh.rl checkpoint found in {path}: {error}") from None
+    if not isinstance(facts.get("format"), int):
+        raise ConfigError(f"no zmesh.rl checkpoint found in {path}: {STATE} has no format version")
+    check_format(facts["format"], FORMAT, f"the checkpoint in {path}")
+    arrays = {}
+    for name in facts.get("files") or [file.stem for file in folder.glob("*.npz")]:
+        try:
+            with np.load(folder / f"{name}.npz", allow_pickle=False) as content:
+                arrays[name] = dict(content)
+        except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
+            raise ConfigError(f"the checkpoint in {path} is corrupt: {name}.npz: {error}") from None
+    return facts, arrays
+
+
+def as_json(value: Any) -> Any:
+    """Convert a value for JSON. Classes are stored by module and name, and unsupported values become ABSENT."""
+    if isinstance(value, type):
+        return {"class": f"{value.__module__}:{value.__qualname__}"}
+    try:
+        return json.loads(json.dumps(value))
+    except (TypeError, ValueError):
+        return ABSENT
+
+
+def environment_of(value: Any) -> Any:
+    """Resolve an environment stored by `as_json`, or return None if the user must supply it.
+
+    Only classes that look like environments are accepted.
+    """
+    if not isinstance(value, dict):
+        return None if value == ABSENT else value
+    found = class_of(value, object)
+    return found if hasattr(found, "reset") and hasattr(found, "step") else None
+
+
+def module_of(value: Any) -> Any:
+    """Resolve a network class stored by `as_json`.
+
+    Raises:
+        ConfigError: The class cannot be found, so the user must supply it.
+    """
+    from torch import nn
+
+    found = class_of(value, nn.Module) if isinstance(value, dict) else None
+    if found is None:
+        raise ConfigError(
+            "cannot find the checkpoint's network class. Import its module first, or pass it: "
+            "Algorithm.from_checkpoint(path, rl_module_spec=...)"
+        )
+    return found
+
+
+def class_of(value: dict[str, str], base: type) -> type | None:
+    """Resolve a class stored by `as_json`, or return None unless it is a subclass of `base`.
+
+    Only modules that are already imported are searched, so an untrusted checkpoint cannot trigger an import.
+    """
+    module, _, name = str(value.get("class")).partition(":")
+    found = getattr(sys.modules.get(module), name, None)
+    return found if isinstance(found, type) and issubclass(found, base) else None

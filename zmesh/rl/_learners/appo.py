@@ -1,0 +1,32 @@
+"""Asynchronous PPO, which uses V-trace importance weights to learn from steps sampled by older policies.
+
+Source: Espeholt et al. 2018, arXiv:1802.01561 (IMPALA and V-trace); Hilton et al. 2021, arXiv:2110.00641 (changes are
+clipped around the present policy, not around the one that acted).
+"""
+
+import numpy as np
+
+from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.networks import Array
+from zmesh.rl._learners.ppo import PPO, discounted_sums
+
+
+class APPO(PPO):
+    """PPO with off-policy correction for stale fragments. See `PPO`."""
+
+    def _advantages(self, fragment: Fragment, observations: Array, values: Array) -> tuple[Array, Array, Array]:
+        if not self._config["vtrace"]:
+            return super()._advantages(fragment, observations, values)
+        gamma, most = np.float32(self._config["gamma"]), self._config["vtrace_clip_rho_threshold"]
+        steps, width = fragment.rewards.shape
+        rows = steps * width
+        outputs, _ = self._nets.forward(
+            observations[:rows], fragment.memory[:-1].reshape(rows, -1), np.ones(rows, bool)
+        )
+        actions = fragment.actions.reshape(rows, *fragment.actions.shape[2:])
+        log_probs = self._drawn(outputs, actions).log_probs.reshape(steps, width)
+        weights = np.exp(log_probs - fragment.log_probs)
+        errors = np.minimum(most, weights) * self._errors(fragment, values)
+        keeps = gamma * np.float32(self._config["lambda_"]) * np.minimum(1, weights) * ~fragment.ended
+        advantages = discounted_sums(errors, keeps)
+        return log_probs, advantages, advantages + values[:-1]

@@ -1,0 +1,138 @@
+"""Soft actor-critic (SAC): off-policy learning with entropy regularization.
+
+Source: Haarnoja et al. 2018, arXiv:1812.05905.
+"""
+
+import math
+from typing import Any
+
+import numpy as np
+
+from zmesh.exceptions import ConfigError
+from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.networks import MLP, Array, Parameters
+from zmesh.rl._learners.policy import HALF_LOG_2_PI, LOG_STD_MAX, LOG_STD_MIN, SQUASHED, Policy
+from zmesh.rl._learners.replay import OffPolicyLearner
+from zmesh.rl._options import at_step
+
+
+class SquashedGaussian:
+    """Actions in [-1, 1] sampled from a tanh-squashed Gaussian, with the values needed for their gradient.
+
+    Args:
+        outputs: (n, 2 * action size): the means, then the log standard deviations, before the tanh.
+        rng: Used to sample the noise.
+    """
+
+    def __init__(self, outputs: Array, rng: np.random.Generator) -> None:
+        means, raw = np.split(outputs, 2, axis=1)
+        log_std = np.clip(raw, LOG_STD_MIN, LOG_STD_MAX)
+        self._is_free = raw == log_std
+        self._noise = rng.standard_normal(means.shape, np.float32)
+        self._std = np.exp(log_std)
+        self.actions = np.tanh(means + self._noise * self._std)
+        self._room = 1 - self.actions**2
+        parts = -0.5 * self._noise**2 - log_std - np.float32(HALF_LOG_2_PI) - np.log(self._room + 1e-6)
+        self.log_probs: Array = parts.sum(1)
+
+    def grad(self, by_actions: Array, weight: float) -> Array:
+        """Return the gradient for the outputs of a loss plus `weight * log_probs`, given the loss's action gradient."""
+        by_means = by_actions * self._room + weight * 2 * self.actions
+        by_log_std = (by_means * self._noise * self._std - weight) * self._is_free
+        return np.concatenate([by_means, by_log_std], axis=1).astype(np.float32)
+
+
+class SAC(OffPolicyLearner):
+    """Learns a continuous policy and two critics, using the lower of the two estimates.
+
+    Args:
+        config, inputs, outputs, is_discrete, seed: See `PPO`.
+
+    Raises:
+        ConfigError: The action space is discrete.
+    """
+
+    default_update_rate = 1.0
+    metric_names = ("qf_loss", "policy_loss", "entropy", "alpha_value", "gradients_default_optimizer_global_norm")
+
+    def __init__(
+        self, config: dict[str, Any], inputs: int, outputs: int, is_discrete: bool, seed: np.random.SeedSequence
+    ) -> None:
+        if is_discrete:
+            raise ConfigError("SAC requires a continuous (Box) action space, but this one is discrete. Use PPO")
+        super().__init__(config, seed)
+        hidden, activation = config["fcnet_hiddens"], config["fcnet_activation"]
+        shapes = [inputs, *hidden, 2 * outputs], [inputs + outputs, *hidden, 1]
+        self._actor_numbers = Parameters(MLP.size(shapes[0]))
+        self._actor = MLP(shapes[0], self._actor_numbers, activation, self._rng, gain=0.01)
+        self._critic_numbers, self._target_numbers = (Parameters(2 * MLP.size(shapes[1])) for _ in range(2))
+        self._critics, self._targets = (
+            [MLP(shapes[1], numbers, activation, self._rng, gain=1.0) for _ in range(2)]
+            for numbers in (self._critic_numbers, self._target_numbers)
+        )
+        self._target_numbers.values[:] = self._critic_numbers.values
+        self._log_alpha = Parameters(1)
+        self._log_alpha.values[0] = math.log(config["initial_alpha"])
+        given = config["target_entropy"]
+        self._entropy = float(-outputs if given == "auto" else given)
+        self._inputs = inputs
+
+    def policy(self) -> Policy:
+        """Return a snapshot of the current policy. Until learning starts, it samples uniformly."""
+        layers = tuple((weights.copy(), bias.copy()) for weights, bias in self._actor.layers)
+        is_first = self._steps < self._config["num_steps_sampled_before_learning_starts"]
+        return Policy(SQUASHED, layers, self._config["fcnet_activation"], is_random=is_first)
+
+    def learn(self, fragments: list[Fragment], steps: int) -> dict[str, float]:
+        """See `OffPolicyLearner.learn`."""
+        found = super().learn(fragments, steps)
+        return {"total_loss": found["qf_loss"] + found["policy_loss"], **found} if found else {}
+
+    def _update(self) -> tuple[float, ...]:
+        """Take one gradient step for the critics, the policy and the temperature."""
+        config, rng = self._config, self._rng
+        alpha = math.exp(float(self._log_alpha.values[0]))
+        now, actions, rewards, later, counts = self._replay.sample(
+            config["train_batch_size_per_learner"], rng, config["gamma"]
+        )
+        scale = max(math.sqrt(self._squares / self._steps), 1e-6)  # so that the temperature fits any rewards
+        count = len(rewards)
+
+        next_drawn = SquashedGaussian(self._actor.forward(later), rng)
+        seen = np.concatenate([later, next_drawn.actions], axis=1)
+        worth = np.minimum(*(one.forward(seen)[:, 0] for one in self._targets)) - alpha * next_drawn.log_probs
+        goals = rewards / np.float32(scale) + counts * worth
+        taken = np.concatenate([now, actions], axis=1)
+        loss = 0.0
+        for critic in self._critics:
+            errors = critic.forward(taken)[:, 0] - goals
+            critic.backward((2 / count * errors)[:, None].astype(np.float32))
+            loss += float(errors @ errors) / count
+        norm = self._critic_numbers.update(self._lr("critic_lr"), config["grad_clip"])
+
+        drawn = SquashedGaussian(self._actor.forward(now), rng)
+        seen = np.concatenate([now, drawn.actions], axis=1)
+        first, second = (critic.forward(seen)[:, 0] for critic in self._critics)
+        by_actions = np.zeros_like(drawn.actions)
+        for critic, is_lower in zip(self._critics, (first <= second, first > second), strict=True):
+            by_actions -= critic.input_grad((is_lower / count)[:, None].astype(np.float32))[:, self._inputs :]
+        self._actor.backward(drawn.grad(by_actions, alpha / count))
+        self._actor_numbers.update(self._lr("actor_lr"), config["grad_clip"])
+
+        entropy = -float(drawn.log_probs.mean())
+        self._log_alpha.gradient[0] = entropy - self._entropy
+        self._log_alpha.update(self._lr("alpha_lr"), None)
+        self._target_numbers.follow(self._critic_numbers.values, config["tau"])
+        return loss, -float(np.minimum(first, second).mean()) - alpha * entropy, entropy, alpha, norm
+
+    def _lr(self, name: str) -> float:
+        given = self._config[name]
+        return at_step(self._config["lr"] if given is None else given, self._steps)
+
+    def _numbers(self) -> dict[str, Parameters]:
+        return {
+            "actor": self._actor_numbers,
+            "critics": self._critic_numbers,
+            "targets": self._target_numbers,
+            "log_alpha": self._log_alpha,
+        }

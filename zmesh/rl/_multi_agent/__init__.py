@@ -1,0 +1,1 @@
+"""Multi-agent training for environments that follow PettingZoo's parallel API."""

@@ -1,0 +1,227 @@
+"""The torch implementation of `ActorCritic`, and the picklable network that is sent to runners."""
+
+import contextlib
+import copy
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from zmesh.exceptions import ConfigError
+from zmesh.rl._learners.filter import Filter
+from zmesh.rl._learners.networks import ADAM_EPSILON, ADAM_MEAN, ADAM_SQUARE, TANH, Array, check_size
+from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
+from zmesh.rl._pytorch.modules import Own, Standard
+
+LARGE = 100_000  # networks with at least this many weights train faster with several threads
+ROWS = 1024  # rows per inference call; a whole batch of images would need gigabytes
+
+
+def select_device(gpus: float | None) -> torch.device:
+    """Return a GPU if this process has one and `gpus` is not 0, otherwise the CPU."""
+    return torch.device("cuda" if gpus != 0 and torch.cuda.is_available() else "cpu")
+
+
+def tensor_of(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
+    """Convert rows (n, size) to a float32 tensor (n, *shape). uint8 pixels are scaled to [0, 1]."""
+    given = (
+        torch.from_numpy(np.require(observations, requirements=("C", "W")))
+        .to(device)
+        .reshape(len(observations), *shape)
+    )
+    return given.float() / 255 if given.dtype == torch.uint8 else given
+
+
+@contextlib.contextmanager
+def threads(count: int | None) -> Iterator[None]:
+    """Set torch's thread count during the `with` block. None leaves it unchanged.
+
+    Several threads slow down small networks, especially on a busy machine, because they wait for each other.
+    """
+    before = torch.get_num_threads()
+    torch.set_num_threads(count or before)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+def place(module: Any, shapes: list[tuple[int, ...]], flat: Tensor, gradient: Tensor | None = None) -> None:
+    """Rebind a module's parameters, and optionally their gradients, as views of flat vectors."""
+    at = 0
+    for one, shape in zip(module.parameters(), shapes, strict=True):
+        here = slice(at, at := at + math.prod(shape))
+        one.data = flat[here].view(shape)
+        if gradient is not None:
+            one.grad = gradient[here].view(shape)
+
+
+class TorchNet:
+    """A picklable network with its weights in one array. The module is assembled on first use.
+
+    Args:
+        module: The module without its weights.
+        shapes: The shapes of the weights.
+        weights: (size,) float32.
+        seen: The observation filter.
+        shape: The shape of an observation.
+        gpus: See `select_device`.
+    """
+
+    def __init__(self, *parts: Any) -> None:
+        self._parts = parts
+        self._module: Any = None
+
+    def __reduce__(self) -> Any:
+        return TorchNet, self._parts
+
+    def __call__(self, observations: Array, memory: Array | None = None) -> Array:
+        """See Network."""
+        module, shapes, weights, seen, shape, gpus = self._parts
+        device = select_device(gpus)
+        if self._module is None:
+            made = copy.deepcopy(module).to(device)
+            place(made, shapes, torch.from_numpy(weights.copy()).to(device))
+            self._module = made
+        before = np.zeros((len(observations), module.memory), np.float32) if memory is None else memory
+        with torch.no_grad(), threads(1):
+            given = tensor_of(seen(observations), shape, device)
+            outputs, _, after = self._module(given, torch.from_numpy(before).to(device), np.ones(len(given), bool))
+        before[:] = after.cpu().numpy()
+        found: Array = outputs.cpu().numpy()
+        return found
+
+
+class TorchActorCritic:
+    """An `ActorCritic` implemented with torch.
+
+    Args:
+        config: The options, including the observation and action spaces.
+        inputs, outputs: The input and output sizes of the policy.
+        is_discrete: Whether the action space is discrete.
+        rng: Used to initialize the weights.
+
+    Raises:
+        ConfigError: A GPU was requested but is unavailable, or a user-defined module is incompatible.
+    """
+
+    def __init__(
+        self, config: dict[str, Any], inputs: int, outputs: int, is_discrete: bool, rng: np.random.Generator
+    ) -> None:
+        self._gpus, self._is_discrete = config["num_gpus_per_learner"], is_discrete
+        self._device = select_device(self._gpus)
+        if self._gpus and self._device.type == "cpu":
+            raise ConfigError(f"num_gpus_per_learner is {self._gpus}, but torch cannot find a GPU on this host")
+        spaces = config["observation_space"], config["action_space"]
+        self._shape = getattr(spaces[0], "shape", None) or (inputs,)
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(int(rng.integers(2**62)))
+            self._module: Any = (
+                Standard(self._shape, outputs, config)
+                if config["rl_module_spec"] is None
+                else Own(config["rl_module_spec"], spaces, self._shape, outputs)
+            )
+        self.memory: int = self._module.memory
+        self._threads = 1 if sum(one.numel() for one in self._module.parameters()) < LARGE else None
+        weights = [one.detach().reshape(-1) for one in self._module.parameters()]
+        self._shapes = [tuple(one.shape) for one in self._module.parameters()]
+        self._size, spread = sum(map(len, weights)), 0 if is_discrete else outputs
+        self._bare = copy.deepcopy(self._module)
+        for one in self._bare.parameters():
+            one.data = torch.empty(0)
+        self._flat = torch.cat([*weights, torch.zeros(spread)]).to(self._device)
+        self._gradient, self._mean, self._square = (torch.zeros_like(self._flat) for _ in range(3))
+        self._updates = 0
+        self._module.to(self._device)  # its buffers
+        place(self._module, self._shapes, self._flat[: self._size], self._gradient)
+        self.log_std, self.log_std_gradient = np.zeros(spread, np.float32), np.zeros(spread, np.float32)
+        self._answers: tuple[Tensor, Tensor] | None = None
+
+    def values(self, observations: Array, memory: Array) -> Array:
+        """See ActorCritic."""
+        found = []
+        with torch.no_grad():
+            for at in range(0, len(observations), ROWS):
+                rows = observations[at : at + ROWS], memory[at : at + ROWS]
+                found.append(self._answer(*rows, np.ones(len(rows[0]), bool))[1].cpu().numpy())
+        return np.concatenate(found)
+
+    def _answer(self, observations: Array, memory: Array, begins: Array) -> tuple[Tensor, Tensor]:
+        with threads(self._threads):
+            given = tensor_of(observations, self._shape, self._device)
+            remembered = tensor_of(memory, memory.shape[1:], self._device)
+            outputs, values, _ = self._module(given, remembered, begins)
+        return outputs, values
+
+    def forward(self, observations: Array, memory: Array, begins: Array) -> tuple[Array, Array]:
+        """See ActorCritic."""
+        self._answers = self._answer(observations, memory, begins)
+        outputs, values = (one.detach().cpu().numpy() for one in self._answers)
+        return outputs.copy(), values
+
+    def backward(self, grad: Array, value_grad: Array) -> None:
+        """See ActorCritic."""
+        assert self._answers is not None
+        grads = [torch.from_numpy(one.astype(np.float32, copy=False)).to(self._device) for one in (grad, value_grad)]
+        self._gradient.zero_()
+        with threads(self._threads):
+            torch.autograd.backward(self._answers, grads)
+        self._gradient[self._size :] = torch.from_numpy(self.log_std_gradient)
+        self._answers = None
+
+    def update(self, lr: float, grad_clip: float | None) -> float:
+        """See ActorCritic."""
+        with threads(self._threads):
+            return self._update(lr, grad_clip)
+
+    def _update(self, lr: float, grad_clip: float | None) -> float:
+        """Take one Adam step. This avoids torch.optim.Adam, whose first use takes seconds."""
+        gradient = self._gradient
+        norm = float(gradient.norm())
+        if not math.isfinite(norm):
+            return norm
+        if grad_clip is not None and norm > grad_clip:
+            gradient *= grad_clip / norm
+        self._updates += 1
+        self._mean.lerp_(gradient, 1 - ADAM_MEAN)
+        self._square.mul_(ADAM_SQUARE).addcmul_(gradient, gradient, value=1 - ADAM_SQUARE)
+        deviation = (self._square / (1 - ADAM_SQUARE**self._updates)).sqrt_().add_(ADAM_EPSILON)
+        self._flat.addcdiv_(self._mean, deviation, value=-lr / (1 - ADAM_MEAN**self._updates))
+        self.log_std = self._flat[self._size :].cpu().numpy()
+        return norm
+
+    def follow(self, values: Array, part: float) -> None:
+        """See ActorCritic."""
+        self._flat.lerp_(torch.from_numpy(values).to(self._device), part)
+
+    def rescale(self, factor: float) -> None:
+        """See ActorCritic."""
+        self._module.rescale(factor)
+
+    def policy(self, seen: Filter) -> Policy:
+        """See ActorCritic."""
+        weights = self._flat[: self._size].cpu().numpy().copy()
+        net = TorchNet(self._bare, self._shapes, weights, copy.deepcopy(seen), self._shape, self._gpus)
+        kind, log_std = (CATEGORICAL, None) if self._is_discrete else (GAUSSIAN, self.log_std.copy())
+        return Policy(kind, (), TANH, log_std, net=net, memory=self.memory)
+
+    def state(self) -> tuple[dict[str, Array], dict[str, Array]]:
+        """See ActorCritic."""
+        values, mean, square = (one.cpu().numpy() for one in (self._flat, self._mean, self._square))
+        return {"values": values}, {"mean": mean, "square": square, "updates": np.array(self._updates)}
+
+    def load(self, weights: dict[str, Array], optimizer: dict[str, Array]) -> None:
+        """See ActorCritic.
+
+        Raises:
+            ConfigError: The weights belong to networks of a different shape.
+        """
+        check_size(weights["values"], len(self._flat))
+        given = weights["values"], optimizer["mean"], optimizer["square"]
+        for mine, one in zip((self._flat, self._mean, self._square), given, strict=True):
+            mine.copy_(torch.from_numpy(one))
+        self._updates = int(optimizer["updates"])
+        self.log_std = self._flat[self._size :].cpu().numpy()

@@ -1,0 +1,167 @@
+"""A group of environment runners that are called together, as actors or as one runner in this process."""
+
+import logging
+from typing import Any
+
+import numpy as np
+
+from zmesh._api import functions as api
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import kill
+from zmesh.exceptions import ActorError
+from zmesh.remote_function import remote
+from zmesh.rl._multi_agent.runner import MultiAgentEnvRunner
+from zmesh.rl._runner import EnvRunner, RunnerConfig, TorchEnvRunner
+from zmesh.rl.envs import EnvFactory
+
+TRIES_MAX = 5  # attempts per call; after that, another restart is unlikely to help
+SLOW_RUNNER_S = 30.0  # warn about a runner that takes longer than this
+
+_log = logging.getLogger("zmesh.rl")
+
+
+class EnvRunnerGroup:
+    """Calls a method on all runners in parallel. A runner that dies is restarted with a new seed.
+
+    Args:
+        factory, width, runner_config: See `EnvRunner`.
+        count: The number of actors, or 0 to run the environments in this process.
+        seed: The seed from which each runner's seed is derived.
+        resources: `num_cpus` and `num_gpus` for each actor.
+        timeout_s: The time limit for one call, or None.
+        replaces_failed: Also restart a runner after its environment raises an exception.
+
+    Attributes:
+        restarts: The number of restarts so far.
+    """
+
+    def __init__(
+        self,
+        factory: EnvFactory,
+        count: int,
+        width: int,
+        runner_config: RunnerConfig,
+        seed: np.random.SeedSequence,
+        resources: dict[str, float],
+        timeout_s: float | None = None,
+        replaces_failed: bool = False,
+    ) -> None:
+        self._make_arguments, self._seed = (factory, width, runner_config), seed
+        self._timeout_s, self._replaces_failed = timeout_s, replaces_failed
+        self._kind = (
+            MultiAgentEnvRunner
+            if runner_config.policy_agents
+            else TorchEnvRunner
+            if runner_config.with_torch
+            else EnvRunner
+        )
+        self._class: Any = remote(self._kind).options(**resources)
+        self._count = count
+        self._runners: list[Any] = []  # actors, or the one runner
+        self._calls: list[tuple[str, tuple[Any, ...]]] = []  # each runner's latest call
+        self._refs: list[ObjectRef[Any]] = []
+        self._order = list(range(count))  # runner indices, least recently served by `next_result` first
+        self._has_warned = False
+        self.restarts = 0
+        self._runners = [self._create_runner(number) for number in range(max(1, count))]
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether a submitted call has results still to be collected."""
+        return bool(self._calls)
+
+    def _create_runner(self, number: int) -> Any:
+        key = (*self._seed.spawn_key, number, self.restarts)
+        seed = np.random.SeedSequence(self._seed.entropy, spawn_key=key)
+        if self._count:
+            return self._class.remote(*self._make_arguments, seed, number)
+        return self._kind(*self._make_arguments, seed)
+
+    def submit(self, method: str, *arguments: Any, each: list[tuple[Any, ...]] | None = None) -> None:
+        """Submit a call to all runners. An in-process runner executes it when the result is collected.
+
+        Args:
+            method: The name of the method.
+            arguments: Arguments for all runners. The first is put in the object store once.
+            each: Additional arguments for each runner.
+        """
+        first = api.put(arguments[0]) if self._count else arguments[0]
+        more = each or [()] * len(self._runners)
+        self._calls = [(method, (first, *arguments[1:], *one)) for one in more]
+        if self._count:
+            self._refs = [self._send(number) for number in range(self._count)]
+
+    def _send(self, number: int) -> ObjectRef[Any]:
+        method, arguments = self._calls[number]
+        ref: ObjectRef[Any] = getattr(self._runners[number], method).remote(*arguments)
+        return ref
+
+    def results(self) -> list[Any]:
+        """Wait for the results of `submit`, and return them in runner order.
+
+        Raises:
+            GetTimeoutError: A runner exceeded the time limit.
+            Exception: An environment raised an exception.
+        """
+        found = [self._result(number) for number in range(len(self._runners))]
+        self._calls, self._refs = [], []
+        return found
+
+    def next_result(self, first: Any) -> tuple[int, Any]:
+        """Return (runner index, result) for the next runner to finish, and resubmit that runner's call.
+
+        Args:
+            first: A ref to the first argument of the resubmitted call.
+        """
+        ready, _ = api.wait([self._refs[number] for number in self._order])
+        number = self._refs.index(ready[0])
+        found = self._result(number)
+        method, arguments = self._calls[number]
+        self._calls[number] = method, (first, *arguments[1:])
+        self._refs[number] = self._send(number)
+        self._order.remove(number)
+        self._order.append(number)
+        return number, found
+
+    def _result(self, number: int) -> Any:
+        tries = 0
+        while True:
+            try:
+                if self._count:
+                    self._warn_if_slow(number)
+                    return api.get(self._refs[number], timeout=self._timeout_s)
+                method, arguments = self._calls[number]
+                return getattr(self._runners[number], method)(*arguments)
+            except Exception as error:
+                tries += 1
+                has_died = isinstance(error, ActorError) and not getattr(error, "actor_init_failed", False)
+                if tries == TRIES_MAX or not (has_died or self._replaces_failed):
+                    raise
+                self._replace(number, error)
+
+    def _warn_if_slow(self, number: int) -> None:
+        """Warn once about a runner that is slow to respond."""
+        if not self._has_warned and self._timeout_s is None:
+            self._has_warned = not api.wait([self._refs[number]], timeout=SLOW_RUNNER_S)[0]
+            if self._has_warned:
+                why = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
+                _log.warning("runner %d has not responded for %.0f s: %s", number, SLOW_RUNNER_S, why)
+
+    def _replace(self, number: int, error: Exception) -> None:
+        """Restart a runner and resubmit its call."""
+        self.restarts += 1
+        _log.warning("restarting runner %d: %s", number, str(error).partition("\n")[0])
+        if self._count:
+            kill(self._runners[number])
+        self._runners[number] = self._create_runner(number)
+        if self._count:
+            self._refs[number] = self._send(number)
+
+    def stop(self) -> None:
+        """Close the environments and kill the actors."""
+        for one in self._runners:
+            if self._count:
+                kill(one)
+            else:
+                one.close()
+        self._runners, self._calls, self._refs = [], [], []

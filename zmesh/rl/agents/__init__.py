@@ -1,1 +1,0 @@
-"""Several agents in one environment, as in PettingZoo's parallel API."""

@@ -1,1 +1,0 @@
-"""Nets of torch: for pictures, for memory, for GPUs, and those of users."""

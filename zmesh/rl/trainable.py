@@ -1,0 +1,77 @@
+"""Algorithms as Tune trainables: `tune.Tuner("PPO", param_space=config)`."""
+
+from typing import Any, ClassVar
+
+from zmesh.tune._execution.resources import PlacementGroupFactory
+from zmesh.tune.trainables import Trainable
+
+
+class AlgorithmTrainable(Trainable):
+    """A trainable in which each step calls `Algorithm.train`."""
+
+    algo: ClassVar[str]
+
+    @classmethod
+    def default_resource_request(cls, config: dict[str, Any]) -> PlacementGroupFactory | dict[str, float]:
+        """Return a trial's resources: one CPU, plus the resources of its runner actors."""
+        from zmesh.rl.config import config_of
+
+        full = config_of(cls.algo).set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
+        actor = {"CPU": full["num_cpus_per_env_runner"], "GPU": full["num_gpus_per_env_runner"]}
+        evaluator = actor if full["evaluation_parallel_to_training"] else actor | {"CPU": 0}
+        actors = [actor] * full["num_env_runners"] + [evaluator] * full["evaluation_num_env_runners"]
+        booked = [{kind: number for kind, number in one.items() if number} for one in actors if any(one.values())]
+        return PlacementGroupFactory([{"CPU": 1}, *booked]) if booked else {"cpu": 1}
+
+    def setup(self, config: dict[str, Any], **_: Any) -> None:
+        """Build the algorithm."""
+        from zmesh.rl.config import config_of
+
+        given = dict(config)
+        self._algorithm = config_of(self.algo).environment(given.pop("env", None)).set(**given).build_algo()
+
+    def step(self) -> dict[str, Any]:
+        """Train for one iteration."""
+        return self._algorithm.train()
+
+    def save_checkpoint(self, checkpoint_dir: str) -> None:
+        """Save a checkpoint that `Algorithm.from_checkpoint` can load."""
+        self._algorithm.save_to_path(checkpoint_dir)
+
+    def load_checkpoint(self, checkpoint: Any) -> None:
+        """Restore the algorithm from a checkpoint directory."""
+        self._algorithm.restore_from_path(checkpoint)
+
+    def cleanup(self) -> None:
+        """Stop the runner actors."""
+        self._algorithm.stop()
+
+
+class PPO(AlgorithmTrainable):
+    """Proximal policy optimization."""
+
+    algo = "PPO"
+
+
+class APPO(AlgorithmTrainable):
+    """Asynchronous PPO, in which runners do not wait for each other."""
+
+    algo = "APPO"
+
+
+class IMPALA(APPO):
+    """APPO without clipping."""
+
+    algo = "IMPALA"
+
+
+class SAC(AlgorithmTrainable):
+    """Soft actor-critic."""
+
+    algo = "SAC"
+
+
+class DQN(AlgorithmTrainable):
+    """Deep Q-networks."""
+
+    algo = "DQN"

@@ -1,1 +1,0 @@
-"""What runs of all kinds share: their settings, checkpoints, records and results."""

@@ -1,1 +1,0 @@
-"""The deeds: sockets, memory, processes and clocks of this machine."""

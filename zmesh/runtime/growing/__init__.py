@@ -1,1 +1,0 @@
-"""Hosts that come and go: commands that tell of it, or cause it. See docs/design/growing.md."""

@@ -1,1 +1,0 @@
-"""This machine: its resources, the directory of a node, processes, descriptors, stacks. See docs/design/host.md."""

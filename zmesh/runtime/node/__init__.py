@@ -1,1 +1,0 @@
-"""The node process: one thread that carries out what the core of a node decides. See docs/design/node.md."""

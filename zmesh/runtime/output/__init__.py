@@ -1,1 +1,0 @@
-"""What tasks print, from the pipe of a worker to the terminal. See docs/design/output.md."""

@@ -1,1 +1,0 @@
-"""What workers take over from their program: directory, variables, modules. See docs/design/host.md."""

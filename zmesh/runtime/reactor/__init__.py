@@ -1,1 +1,0 @@
-"""One lock around a core and its sockets; the thread that waits drives them. See docs/design/session.md."""

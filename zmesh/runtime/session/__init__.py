@@ -1,1 +1,0 @@
-"""What `zmesh.get`, `put`, `wait` and `.remote()` call. See docs/design/session.md."""

@@ -1,1 +1,0 @@
-"""Shared memory segments, and the files of spilled ones. See docs/design/segments.md."""

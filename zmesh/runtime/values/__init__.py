@@ -1,1 +1,0 @@
-"""Python values, functions and errors as bytes. No other room imports pickle. See docs/design/values.md."""

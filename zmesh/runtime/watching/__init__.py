@@ -1,1 +1,0 @@
-"""What a worker shows of itself: its record, its stacks over time, its debugger. See docs/design/watching.md."""

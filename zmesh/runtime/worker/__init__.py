@@ -1,1 +1,0 @@
-"""Processes that run user code, and the forkserver that they come from. See docs/design/worker.md."""

@@ -1,0 +1,112 @@
+"""Creates Serve's system actors on a host: its listener, and one controller per application.
+
+They outlive the program that deployed the application. On other hosts they are created by a task, which runs in the
+program's environment, so that the program's modules and files are available.
+"""
+
+import functools
+from dataclasses import dataclass, replace
+from typing import Any
+
+from zmesh import actor, remote_function
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh.serve._system_actors import NAMESPACE, listener_name
+from zmesh.serve.config import HTTPOptions
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+
+@dataclass(slots=True, frozen=True)
+class AppSpec:
+    """One version of an application, as it is sent to every host.
+
+    Attributes:
+        name: Name of the application.
+        version: A random ID of this version.
+        created_at: When it was deployed. Of two versions, the later one wins.
+        origin: ID of the host from which it was deployed.
+        digest: Digest of its code and of the options that require new replicas.
+        deployments: [(serialized class and arguments, the refs in them, modules to preload)], ingress first.
+        prefix: Its route prefix, or None if it does not serve HTTP.
+        options: {deployment: its DeploymentOptions}, in the order of `deployments`.
+        http: The HTTP options for hosts that have no listener yet.
+        source: See `Application.source`.
+        scarce: Resources that the previous version's replicas must release; see rolling_update.py.
+    """
+
+    name: str
+    version: str
+    created_at: float
+    origin: str
+    digest: str
+    deployments: list[Any]
+    prefix: str | None
+    options: dict[str, Any]
+    http: HTTPOptions
+    source: dict[str, Any]
+    scarce: frozenset[str]
+
+    def controller_name(self, host: str) -> str:
+        """Return the actor name of this version's controller on a host."""
+        return f"{self.name}-{self.version}-{host}"
+
+
+def _get_or_create(cls: type[Any], name: str, host: str, *args: Any) -> Any:
+    """Return the named actor, creating it if it does not exist.
+
+    It lives as long as its host, or as long as this program if the program has a private node.
+    """
+    node = internal.node_info()
+    alone = node.is_private and not node.relay
+    made = (
+        remote_function.remote(cls)
+        .options(
+            name=name,
+            namespace=NAMESPACE,
+            lifetime=None if alone else "detached",
+            max_restarts=-1,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(host),
+            get_if_exists=True,
+            max_concurrency=10_000,
+            max_task_retries=-1,
+            num_cpus=0,
+        )
+        .remote(*args)
+    )
+    if alone:  # otherwise the program would wait at exit for calls that never return
+        internal.before_exit(functools.partial(actor.kill, made))
+    return made
+
+
+def ensure_listener(http: HTTPOptions, host: str) -> Any:
+    """Return the listener of a host, creating it if necessary."""
+    from zmesh.serve._server.listener import Listener
+
+    return _get_or_create(Listener, listener_name(host), host, http)
+
+
+def ensure_controller(spec: AppSpec, host: str, listener: Any) -> Any:
+    """Return the application's controller on a host, creating it if necessary."""
+    from zmesh.serve._controller.controller import Controller
+
+    return _get_or_create(Controller, spec.controller_name(host), host, spec, listener)
+
+
+async def start_remote_controller(spec: AppSpec, host: str) -> Any:
+    """Create the listener and the controller on another host, and return the controller."""
+    there = NodeAffinitySchedulingStrategy(host)
+    return (
+        await remote_function.remote(_start_on_host).options(num_cpus=0, scheduling_strategy=there).remote(spec, host)
+    )
+
+
+def options_for_host(http: HTTPOptions, origin: str, host: str) -> HTTPOptions:
+    """Adapt the HTTP options of `origin` for another host: a node's own address stands for that of each node."""
+    addresses = {node["NodeID"]: node["NodeManagerAddress"] for node in cluster.nodes()}
+    return replace(http, host=addresses[host]) if http.host == addresses.get(origin) else http
+
+
+def _start_on_host(spec: AppSpec, host: str) -> Any:
+    made = ensure_controller(spec, host, ensure_listener(options_for_host(spec.http, spec.origin, host), host))
+    api.get(made.__zmesh_ready__.remote())
+    return made

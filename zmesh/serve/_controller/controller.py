@@ -1,0 +1,547 @@
+"""The controller actor, which manages one version of one application on one host.
+
+It runs as many replicas as the leader assigns to its host, and reports its state to the other controllers; see
+app_state.py and peers.py. An update with new code gets new controllers. They replace the old ones only when all their
+replicas are healthy, so a failed update changes nothing. If both versions do not fit, see rolling_update.py.
+"""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from zmesh import actor as actors
+from zmesh import runtime_context
+from zmesh.exceptions import ActorError, ConfigError, MeshError
+from zmesh.serve._controller import rolling_update
+from zmesh.serve._controller.app_state import AppState, HostReport
+from zmesh.serve._controller.autoscaling import Autoscaler
+from zmesh.serve._controller.bootstrap import AppSpec
+from zmesh.serve._controller.peers import Peers
+from zmesh.serve._controller.replica_set import CALLS_MAX, OTHER_HOSTS, RETRY_DELAY_S, HostContext, ReplicaSet
+from zmesh.serve._server import forwarding
+from zmesh.serve._server.listener import WAITING_CLIENT
+from zmesh.serve._server.user_callable import wait_forever
+from zmesh.serve._system_actors import PRELOAD_MODULES, this_host
+from zmesh.serve.config import DeploymentOptions
+from zmesh.serve.exceptions import RayServeException
+from zmesh.serve.schema import DeploymentStatus
+from zmesh.util.metrics import Gauge
+
+AUTOSCALE_INTERVAL_S = 0.1
+
+_replicas = Gauge("zmesh_serve_replicas", "Number of running replicas.", ("application", "deployment", "node"))
+
+
+class Controller:
+    """The controller actor. All methods run in its event loop, and every change ends in `_reconcile`.
+
+    Args:
+        spec: The application.
+        listener: The listener of this host.
+    """
+
+    __preload__ = PRELOAD_MODULES
+
+    def __init__(self, spec: AppSpec, listener: Any) -> None:
+        self._spec = spec
+        self._name = spec.name
+        self._listener = listener
+        self._host = this_host()
+        self._context = HostContext(spec.name, self._host, listener, spec.prefix)
+        self._ingress = next(iter(spec.options))
+        self._replica_sets = {
+            name: self._new_replica_set(packed, options, serves_http=spec.prefix is not None and name == self._ingress)
+            for packed, (name, options) in zip(spec.deployments, spec.options.items(), strict=True)
+        }
+        first = spec.options[self._ingress]
+        passing = DeploymentOptions(
+            "relay", max_ongoing_requests=CALLS_MAX, idempotent=first.idempotent, graceful_shutdown_wait_loop_s=0
+        )
+        self._relay = self._new_replica_set(
+            (forwarding.serialized_relay(self._name, self._ingress), [], []), passing, serves_http=True
+        )
+        self._state = AppState(self._name, self._host, spec.origin, HostReport((0, (spec.prefix, spec.options))))
+        self._peers = Peers(spec, listener, self._state, self._reconcile)
+        self._taken = self._configured = 0  # versions of the options: last accepted, and in effect
+        self._refusal: Exception | None = None  # raised by the user's `reconfigure`
+        self._peers_known = self._serving = self._takeover_blocked = False
+        self._update_report()
+        self._report = replace(self._state.own)
+        self._version = 0  # of the report
+        self._counted: dict[str, int] = {}  # {deployment: the last value of its gauge}
+        self._announced: dict[str, Any] | None = None
+        self._successors: Sequence[str] = ()
+        self._updated = asyncio.Event()
+        self._change = asyncio.Event()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        if runtime_context.get_runtime_context().was_current_actor_reconstructed:
+            self._state.own.live = True
+        self._beginning = self._spawn(self._begin())
+
+    def _new_replica_set(self, packed: Any, options: DeploymentOptions, *, serves_http: bool) -> ReplicaSet:
+        return ReplicaSet(
+            self._context,
+            packed,
+            options,
+            serves_http=serves_http,
+            changed=self._reconcile,
+            successors=self._next_sockets,
+        )
+
+    def _spawn(self, steps: Any) -> "asyncio.Task[Any]":
+        task = asyncio.get_event_loop().create_task(steps)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _begin(self) -> None:
+        """Contact the other hosts, then start replicas."""
+        self._context.controller = runtime_context.get_runtime_context().current_actor
+        self._context.directory = (await self._listener.settings.remote())[1]
+        known = await self._listener.lookup.remote(self._name, None)
+        if known is not None and known["created_at"] == self._spec.created_at:  # this actor was restarted
+            self._state.own.config, self._state.own.desired = known["config"], known["desired"]
+        elif known is not None and self._spec.scarce:
+            self._context.short_of_resources = True
+            self._spawn(self._reclaim_resources(known["controller"]))
+        await self._peers.begin()
+        self._peers_known = True
+        self._reconcile()
+        self._spawn(self._autoscale_loop())
+
+    async def _reclaim_resources(self, before: Any) -> None:
+        """Ask the previous version's controller to stop replicas until this one takes over. Its exit frees the rest."""
+
+        async def ask(deployment: str, resources: frozenset[str]) -> bool:
+            return bool(await before.release_replica.remote(deployment, resources, self._context.controller))
+
+        making = self._spawn(rolling_update.free_resources(self._replica_sets.values(), self._spec.scarce, ask))
+        making.add_done_callback(lambda _: self._reconcile())
+        await self._wait_until(lambda: self._context.live or making.done())
+        error = making.exception() if making.done() else None
+        making.cancel()
+        if isinstance(error, RayServeException):
+            self._replica_sets[self._ingress].error = error
+            self._reconcile()
+        with contextlib.suppress(MeshError):
+            await before.wait_for_exit.remote()
+        self._context.short_of_resources = False
+
+    async def release_replica(self, deployment: str, resources: frozenset[str], successor: Any) -> bool:
+        """Stop one replica that holds any of these resources, preferably of the given deployment.
+
+        Args:
+            successor: The controller that needs the resources. If it exits, the replica is started again.
+
+        Returns:
+            Whether there was such a replica. The call returns after the replica has stopped.
+        """
+        holders = [
+            one
+            for one in self._replica_sets.values()
+            if one.running and not resources.isdisjoint(one.options.resources)
+        ]
+        if not holders:
+            return False
+        replica_set = max(holders, key=lambda one: (one.options.name == deployment, len(one.running)))
+        replica_set.lend(successor)
+        await asyncio.sleep(0)  # let it start draining
+        await self._wait_until(lambda: not replica_set.is_draining)
+        return True
+
+    async def start(self) -> None:
+        """Start the application on all hosts, and wait until it serves requests.
+
+        Raises:
+            Exception: Whatever a constructor raised on its last attempt.
+            ConfigError: The port is in use.
+        """
+        if self._context.prefix is not None:
+            await self._listener.listen.remote()
+        await self._beginning
+        while True:
+            others = dict(self._peers.controllers)
+            steps = [self.wait_until_ready(), *(one.wait_until_ready.remote() for one in others.values())]
+            failed = [one for one in await asyncio.gather(*steps, return_exceptions=True) if one is not None]
+            for error in failed:
+                if not isinstance(error, ActorError):
+                    for one in others.values():
+                        one.retire.remote()
+                    raise error
+            if not failed and others == self._peers.controllers:
+                break
+            await asyncio.sleep(RETRY_DELAY_S)  # a host has joined or left in the meantime
+        await self._wait_until(lambda: not self._takeover_blocked)
+        self._state.own.live = True
+        self._reconcile()
+        await asyncio.gather(
+            self.wait_until_serving(),
+            *(one.wait_until_serving.remote() for one in others.values()),
+            return_exceptions=True,
+        )
+
+    async def block_takeover(self) -> bool:
+        """Return whether this version has taken over. If it has not, prevent it from doing so."""
+        self._takeover_blocked = True
+        return self._state.own.live
+
+    async def wait_until_all_ready(self) -> None:
+        """Wait until all hosts run all their replicas. In a rolling update, some start after `start` returns."""
+        others = [one.wait_until_ready.remote() for one in self._peers.controllers.values()]
+        await asyncio.gather(self.wait_until_ready(), *others, return_exceptions=True)
+
+    async def wait_until_ready(self) -> None:
+        """Wait until all replicas assigned to this host are running.
+
+        Raises:
+            Exception: Whatever a constructor raised on its last attempt.
+        """
+        replica_sets = [*self._replica_sets.values(), self._relay]
+
+        def is_full() -> bool:
+            for replica_set in replica_sets:
+                if replica_set.error is not None:
+                    raise replica_set.error
+            known = self._peers_known and self._state.share(self._ingress) is not None
+            early = self._context.short_of_resources and not self._context.live
+            return known and all(
+                len(one.running) >= (rolling_update.quorum(one) if early else one.share) for one in replica_sets
+            )
+
+        await self._wait_until(is_full)
+
+    async def wait_until_serving(self) -> None:
+        """Wait until the application serves requests on this host."""
+        await self._wait_until(lambda: self._serving)
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._updated.wait()
+
+    # Reports and reconciliation.
+
+    async def next_report(self, version: int) -> tuple[int, HostReport]:
+        """Long poll: return (version, this host's report) as soon as its version differs from the given one."""
+        await self._wait_until(lambda: self._version != version)
+        return self._version, self._report
+
+    def _reconcile(self) -> None:
+        """Bring this host in line with the shared state, and publish its report. Called after every change."""
+        own = self._state.own
+        if own.config[0] > self._taken:
+            self._take_options()
+        if self._peers_known and not self._context.retiring:
+            if own.deleted or not (own.live or self._spec.origin in self._state.reports):
+                self._spawn(self._end())
+            elif not own.replaced:
+                self._apply_shares()
+            if own.live and not self._context.live:
+                self._context.live = True
+                self._spawn(self._stay_registered())
+            elif self._serving:
+                self._spawn(self._publish())
+        self._update_report()
+        self._update_metrics()
+        report = replace(own)
+        if report != self._report:
+            self._report = report
+            self._version += 1
+        self._change.set()
+        news, self._updated = self._updated, asyncio.Event()
+        news.set()
+
+    def _update_report(self) -> None:
+        self._state.own.deployments = {name: replica_set.report() for name, replica_set in self._replica_sets.items()}
+
+    def _update_metrics(self) -> None:
+        """Update the gauge of running replicas. Once this version is replaced, its successor does that."""
+        for name, replica_set in self._replica_sets.items():
+            number = 0 if self._state.own.deleted else len(replica_set.running)
+            if number != self._counted.get(name, 0) and not (self._context.retiring and number):
+                self._counted[name] = number
+                _replicas.set(number, {"application": self._name, "deployment": name, "node": self._host})
+
+    def _apply_shares(self) -> None:
+        """Start and stop replicas to match the shares that the leader has assigned."""
+        while True:
+            self._update_report()
+            self._state.decide(self._desired())
+            for name, replica_set in self._replica_sets.items():
+                share = self._state.share(name)
+                if share is not None:
+                    replica_set.adjust(share)
+                    replica_set.assign_ranks(*self._state.ranks(name), self._state.own.desired.get(name, share))
+                if replica_set.autoscaler is not None and self._state.replicas(name):
+                    replica_set.autoscaler.forget(WAITING_CLIENT)
+            self._update_report()
+            if not self._state.acknowledge():
+                break
+        if self._context.prefix is not None:
+            ingress, before = self._replica_sets[self._ingress], len(self._relay.running)
+            first = int(not ingress.share and len(self._state.reports) > 1)
+            self._relay.adjust(0 if ingress.running else max(before, first))
+
+    def _desired(self) -> dict[str, int]:
+        """Return {deployment: desired total number of replicas}."""
+        desired = {}
+        for name, replica_set in self._replica_sets.items():
+            scaling, number = replica_set.options.autoscaling_config, replica_set.options.first_replicas
+            if scaling is not None:
+                number = self._state.own.desired.get(name, number)
+                number = min(scaling.max_replicas, max(scaling.min_replicas, number))
+            desired[name] = number
+        return desired
+
+    # Registration with the listener.
+
+    @property
+    def _sockets(self) -> list[str]:
+        """The sockets on which the ingress replicas receive connections, or the relay's if there are none."""
+        found = [one.path for one in self._replica_sets[self._ingress].running if one.path]
+        return [] if self._context.retiring else found or [one.path for one in self._relay.running]
+
+    async def _next_sockets(self) -> list[str]:
+        """Return the sockets to which a stopping replica hands its connections. Waits for one that is starting."""
+        if not self._context.retiring:
+            await self._wait_until(lambda: bool(self._sockets) or not self._relay.share)
+            await self._publish()
+            if not self._sockets and self._replica_sets[self._ingress].has_lent:
+                # the listener holds undeliverable connections for the next replica
+                return [f"{self._context.directory}/none"]
+        return list(self._successors or self._sockets)
+
+    def entry(self) -> dict[str, Any]:
+        """Return the application's entry in the listener's table: its replicas and their routing settings."""
+        return {
+            "prefix": self._context.prefix,
+            "ingress": self._ingress,
+            "source": self._spec.source,
+            "digest": self._spec.digest,
+            "controller": self._context.controller,
+            "created_at": self._spec.created_at,
+            "config": self._state.own.config,
+            "desired": self._state.own.desired,
+            "sockets": self._sockets,
+            "deployments": {
+                name: {
+                    **replica_set.settings(),
+                    "controller": self._context.controller,
+                    "replicas": self._state.replicas(name),
+                }
+                for name, replica_set in self._replica_sets.items()
+            },
+        }
+
+    async def entry_with(self, deployment: str) -> dict[str, Any]:
+        """Return `entry()` once a deployment has a replica, for constructors that call it during the start."""
+        replica_set = self._replica_sets.get(deployment)
+        if replica_set is not None and replica_set.options.first_replicas:
+            await self._wait_until(lambda: self._context.live or bool(self._state.replicas(deployment)))
+        return self.entry()
+
+    async def _publish(self) -> None:
+        entry = self.entry()
+        if self._context.retiring or entry == self._announced:
+            return
+        self._announced = entry
+        await self._listener.publish.remote(self._name, entry)
+
+    async def _start_serving(self) -> None:
+        """Publish the application to the listener, and let its replicas accept connections."""
+        version_state = await self._listener.version_state.remote(self._name, self._spec.created_at)
+        if version_state:
+            self._state.own.deleted = version_state == "deleted"
+            await self.retire()
+        self._announced = None
+        await self._publish()
+        running = [*self._replica_sets[self._ingress].running, *self._relay.running]
+        opened = [self._spawn(self._relay.open(one)) for one in running]
+        if self._context.prefix is not None:
+            with contextlib.suppress(ConfigError):  # the port is in use, but other hosts can still forward requests
+                await self._listener.listen.remote()
+        await asyncio.gather(*opened)
+        await self._listener.wait_until_readers_updated.remote()
+        self._serving = True
+        self._reconcile()
+
+    async def _stay_registered(self) -> None:
+        """Register with the listener, and again whenever the listener restarts."""
+        while not self._context.retiring:
+            with contextlib.suppress(MeshError, TimeoutError):
+                await self._start_serving()
+            with contextlib.suppress(ActorError):
+                await self._listener.wait_for_exit.options(max_task_retries=0).remote()
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    # Autoscaling.
+
+    async def report_load(self, deployment: str, source: str, count: int) -> None:
+        """Record the number of requests in a replica, or in the queue of a calling process."""
+        self._replica_sets[deployment].report_load(source, count)
+        self._change.set()
+
+    async def _autoscale_loop(self) -> None:
+        """Run the autoscaler. Sleeps while nothing can change."""
+        while True:
+            again = False
+            if self._state.leader == self._host:
+                again = self._scale()
+            else:
+                self._reconcile()
+            self._change.clear()
+            if again:
+                await asyncio.sleep(AUTOSCALE_INTERVAL_S)
+            else:
+                await self._change.wait()
+
+    def _scale(self) -> bool:
+        """Update the desired total numbers of replicas. Return whether to do so again soon."""
+        again = False
+        for name, replica_set in self._replica_sets.items():
+            if replica_set.autoscaler is None:
+                continue
+            others = [
+                report.deployments[name].load for host, report in self._state.reports.items() if host != self._host
+            ]
+            replica_set.autoscaler.record(OTHER_HOSTS, sum(others))
+            present = self._desired()[name]
+            desired, later = replica_set.autoscaler.desired(present, time.monotonic())
+            again = again or later
+            if desired < present or (desired > present and len(self._state.replicas(name)) == present):
+                self._state.own.desired = {**self._state.own.desired, name: desired}
+                self._reconcile()
+        return again
+
+    # Commands.
+
+    async def update(self, options: dict[str, DeploymentOptions], prefix: str | None) -> None:
+        """Apply options that need no new replicas, such as their number or `user_config`, and wait for all hosts.
+
+        Raises:
+            Exception: Whatever the user's `reconfigure` raised. The previous options are restored in that case.
+        """
+        prefix_before, options_before = self._state.own.config[1]
+        try:
+            await self._configure(options, prefix)
+        except Exception:
+            with contextlib.suppress(Exception):  # the first error is more informative
+                await self._configure(options_before, prefix_before)
+            raise
+
+    async def _configure(self, options: dict[str, DeploymentOptions], prefix: str | None) -> None:
+        number = self._state.own.config[0] + 1
+        self._state.own.config = (number, (prefix, options))
+        self._reconcile()
+        others = [one.wait_until_configured.remote(number) for one in await self._peers.all_controllers()]
+        await self.wait_until_configured(number)
+        for one in others:
+            with contextlib.suppress(ActorError):
+                await one
+
+    async def wait_until_configured(self, number: int) -> None:
+        """Wait until the options with this version number, or later ones, are in effect.
+
+        Raises:
+            Exception: Whatever the user's `reconfigure` raised.
+        """
+        await self._wait_until(lambda: self._configured >= number)
+        if self._refusal is not None:
+            raise self._refusal
+        await self.wait_until_ready()
+        if self._serving:
+            await self._publish()
+            await self._listener.wait_until_readers_updated.remote()
+
+    def _take_options(self) -> None:
+        self._taken, (self._context.prefix, options) = self._state.own.config
+        changed = []
+        for name, new in options.items():
+            replica_set = self._replica_sets[name]
+            old, replica_set.options = replica_set.options, new
+            if new.user_config != old.user_config:
+                changed.append(replica_set)
+            if new.autoscaling_config != old.autoscaling_config:
+                replica_set.autoscaler = Autoscaler(new.autoscaling_config) if new.autoscaling_config else None
+        self._spawn(self._reconfigure(self._taken, changed))
+
+    async def _reconfigure(self, number: int, replica_sets: list[ReplicaSet]) -> None:
+        self._refusal = None
+        for replica_set in replica_sets:
+            try:
+                await replica_set.reconfigure()
+            except Exception as error:
+                self._refusal = error
+        self._configured = max(self._configured, number)
+        self._reconcile()
+
+    async def status(self) -> dict[str, Any]:
+        """Return {deployment: its status}, summed over all hosts."""
+        found = {}
+        for name, desired in self._desired().items():
+            states: dict[str, int] = {}
+            hosts = [report.deployments[name] for report in self._state.reports.values() if name in report.deployments]
+            for report in hosts:
+                for state, number in report.states.items():
+                    states[state] = states.get(state, 0) + number
+            message = next((report.message for report in hosts if report.message), "")
+            healthy = states.get("RUNNING", 0) >= desired
+            state = DeploymentStatus.UNHEALTHY if message else DeploymentStatus.UPDATING
+            if healthy:
+                state = DeploymentStatus.HEALTHY
+            found[name] = {"status": state, "message": message, "replica_states": states}
+        return found
+
+    async def __zmesh_leave__(self) -> None:
+        """Drain this host: wait until other hosts have replaced its replicas, and these have stopped."""
+        self._context.leaving = True
+        self._reconcile()
+        await self._wait_until(
+            lambda: len(self._state.reports) == 1 or all(one.is_empty for one in self._replica_sets.values())
+        )
+
+    async def wait_for_exit(self) -> None:
+        """Never return. The call fails when this actor exits, which notifies the caller."""
+        await wait_forever()
+
+    async def delete(self) -> None:
+        """Stop the application on all hosts, then exit."""
+        ends = [one.wait_for_exit.remote() for one in await self._peers.all_controllers()]
+        self._state.own.deleted = True
+        self._reconcile()
+        for end in ends:
+            with contextlib.suppress(MeshError):
+                await end
+        await self._exit()
+
+    async def _end(self) -> None:
+        """Exit because the application was deleted on another host, or never went live."""
+        if (await self._listener.lookup.remote(self._name, None) or {}).get("controller") == self._context.controller:
+            await self._listener.unpublish.remote(self._name)
+        await self._exit()
+
+    async def _exit(self) -> None:
+        """Exit, handing open connections to the replicas of other applications, which can route any request."""
+        self._context.deleted = True
+        _, table = await self._listener.table.remote(-1)
+        await self.retire([path for entry in table.values() for path in entry["sockets"]])
+
+    async def retire(self, sockets: Sequence[str] = ()) -> None:
+        """Drain and stop all replicas on this host, then exit.
+
+        Args:
+            sockets: The sockets of the replicas that take over their connections.
+        """
+        if not self._context.retiring:
+            self._context.retiring = self._state.own.replaced = True
+            self._successors = sockets
+            self._reconcile()
+            first, *others = self._replica_sets.values()  # the ingress first: its ongoing requests may call the others
+            await asyncio.gather(first.stop(), self._relay.stop())
+            await asyncio.gather(*(replica_set.stop() for replica_set in others))
+            await asyncio.wait([self._beginning])  # it starts the watchers that `close` cancels
+            self._peers.close()
+            actors.kill(self._context.controller)
+        await wait_forever()

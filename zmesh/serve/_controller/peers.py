@@ -1,0 +1,149 @@
+"""Finds an application's controllers on other hosts, and polls their reports.
+
+The leader watches all hosts and creates missing controllers. The others watch only a few, so the traffic grows linearly
+with the number of hosts.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from zmesh import actor
+from zmesh.exceptions import ActorError, ActorNotFoundError, MeshError
+from zmesh.serve._controller import bootstrap
+from zmesh.serve._controller.app_state import AppState
+from zmesh.serve._controller.bootstrap import AppSpec
+from zmesh.serve._routing import event_loop
+from zmesh.serve._system_actors import NAMESPACE
+
+RETRY_DELAY_S = 0.2  # before a host is contacted again; doubles with each attempt
+RETRY_DELAY_MAX_S = 2.0
+BOOTSTRAP_RETRY_MAX_S = 30.0  # the longest delay while a controller cannot be created
+STARTUP_TIMEOUT_S = 30.0  # how long the first replicas wait for unresponsive hosts
+
+_log = logging.getLogger("zmesh.serve")
+
+
+class Peers:
+    """The other controllers of one application. Use it only from the event loop.
+
+    Args:
+        listener: The listener of this host.
+        changed: Called when the application state has changed.
+
+    Attributes:
+        controllers: {host: its controller}, for the hosts that are being watched.
+    """
+
+    def __init__(self, spec: AppSpec, listener: Any, state: AppState, changed: Callable[[], None]) -> None:
+        self.controllers: dict[str, Any] = {}
+        self._spec = spec
+        self._listener = listener
+        self._state = state
+        self._changed = changed
+        self._members: list[str] = []
+        self._may_bootstrap = self._knows_leader = spec.origin == state.me  # other hosts must first learn who leads
+        self._watchers: dict[str, asyncio.Task[None]] = {}  # {host: the task that watches it}
+        self._contacted: dict[str, asyncio.Event] = {}  # {host: set after its first report or failure}
+
+    async def begin(self) -> None:
+        """Start watching other hosts. Returns when each has sent a report or is unreachable."""
+        self._members = await self._listener.members.remote([])
+        self._watch_hosts(self._state.likely_leaders(self._members))
+        self._watching = asyncio.ensure_future(self._watch())
+        try:
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):
+                await self._all_contacted()
+                self._knows_leader = True
+                self._update()
+                await self._all_contacted()
+        except TimeoutError:
+            _log.warning("application %s is starting without some hosts, which are not responding", self._spec.name)
+        self._may_bootstrap = self._knows_leader = True
+        self._update()
+
+    async def _all_contacted(self) -> None:
+        while waiting := [asked for asked in self._contacted.values() if not asked.is_set()]:
+            await waiting[0].wait()
+
+    async def all_controllers(self) -> list[Any]:
+        """Return the controllers of all other hosts, including those that this host does not watch."""
+        found = dict(self.controllers)
+        for host in [host for host in self._members if host not in self._watchers and host != self._state.me]:
+            with contextlib.suppress(MeshError):
+                found[host] = await self._look_up(host)
+        return list(found.values())
+
+    def close(self) -> None:
+        """Stop watching."""
+        for task in (self._watching, *self._watchers.values()):
+            task.cancel()
+
+    async def _watch(self) -> None:
+        while True:
+            self._members = await self._listener.members.remote(self._members)
+            self._update()
+
+    def _update(self) -> None:
+        if self._knows_leader:
+            self._watch_hosts(self._state.hosts_to_watch(self._members))
+
+    def _watch_hosts(self, hosts: list[str]) -> None:
+        """Watch each of these hosts for as long as it is a member."""
+        for host in hosts:
+            if host != self._state.me and host not in self._watchers:
+                self._contacted[host] = asyncio.Event()
+                self._watchers[host] = asyncio.ensure_future(self._watch_host(host))
+
+    async def _watch_host(self, host: str) -> None:
+        pause = RETRY_DELAY_S
+        while host in self._members:
+            most = RETRY_DELAY_MAX_S
+            try:
+                controller = await self._find(host)
+                if controller is not None:
+                    await self._follow(host, controller)
+                    pause = RETRY_DELAY_S
+            except MeshError as error:
+                if pause <= RETRY_DELAY_MAX_S or pause == BOOTSTRAP_RETRY_MAX_S:
+                    _log.warning("cannot start application %s on host %s: %s", self._spec.name, host, error)
+                pause, most = max(pause, RETRY_DELAY_MAX_S), BOOTSTRAP_RETRY_MAX_S  # the host may only have been paused
+            self._contacted[host].set()
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, most)
+        del self._watchers[host], self._contacted[host]
+
+    async def _look_up(self, host: str) -> Any:
+        return await event_loop.in_thread(actor.get_actor, self._spec.controller_name(host), NAMESPACE)
+
+    async def _find(self, host: str) -> Any:
+        """Return the controller of a host, or None. The leader creates it if it does not exist."""
+        try:
+            return await self._look_up(host)
+        except ActorNotFoundError:
+            own = self._state.own
+            if not self._may_bootstrap or self._state.leader != self._state.me or own.replaced or own.deleted:
+                return None
+            if host not in await self._listener.members.remote([]):  # it has just died
+                return None
+            return await bootstrap.start_remote_controller(self._spec, host)
+
+    async def _follow(self, host: str, controller: Any) -> None:
+        """Merge each report of a host, until its controller is gone."""
+        version = -1
+        try:
+            while True:
+                version, report = await controller.next_report.options(max_task_retries=0).remote(version)
+                self.controllers[host] = controller
+                self._state.merge_report(host, report)
+                if host == self._state.leader:
+                    self._update()
+                self._contacted[host].set()
+                self._changed()
+        except ActorError:
+            self.controllers.pop(host, None)
+            self._state.remove_host(host)
+            self._update()
+            self._changed()

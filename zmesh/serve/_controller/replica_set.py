@@ -1,0 +1,459 @@
+"""Starts, health-checks, replaces and drains the replicas of one deployment on one host."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+from zmesh import actor as actors
+from zmesh import remote_function
+from zmesh.exceptions import ActorError, MeshError, TaskUnschedulableError
+from zmesh.serve._controller.app_state import DeploymentReport
+from zmesh.serve._controller.autoscaling import Autoscaler
+from zmesh.serve._controller.placement import UNLIMITED
+from zmesh.serve._routing import event_loop
+from zmesh.serve._server.replica import Replica
+from zmesh.serve.config import DeploymentOptions
+from zmesh.serve.exceptions import RayServeException
+from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+
+UNHEALTHY_AFTER = 3  # consecutive failed health checks before a replica is replaced
+RETRY_DELAY_S = 0.2  # before a failed replica is started again; doubles with each attempt
+RETRY_DELAY_MAX_S = 10.0
+REASSIGN_DELAY_S = 1.0  # enough time for the leader to assign a replica to another host
+PLACEMENT_TIMEOUT_S = 5.0  # a replica without a process by then should move to another host
+CAPACITY_RETRY_S = 60.0  # how long a full host gets no more replicas, if others have capacity
+CALLS_MAX = 10_000  # max_concurrency of a replica's actor; its ConcurrencyLimiter sets the real limit
+LOAD_REPORT_TTL_S = 10.0  # callers report every 0.1 s, but a busy process may be late
+TAG = "#"  # occurs in replica tags, and in no other source of load reports
+OTHER_HOSTS = "other hosts"  # the source under which the leader records the load of other hosts
+
+_log = logging.getLogger("zmesh.serve")
+
+
+@dataclass(slots=True)
+class HostContext:
+    """State that all replica sets of an application on one host share.
+
+    Attributes:
+        app: Name of the application.
+        host: ID of the node.
+        listener, controller: Actor handles.
+        prefix: The route prefix, or None if the application does not serve HTTP.
+        directory: Directory for the replicas' sockets.
+        live: The application accepts clients.
+        leaving: The host is draining, so its replicas should move to other hosts.
+        retiring: All replicas are stopping.
+        deleted: No newer version replaces them.
+        short_of_resources: Replicas are waiting for resources that the previous version holds.
+    """
+
+    app: str
+    host: str
+    listener: Any
+    prefix: str | None
+    controller: Any = None
+    directory: str = ""
+    live: bool = False
+    leaving: bool = False
+    retiring: bool = False
+    deleted: bool = False
+    short_of_resources: bool = False
+
+
+class ManagedReplica:
+    """The controller's record of one replica."""
+
+    def __init__(self, tag: str, actor: Any, path: str, bundles: PlacementGroup | None) -> None:
+        self.tag = tag
+        self.local_rank = -1  # -1 until it is assigned
+        self.sent_rank: tuple[int, ...] = ()  # the last arguments of `set_rank`
+        self.actor = actor
+        self.path = path  # of its socket for connections; "" if it does not serve HTTP
+        self.bundles = bundles
+        self.state = "STARTING"
+        self.placed = False  # it has its resources and a process
+        self.stats: dict[str, int] = {}
+        self.tasks: list[asyncio.Task[None]] = []
+
+    def kill(self) -> None:
+        """Kill the actor and remove its placement group, if they still exist."""
+        with contextlib.suppress(MeshError):
+            actors.kill(self.actor)
+        if self.bundles is not None:
+            with contextlib.suppress(MeshError), event_loop.may_wait():  # the node replies immediately
+                remove_placement_group(self.bundles)
+
+
+class ReplicaSet:
+    """The replicas of one deployment on this host. Use it only from the event loop.
+
+    Args:
+        packed: The serialized class and arguments, the refs in them, and the modules to preload.
+        serves_http: The replicas accept HTTP connections.
+        changed: Called when replicas have started or stopped.
+        successors: Waits until other replicas can take over connections, and returns their sockets.
+
+    Attributes:
+        error: Why the initial replicas failed to start.
+        autoscaler: Tracks the load, if autoscaling is enabled.
+    """
+
+    def __init__(
+        self,
+        context: HostContext,
+        packed: tuple[bytes, list[Any], list[str]],
+        options: DeploymentOptions,
+        *,
+        serves_http: bool,
+        changed: Callable[[], None],
+        successors: Callable[[], Awaitable[list[str]]],
+    ) -> None:
+        self.options = options
+        self.share = 0  # desired number of replicas
+        self._lent = 0  # replicas of the share whose resources the next version uses
+        self.replicas: dict[str, ManagedReplica] = {}  # {tag: replica}
+        self.autoscaler = Autoscaler(options.autoscaling_config) if options.autoscaling_config else None
+        self.error: Exception | None = None
+        self._context = context
+        self._blob, self._refs, modules = packed
+        self._class = _class_of(context.app, options.name, modules)
+        self._serves_http = serves_http
+        self._changed = changed
+        self._successors = successors
+        self._capacity = UNLIMITED
+        self._beyond = 0  # replicas of the share that exceed max_replicas_per_node
+        self._message = ""
+        self._failures = 0  # consecutive constructor failures
+        self._ranks = (0, 0, 1)  # see `assign_ranks`
+        self._draining = 0  # replicas that are finishing their requests
+        self._filling: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there are no replicas, including draining ones."""
+        return not self.replicas and not self._draining
+
+    @property
+    def running(self) -> list[ManagedReplica]:
+        """The replicas that accept requests."""
+        return [one for one in self.replicas.values() if one.state == "RUNNING"]
+
+    @property
+    def unplaced(self) -> int:
+        """The number of replicas that are waiting for resources."""
+        return sum(not one.placed for one in self.replicas.values())
+
+    @property
+    def is_initializing(self) -> bool:
+        """Whether a constructor is running, or the last one failed."""
+        return bool(self._failures) or len(self.replicas) > len(self.running) + self.unplaced
+
+    @property
+    def has_lent(self) -> bool:
+        """Whether it temporarily runs fewer replicas; see `lend`."""
+        return bool(self._lent)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether a stopping replica is still finishing its requests."""
+        return bool(self._draining)
+
+    def report(self) -> DeploymentReport:
+        """Return this deployment's part of the host's report."""
+        states: dict[str, int] = {}
+        for one in self.replicas.values():
+            states[one.state] = states.get(one.state, 0) + 1
+        load = self.autoscaler.total(excluding=OTHER_HOSTS) if self.autoscaler is not None else 0
+        capacity = 0 if self._context.leaving else min(self._capacity, self.options.max_replicas_per_node or UNLIMITED)
+        return DeploymentReport(
+            {one.tag: one.actor for one in self.running},
+            capacity,
+            load,
+            states,
+            self._message or self._shortage_reason(),
+        )
+
+    def _shortage_reason(self) -> str:
+        """Return why this host runs fewer replicas than its share although none has failed, or ""."""
+        if self._beyond:
+            return (
+                f"{self._beyond} replica(s) need another host, because "
+                f"max_replicas_per_node={self.options.max_replicas_per_node}"
+            )
+        if self.unplaced and self._capacity < self.share:
+            needs = self.options.placement_group_bundles or self.options.ray_actor_options
+            return f"{self.unplaced} replica(s) are waiting for resources; each needs {needs}"
+        return ""
+
+    def report_load(self, source: str, count: int) -> None:
+        """Record the number of requests in a replica, or in the queue of a calling process.
+
+        Reports from stopping replicas are ignored, because no final report of 0 would follow. A calling process may die
+        without notice, so its report expires.
+        """
+        if self.autoscaler is None:
+            return
+        if source in self.replicas:
+            self.autoscaler.record(source, count)
+        elif TAG not in source:
+            self.autoscaler.record(source, count, time.monotonic() + LOAD_REPORT_TTL_S)
+
+    def settings(self) -> dict[str, Any]:
+        """Return the settings that replicas and routers need."""
+        options = self.options
+        return {
+            "name": options.name,
+            "prefix": self._context.prefix,
+            "ongoing_max": options.max_ongoing_requests,
+            "queued_max": options.max_queued_requests,
+            "backpressure": options.backpressure_config,
+            "idempotent": options.idempotent,
+            "logging": options.logging_config,
+            "scaled": self.autoscaler is not None,
+        }
+
+    def _spawn(self, steps: Any) -> "asyncio.Task[Any]":
+        task: asyncio.Task[Any] = asyncio.ensure_future(steps)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    # Scaling.
+
+    def adjust(self, share: int) -> None:
+        """Start or stop replicas until there are `share` of them."""
+        self._beyond = max(0, share - (self.options.max_replicas_per_node or share))
+        self.share = share = max(0, share - self._beyond - self._lent)
+        while len(self.running) > share:
+            self._retire(min(self.running, key=lambda one: one.stats.get("ongoing", 0)))
+        for replica in [one for one in self.replicas.values() if not one.placed][: max(0, len(self.replicas) - share)]:
+            self._drop(replica)  # another host has capacity for it
+        if len(self.replicas) < share and (self._filling is None or self._filling.done()):
+            self._filling = self._spawn(self._fill())
+
+    def assign_ranks(self, first: int, node_rank: int, world_size: int) -> None:
+        """Assign ranks starting at `first`, changing as few existing ranks as possible."""
+        self._ranks = first, node_rank, world_size
+        taken = {one.local_rank for one in self.replicas.values()}
+        free = (local_rank for local_rank in range(self.share) if local_rank not in taken)
+        for replica in self.replicas.values():
+            if not 0 <= replica.local_rank < self.share:
+                replica.local_rank = next(free, max(replica.local_rank, self.share))
+            if replica.sent_rank != (rank := (first + replica.local_rank, node_rank, replica.local_rank, world_size)):
+                replica.sent_rank = rank
+                replica.actor.set_rank.remote(*rank)
+
+    async def _fill(self) -> None:
+        pause = RETRY_DELAY_S
+        while not self._context.retiring and len(self.replicas) < self.share:
+            starts = [self._start() for _ in range(self.share - len(self.replicas))]
+            made = await asyncio.gather(*starts, return_exceptions=True)
+            failed = [one for one in made if isinstance(one, Exception)]
+            if not failed or self._context.retiring or len(self.replicas) >= self.share:
+                continue
+            error = failed[0]
+            elsewhere = isinstance(error, TaskUnschedulableError) and pause <= REASSIGN_DELAY_S
+            if not (self._context.live or elsewhere):
+                self.error = RayServeException(str(error)) if isinstance(error, ActorError) else error
+                self._changed()
+                break
+            if pause == RETRY_DELAY_S:
+                _log.error("cannot start a replica of %s, so its requests are waiting: %s", self.options.name, error)
+            self._changed()  # the status says why
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, RETRY_DELAY_MAX_S)
+
+    def lend(self, successor: Any) -> None:
+        """Run one replica fewer for as long as the actor `successor` lives."""
+        lent = max(1, self.share - len(self.running) + 1)  # pending replicas would otherwise take the freed resources
+
+        async def take_back() -> None:
+            with contextlib.suppress(MeshError):
+                await successor.wait_for_exit.remote()
+            self._lent -= lent
+            self._changed()
+
+        self._lent += lent
+        self._spawn(take_back())
+        self._changed()
+
+    def _set_capacity(self, more: int) -> None:
+        """Record that there is capacity for `more` additional replicas. A limit of none expires after a while."""
+        self._capacity = len(self.running) + more
+        if not more:
+            asyncio.get_running_loop().call_later(CAPACITY_RETRY_S, self._set_capacity, UNLIMITED)
+        self._changed()
+
+    # One replica.
+
+    async def _start(self) -> None:
+        """Start one replica. If its constructor raises, retry up to `max_constructor_retry_count` attempts."""
+        context, options = self._context, self.options
+        while True:
+            tag = f"{options.name}{TAG}{os.urandom(4).hex()}"
+            path = f"{context.directory}/{tag[-8:]}" if self._serves_http else ""
+            given = {"max_concurrency": CALLS_MAX, "num_cpus": 0, **options.ray_actor_options}
+            report, bundles = self._scheduling_strategy()
+            make = remote_function.remote(self._class).options(**given, scheduling_strategy=report)
+            actor = make.remote(context.app, tag, self._blob, self.settings(), self._refs)
+            replica = self.replicas[tag] = ManagedReplica(tag, actor, path, bundles)
+            self.assign_ranks(*self._ranks)
+            try:
+                await self._wait_for_process(replica)
+                config = self.options.user_config
+                await actor.start.remote(context.listener, context.controller, config, path)
+                if self.options.user_config is not config:  # it has changed meanwhile
+                    await actor.reconfigure.remote(self.options.user_config)
+            except Exception as error:
+                if tag not in self.replicas:  # it was stopped on purpose
+                    return
+                self._drop(replica)
+                if not replica.placed:
+                    raise
+                self._failures += 1
+                self._message = f"{type(error).__name__}: {error}"
+                if self._failures >= options.max_constructor_retry_count:
+                    raise
+                continue
+            self._failures, self._message = 0, ""
+            replica.state = "RUNNING"
+            replica.tasks = [self._spawn(self._watch(replica)), self._spawn(self._check(replica))]
+            if context.live:
+                await self.open(replica)
+            self._changed()
+            return
+
+    def _scheduling_strategy(self) -> tuple[Any, PlacementGroup | None]:
+        """Return the scheduling strategy for a new replica, and the placement group created for it, if any."""
+        options = self.options
+        if options.placement_group_bundles is None:
+            return NodeAffinitySchedulingStrategy(self._context.host), None
+        with event_loop.may_wait():  # the node replies before the bundles are reserved
+            made = create_owned_group(
+                options.placement_group_bundles, options.placement_group_strategy or "PACK", is_here=True
+            )
+        return PlacementGroupSchedulingStrategy(made, 0, placement_group_capture_child_tasks=True), made
+
+    async def _wait_for_process(self, replica: ManagedReplica) -> None:
+        """Wait until a replica has a process. If that is slow or impossible, report this host as full.
+
+        Raises:
+            TaskUnschedulableError: This host lacks the resources that the replica needs.
+        """
+        timer = self._spawn(self._placement_timeout())
+        try:
+            await replica.actor.exists.remote()
+            replica.placed = True
+        except TaskUnschedulableError:
+            self._set_capacity(0)
+            raise
+        finally:
+            timer.cancel()
+
+    async def _placement_timeout(self) -> None:
+        await asyncio.sleep(PLACEMENT_TIMEOUT_S)
+        while self._context.short_of_resources:  # other hosts have no free resources either
+            await asyncio.sleep(PLACEMENT_TIMEOUT_S)
+        self._set_capacity(0)
+
+    async def open(self, replica: ManagedReplica) -> None:
+        """Let a replica accept connections."""
+        if replica.path:
+            with contextlib.suppress(MeshError):
+                await replica.actor.start_accepting.remote(self._context.listener, replica.path)
+
+    def _drop(self, replica: ManagedReplica) -> None:
+        self.replicas.pop(replica.tag, None)
+        if self.autoscaler is not None:
+            self.autoscaler.forget(replica.tag)
+        for task in replica.tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+        replica.kill()
+
+    async def _watch(self, replica: ManagedReplica) -> None:
+        """Replace a replica when it dies."""
+        with contextlib.suppress(MeshError):
+            await replica.actor.wait_for_exit.remote()
+        if replica.state == "RUNNING" and not self._context.retiring:
+            self._drop(replica)
+            self._changed()
+
+    async def _check(self, replica: ManagedReplica) -> None:
+        """Run periodic health checks, and replace the replica if they keep failing."""
+        failures = 0
+        while failures < UNHEALTHY_AFTER:
+            await asyncio.sleep(self.options.health_check_period_s)
+            try:
+                async with asyncio.timeout(self.options.health_check_timeout_s):
+                    replica.stats = await replica.actor.check_health.remote()
+                failures = 0
+            except ActorError:
+                return  # see _watch
+            except Exception as error:
+                failures += 1
+                self._message = f"check_health: {type(error).__name__}: {error}"
+        self._drop(replica)
+        self._changed()
+
+    def _retire(self, replica: ManagedReplica) -> None:
+        """Stop a replica gracefully, in the background."""
+        replica.state = "STOPPING"
+        for task in replica.tasks:
+            task.cancel()
+        self.replicas.pop(replica.tag, None)
+        if self.autoscaler is not None:
+            self.autoscaler.forget(replica.tag)
+        self._spawn(self._drain(replica))
+
+    async def _drain(self, replica: ManagedReplica) -> None:
+        self._draining += 1
+        limit = self.options.graceful_shutdown_timeout_s
+        stay = 0.0 if self._context.deleted else self.options.graceful_shutdown_wait_loop_s
+        sockets = await self._successors() if replica.path else []
+        with contextlib.suppress(MeshError, TimeoutError):
+            async with asyncio.timeout(limit + 5.0):
+                await replica.actor.retire.remote(limit, stay, sockets)
+        replica.kill()
+        self._draining -= 1
+        self._changed()
+
+    async def stop(self) -> None:
+        """Drain and stop all replicas."""
+        for replica in [one for one in self.replicas.values() if one.state == "STARTING"]:
+            self._drop(replica)
+        await asyncio.gather(*(self._drain(one) for one in list(self.replicas.values())))
+
+    async def reconfigure(self) -> None:
+        """Send the current `user_config` to all replicas.
+
+        Raises:
+            Exception: Whatever the user's `reconfigure` raised.
+        """
+        running = self.running
+        step = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
+        for first in range(0, len(running), step):
+            calls = [one.actor.reconfigure.remote(self.options.user_config) for one in running[first : first + step]]
+            for result in await asyncio.gather(*calls, return_exceptions=True):  # let all finish before a rollback
+                if isinstance(result, BaseException):
+                    raise result
+
+
+def _class_of(app: str, deployment: str, modules: list[str]) -> type[Replica]:
+    """Return the actor class for the replicas of a deployment.
+
+    As in Ray, its name identifies the deployment. Its processes are forked from one that has imported `modules`.
+    """
+
+    class Named(Replica):
+        __preload__ = (*Replica.__preload__, *modules)
+
+    Named.__name__ = Named.__qualname__ = f"ServeReplica:{app}:{deployment}"
+    return Named

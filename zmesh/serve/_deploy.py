@@ -1,0 +1,228 @@
+"""The steps of `serve.run`: finds the listener, then updates an application in place or starts a new version."""
+
+import contextlib
+import hashlib
+import inspect
+import logging
+import os
+import sys
+import sysconfig
+import time
+from collections.abc import Collection
+from typing import Any
+
+from zmesh import actor
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh._base.extras import require
+from zmesh._options.archives import files_of
+from zmesh.exceptions import ActorDiedError, ActorError, ActorNotFoundError, ConfigError, MeshError
+from zmesh.serve._controller import bootstrap, rolling_update
+from zmesh.serve._controller.bootstrap import AppSpec
+from zmesh.serve._routing import event_loop, inline
+from zmesh.serve._system_actors import NAMESPACE, listener_name, this_host
+from zmesh.serve.config import HTTPOptions
+from zmesh.serve.deployment import DeploymentPlan
+from zmesh.serve.exceptions import RayServeException
+
+_log = logging.getLogger("zmesh.serve")
+_ABORT_TIMEOUT_S = 5.0  # a controller that has not replied by then has not started
+_OPEN_FILES_TIMEOUT_S = 5.0  # how long a start is checked for a lack of open files, and how long that may last
+_NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
+    "ray_actor_options",
+    "max_ongoing_requests",
+    "max_queued_requests",
+    "backpressure_config",
+    "idempotent",
+    "logging_config",
+    "is_scaled",
+    "placement_group_bundles",
+    "placement_group_strategy",
+)
+
+
+class _NoFilesError(ConfigError):
+    """The node's limit of open files is too low for the processes of serve."""
+
+
+def run_inline(name: str, plans: list[DeploymentPlan]) -> None:
+    from zmesh.serve._server.user_callable import UserCallable
+
+    inline.remove(name)
+    for plan in reversed(plans):  # dependencies first
+        servable = UserCallable(plan.target, plan.args, plan.kwargs, inline=True)
+        if servable.init is not None:
+            event_loop.run(servable.init)
+        inline.register(name, plan.options.name, servable)
+        if plan.options.user_config is not None:
+            servable.function("reconfigure")[0](plan.options.user_config)
+
+
+def run_in_replicas(
+    name: str, prefix: str | None, plans: list[DeploymentPlan], source: dict[str, Any], replaced: Collection[str]
+) -> None:
+    if prefix is not None:
+        require_http_packages()
+    listener = get_or_create_listener(None)
+    known = api.get(listener.lookup.remote(name, prefix, [*replaced]))
+    packed = [internal.serialize((one.target, one.args, one.kwargs), one.options.name) for one in plans]
+    needed = [internal.heavy_modules([plan.target, *_referenced_globals(plan.target)]) for plan in plans]
+    deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
+    options = {plan.options.name: plan.options for plan in plans}
+    digest = _digest([blob for blob, *_ in deployments], plans)
+    if known is not None and known["digest"] == digest and (known["prefix"] is None) == (prefix is None):
+        api.get(known["controller"].update.remote(options, prefix))
+        return
+    created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
+    here = this_host()
+    scarce = frozenset() if known is None else rolling_update.scarce_resources(options.values())
+    spec = AppSpec(
+        name, os.urandom(4).hex(), created_at, here, digest, deployments, prefix, options, http, source, scarce
+    )
+    controller = bootstrap.ensure_controller(spec, here, listener)
+    failed = False
+    try:
+        superseded = api.get(listener.begin_start.remote(name, controller))
+        if superseded is not None:  # it might wait for resources forever, while holding some that this one needs
+            _abort_start(superseded)
+        _warn_if_too_large(plans)
+        _wait_for_processes(controller.start.remote())
+    except ActorDiedError as error:
+        text = f"application {name!r} was deleted or replaced while it was starting: {error}"
+        raise _also_runtime_error(RayServeException(text)) from None
+    except BaseException as error:
+        error.add_note(f"zmesh.serve: application {name!r} failed to start")
+        _abort_start(controller)
+        if isinstance(error, Exception):
+            failed = True
+            _also_runtime_error(error)
+        raise
+    finally:
+        listener.end_start.remote(name, controller, failed)
+    if scarce:
+        api.get(controller.wait_until_all_ready.remote())
+
+
+def _wait_for_processes(ref: Any) -> None:
+    """Wait for a call that needs new processes.
+
+    Raises:
+        ConfigError: The node has too few file descriptors left to start them, and no other work will free any.
+    """
+    before, deadline = "", time.monotonic() + _OPEN_FILES_TIMEOUT_S
+    while not api.wait([ref], timeout=1.0)[0]:
+        demands = cluster.status()["demands"]
+        why = next((one["waits_for"] for one in demands if "open files" in one["waits_for"]), "")
+        if why and not before:
+            deadline = time.monotonic() + _OPEN_FILES_TIMEOUT_S
+        before = why
+        if time.monotonic() < deadline:
+            continue
+        if why and not any(one["attached"] for one in demands):  # no task runs that could end
+            raise _NoFilesError(
+                f"Serve needs one process for the port, one per application and one per replica, but {why}"
+            )
+        if why:
+            _log.warning("replicas may have to wait until other work finishes: %s", why)
+        break
+    api.get(ref)
+
+
+def _also_runtime_error(error: Exception) -> Exception:
+    """Make an error an instance of RuntimeError too, which is what Ray raises for a failed deployment. Return it."""
+    cls = type(error)
+    if not isinstance(error, RuntimeError):
+        with contextlib.suppress(TypeError):  # a built-in or final class
+            names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "__slots__": ()}
+            object.__setattr__(error, "__class__", type(cls.__name__, (cls, RuntimeError), names))
+    return error
+
+
+def _warn_if_too_large(plans: list[DeploymentPlan]) -> None:
+    """Warn if the replicas do not fit into the mesh. This is not an error, because the mesh may grow."""
+    wanted: dict[str, float] = {}  # {resource: amount}
+    for one in (plan.options for plan in plans):
+        for name, amount in one.resources.items():
+            wanted[name] = wanted.get(name, 0) + amount * one.first_replicas
+        most = one.max_replicas_per_node
+        if most is not None and one.first_replicas > most * sum(node["Alive"] for node in cluster.nodes()):
+            _log.warning(
+                "%s cannot start all its replicas until more hosts join, because max_replicas_per_node is %d",
+                one.name,
+                most,
+            )
+    for name, amount in wanted.items():
+        there = cluster.cluster_resources().get(name, 0)
+        if there < amount:
+            _log.warning("the replicas need %g %s, but the mesh has %g; waiting for more hosts", amount, name, there)
+
+
+def _abort_start(controller: Any) -> None:
+    """Stop a version whose start failed or was interrupted, unless it has already replaced the previous one."""
+    has_taken_over = False
+    try:
+        with contextlib.suppress(MeshError):
+            has_taken_over = api.get(controller.block_takeover.remote(), timeout=_ABORT_TIMEOUT_S)
+    finally:
+        if not has_taken_over:
+            actor.kill(controller)
+
+
+def _referenced_globals(target: Any) -> list[Any]:
+    """Return the values of the global variables that a class or function refers to."""
+    functions = [one for one in (target, *getattr(target, "__dict__", {}).values()) if inspect.isfunction(one)]
+    return [one.__globals__[name] for one in functions for name in one.__code__.co_names if name in one.__globals__]
+
+
+def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
+    """Return a digest of everything that requires new replicas when it changes: code, arguments and some options."""
+    data = hashlib.sha256()
+    for blob in blobs:
+        data.update(blob)
+    for plan in plans:
+        data.update(repr([plan.options.name, *(getattr(plan.options, one) for one in _NEED_NEW_REPLICAS)]).encode())
+        environment = plan.options.ray_actor_options.get("runtime_env") or {}
+        if "working_dir" in environment:
+            data.update(repr(files_of(environment["working_dir"], module=False)).encode())
+    known = tuple(sysconfig.get_paths()[one] for one in ("stdlib", "platstdlib", "purelib", "platlib"))
+    own = os.path.dirname(os.path.dirname(__file__))
+    for module in sorted(filter(None, (getattr(one, "__file__", None) for one in sys.modules.copy().values()))):
+        if not module.startswith((*known, own)) and "site-packages" not in module:
+            with contextlib.suppress(OSError), open(module, "rb") as file:
+                data.update(hashlib.sha256(file.read()).digest())
+    return data.hexdigest()
+
+
+def require_http_packages() -> None:
+    install, alternative = "httptools starlette uvicorn websockets", "pass route_prefix=None to use only handles"
+    require("HTTP", "uvicorn", "starlette", "httptools", install=install, alternative=alternative)
+
+
+def get_or_create_listener(http: HTTPOptions | None) -> Any:
+    """Return this host's listener, creating it if necessary. Without `http`, it gets `_inherited_options()`."""
+    found = find_listener()
+    if found is None:
+        found = bootstrap.ensure_listener(http or _inherited_options(), this_host())
+        try:
+            _wait_for_processes(found.settings.remote())
+        except _NoFilesError:
+            actor.kill(found)  # else `status` and `shutdown` would wait for it
+            raise
+    return found
+
+
+def _inherited_options() -> HTTPOptions:
+    """Return the HTTP options of another host's listener, including its token, or else the defaults."""
+    here = this_host()
+    for host in [node["NodeID"] for node in cluster.nodes() if node["Alive"] and node["NodeID"] != here]:
+        if (listener := find_listener(host)) is not None:
+            with contextlib.suppress(ActorError):
+                return bootstrap.options_for_host(api.get(listener.settings.remote())[0], host, here)
+    return HTTPOptions()
+
+
+def find_listener(host: str = "") -> Any:
+    try:
+        return actor.get_actor(listener_name(host or this_host()), NAMESPACE)
+    except ActorNotFoundError:
+        return None

@@ -1,0 +1,143 @@
+"""Keeps a process's view of the running applications up to date, by long-polling the listener's table.
+
+Each event loop has its own router, which feeds one ReplicaPool per deployment.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections import defaultdict
+from typing import Any
+
+from zmesh import actor
+from zmesh._api import functions as api
+from zmesh._api import internal
+from zmesh.exceptions import (
+    ActorDiedError,
+    ActorError,
+    ActorNotFoundError,
+    MeshError,
+    NodeDiedError,
+    NotRunningError,
+)
+from zmesh.serve import context
+from zmesh.serve._routing import event_loop
+from zmesh.serve._routing.replica_pool import (
+    ReplicaPool,
+)
+from zmesh.serve._system_actors import NAMESPACE, listener_name, this_host
+from zmesh.serve.exceptions import DeploymentUnavailableError
+
+RECONNECT_DELAY_S = 1.0  # time for a restarted listener to learn of all applications again
+
+
+class Router:
+    """A process's copy of one listener's application table.
+
+    Attributes:
+        table: {application: its entry}; see `Controller.entry`.
+        closed: The listener is gone, or this process has left the mesh.
+    """
+
+    def __init__(self, listener: Any) -> None:
+        self.table: dict[str, Any] = {}
+        self.closed = False
+        self._listener = listener
+        self._id = f"{random.getrandbits(64):x}"
+        self._known: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
+        self._why = "is not running or was deleted"  # the reason for a missing deployment
+        self._own: dict[str, Any] = {}  # {application: latest entry of the version that this replica belongs to}
+        self._is_listed = False  # the listener has published that version
+        self._first = asyncio.Event()
+        self._table_changed = asyncio.Event()
+        self._asked: Any = None  # the ref of the next table
+        self._watching = asyncio.get_running_loop().create_task(self._watch())
+        internal.before_exit(self._close)
+
+    def _close(self) -> None:
+        """Cancel the long poll, which would keep this process from exiting. Thread-safe."""
+        self.closed = True
+        if self._asked is not None:
+            api.cancel(self._asked)
+
+    async def _watch(self) -> None:
+        version = -1
+        while not self.closed:
+            try:
+                self._asked = self._listener.table.options(max_task_retries=0).remote(version, self._id)
+                version, table = await self._asked
+                self._apply_table(table)
+            except (ActorDiedError, NodeDiedError, NotRunningError) as error:
+                self.closed = True
+                self._why = f"is no longer running: {error}"
+                self._apply_table({})
+            except MeshError:  # the listener is restarting; the applications are unaffected
+                await asyncio.sleep(RECONNECT_DELAY_S)
+                version = 0
+
+    def _apply_table(self, table: dict[str, Any]) -> None:
+        self.table = table
+        if (me := context.current.replica) is not None and (entry := table.get(me.app_name)) is not None:
+            listed = entry["deployments"].get(me.deployment, {}).get("replicas", ())
+            if me.replica_tag in listed or entry["created_at"] == self._own.get(me.app_name, {}).get("created_at"):
+                self._own, self._is_listed = {me.app_name: entry}, True
+        for (app, deployment), pool in self._known.items():
+            pool.update(self._settings(app, deployment), self._why)
+        self._first.set()
+        news, self._table_changed = self._table_changed, asyncio.Event()
+        news.set()
+
+    async def next_table(self) -> None:
+        """Wait until `table` changes."""
+        await self._table_changed.wait()
+
+    def _settings(self, app: str, deployment: str) -> dict[str, Any] | None:
+        """Return a deployment's settings. A replaced replica finishes its requests within its own version."""
+        own = None if self.closed else self._own.get(app, {}).get("deployments", {}).get(deployment)
+        found: dict[str, Any] | None = self.table.get(app, {}).get("deployments", {}).get(deployment)
+        return own if own and own["replicas"] else found
+
+    def _leave_version(self) -> None:
+        """Switch to the current version, because a deployment of a replaced version has no replicas left."""
+        if any(entry is not self.table.get(app) for app, entry in self._own.items()):
+            self._own = {}
+            self._apply_table(self.table)
+
+    async def pool(self, app: str, deployment: str) -> ReplicaPool:
+        """Return the replica pool of a deployment."""
+        await self._first.wait()
+        me, controller = context.current.replica, context.current.controller
+        if not self._is_listed and me is not None and me.app_name == app:
+            self._own = {app: await controller.entry_with.remote(deployment)}
+            self._apply_table(self.table)
+        found = self._known.get((app, deployment))
+        if found is None:
+            found = self._known[app, deployment] = ReplicaPool(f"{app}/{deployment}", self._leave_version)
+            found.update(self._settings(app, deployment), self._why)
+        if found.unavailable_reason:  # or this process's table is out of date
+            with contextlib.suppress(ActorError):
+                self._apply_table((await self._listener.table.remote(-1))[1])
+        return found
+
+
+# {event loop: {node ID: router}}. A replica has a second loop if its synchronous constructor sends requests.
+_routers: defaultdict[asyncio.AbstractEventLoop, dict[str, Router]] = defaultdict(dict)
+
+
+async def get_router(host: str) -> Router:
+    """Return the running event loop's router. It polls this host's listener, or that of `host` if there is none.
+
+    Raises:
+        DeploymentUnavailableError: Serve is not running on either host.
+    """
+    hosts, known = dict.fromkeys((this_host(), host or this_host())), _routers[asyncio.get_running_loop()]
+    for one in hosts:
+        if one in known and not known[one].closed:
+            return known[one]
+    for one in hosts:
+        with contextlib.suppress(ActorNotFoundError):
+            listener = await event_loop.in_thread(actor.get_actor, listener_name(one), NAMESPACE)
+            if one not in known or known[one].closed:  # no other task has created one in the meantime
+                known[one] = Router(listener)
+            return known[one]
+    raise DeploymentUnavailableError("Serve is not running on this host; call serve.run(app) first")

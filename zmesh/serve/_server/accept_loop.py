@@ -1,0 +1,41 @@
+"""Accepts connections from a listening socket, and pauses while the process lacks the resources for one."""
+
+import asyncio
+import errno
+import logging
+import math
+import socket
+from collections.abc import Callable
+from time import monotonic
+
+PAUSE_S = 0.1
+WARN_INTERVAL_S = 60.0
+_EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)  # the connection stays in the queue
+
+_log = logging.getLogger("zmesh.serve")
+_warned_s = -math.inf
+
+
+def accept(listening: socket.socket, resume: Callable[[], None]) -> socket.socket | None:
+    """Return the next connection as a non-blocking socket, or None if none can be accepted now.
+
+    Args:
+        listening: A socket for which the running loop has a reader.
+        resume: Called after a pause, to add that reader again.
+    """
+    global _warned_s
+    try:
+        connection, _ = listening.accept()
+    except OSError as error:  # usually the client has disconnected, or another process was faster
+        if error.errno in _EXHAUSTED:
+            loop = asyncio.get_running_loop()
+            loop.remove_reader(listening.fileno())
+            loop.call_later(PAUSE_S, resume)
+            if monotonic() - _warned_s >= WARN_INTERVAL_S:
+                _warned_s = monotonic()
+                _log.warning(
+                    "cannot accept new connections for now: %s. Check the limit with `ulimit -Hn`", error.strerror
+                )
+        return None
+    connection.setblocking(False)
+    return connection

@@ -1,0 +1,100 @@
+"""Admission control: limits the number of requests that run in a replica, and queues the rest in order of arrival."""
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from zmesh.serve.exceptions import ElsewhereError
+
+
+class ConcurrencyLimiter:
+    """A semaphore whose queued requests can be evicted to another host. Use it only from the event loop.
+
+    Args:
+        number: The number of slots, which is the number of requests that may run at once.
+
+    Attributes:
+        free: The number of free slots. It is negative while requests are queued.
+    """
+
+    def __init__(self, number: int) -> None:
+        self.free = number
+        self._callbacks: list[Callable[[], None]] = []
+        self._notify_threshold = -1.0
+        self._number = number
+        self._waiting: dict[asyncio.Future[None], bool] = {}  # {waiter: whether it is evictable}
+
+    @property
+    def ongoing(self) -> int:
+        """The number of running and queued requests."""
+        return self._number - self.free
+
+    def add_callback(self, callback: Callable[[], None], free_max: float = math.inf) -> None:
+        """Call a function after each change that leaves at most `free_max` slots free, and possibly after others."""
+        self._callbacks.append(callback)
+        self._notify_threshold = max(self._notify_threshold, free_max)
+
+    def try_acquire(self) -> bool:
+        """Take a slot if one is free, and return whether one was."""
+        if self.free <= 0:
+            return False
+        self.free -= 1
+        if self.free <= self._notify_threshold:
+            self._notify()
+        return True
+
+    async def acquire(self, *, evictable: bool = False) -> None:
+        """Wait for a slot.
+
+        Raises:
+            ElsewhereError: The request is `evictable`, and should run on another host.
+        """
+        self._change(1)
+        if self.free < 0:
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting[waiter] = evictable
+            try:
+                await waiter
+            except ElsewhereError:
+                self._change(-1)
+                raise
+            except BaseException:
+                if waiter.cancelled():
+                    self._waiting.pop(waiter, None)
+                    self._change(-1)
+                else:  # it had already been given the slot
+                    self.release()
+                raise
+
+    def release(self) -> None:
+        """Release a slot to the next queued request."""
+        while self._waiting:
+            waiter = next(iter(self._waiting))
+            del self._waiting[waiter]
+            if not waiter.done():
+                waiter.set_result(None)
+                break
+        self.free += 1
+        if self.free <= self._notify_threshold:
+            self._notify()
+
+    def evict(self, number: int) -> None:
+        """Evict up to `number` queued requests, oldest first, so that they run on another host."""
+        leaving = [waiter for waiter, evictable in self._waiting.items() if evictable and not waiter.done()]
+        for waiter in leaving[:number]:
+            del self._waiting[waiter]
+            waiter.set_exception(ElsewhereError())
+
+    async def __aenter__(self) -> None:
+        await self.acquire()
+
+    async def __aexit__(self, *exc: object) -> None:
+        self.release()
+
+    def _change(self, by: int) -> None:
+        self.free -= by
+        self._notify()
+
+    def _notify(self) -> None:
+        for callback in self._callbacks:
+            callback()

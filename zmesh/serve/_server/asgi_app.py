@@ -1,0 +1,96 @@
+"""Prepares the user's ASGI app: builds it, binds its routes to the deployment, and runs its lifespan."""
+
+import asyncio
+import inspect
+import types
+from typing import Any
+
+from zmesh.serve.deployment import is_asgi
+from zmesh.serve.exceptions import RayServeException
+
+
+class Lifespan:
+    """Sends an ASGI app the startup and shutdown events of its replica. Use it only from the event loop.
+
+    Source: the ASGI specification, "Lifespan Protocol", version 2.0.
+
+    Args:
+        app: The ASGI app.
+
+    Attributes:
+        state: The app's lifespan state, which is copied into the scope of each request.
+    """
+
+    def __init__(self, app: Any) -> None:
+        self.state: dict[str, Any] = {}
+        self._events: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        self._replies: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+        self._task = asyncio.get_running_loop().create_task(self._run(app))
+
+    async def _run(self, app: Any) -> None:
+        scope = {"type": "lifespan", "asgi": {"version": "3.0", "spec_version": "2.0"}, "state": self.state}
+        reply = {"type": "lifespan.none"}
+        try:
+            await app(scope, self._events.get, self._replies.put)
+        except (Exception, asyncio.CancelledError) as error:
+            if self._events.empty():  # otherwise the app rejected the scope: it has no lifespan
+                reply = {"type": "lifespan.failed", "message": f"{type(error).__name__}: {error}"}
+        self._replies.put_nowait(reply)
+
+    async def send_event(self, event: str) -> None:
+        """Send the event "startup" or "shutdown", and wait until the app has handled it.
+
+        Raises:
+            RayServeException: The app's handler failed.
+        """
+        if self._task.done():
+            return
+        self._events.put_nowait({"type": f"lifespan.{event}"})
+        reply = await self._replies.get()
+        if reply["type"].endswith("failed"):
+            raise RayServeException(f"the {event} of the ASGI app failed: {reply.get('message', '')}")
+
+
+def build_ingress_app(ingress: Any, instance: Any, *, bind: bool) -> Any:
+    """Return the ASGI app of a class. With `bind`, its methods that are routes of the app are bound to the instance."""
+    app = ingress
+    if isinstance(ingress, str):  # the name of a method
+        app = getattr(instance, ingress)()
+    elif not is_asgi(ingress):
+        app = ingress()
+    routes = getattr(getattr(app, "router", None), "routes", None)
+    if routes is not None and bind:
+        _bind(app, routes, instance)
+    return app
+
+
+def _bind(app: Any, routes: list[Any], instance: Any) -> None:
+    """Bind the routes that are methods of the instance's class, or of its bases, to the instance.
+
+    Routes that are methods of other classes that share the app are removed.
+    """
+    owners = tuple(f"{one.__qualname__}." for one in type(instance).__mro__[:-1])
+    routes[:] = [route for route in routes if not _is_foreign_method(getattr(route, "endpoint", None), owners)]
+    for index, route in enumerate(routes):
+        included = getattr(route, "original_router", None)  # by FastAPI 0.137 and later
+        if included is not None:
+            _bind(app, included.routes, instance)
+        if not getattr(getattr(route, "endpoint", None), "__qualname__", "").startswith(owners):
+            continue
+        from fastapi import APIRouter
+
+        alone = APIRouter()
+        route.endpoint = types.MethodType(route.endpoint, instance)
+        alone.routes.append(route)
+        app.include_router(alone)  # inspects the signature again, now without `self`
+        routes[index] = app.router.routes.pop()
+
+
+def _is_foreign_method(endpoint: Any, owners: tuple[str, ...]) -> bool:
+    if not inspect.isfunction(endpoint) or endpoint.__qualname__.startswith(owners):
+        return False
+    scope = endpoint.__qualname__.rpartition(".")[0]
+    in_class = bool(scope) and not scope.endswith("<locals>")
+    first = next(iter(inspect.signature(endpoint).parameters.values()), None)
+    # Libraries of class-based views give `self` a default, by which FastAPI makes the instance.
+    return in_class and first is not None and first.name == "self" and first.default is first.empty

@@ -1,0 +1,594 @@
+"""The HTTP server inside a replica.
+
+It accepts connections from the host's shared listening socket, routes each request, applies admission control, and
+calls the user's code. Requests for another application, or that find no free slot, move to another replica.
+"""
+
+import asyncio
+import contextlib
+import functools
+import json
+import logging
+import os
+import random
+import socket
+import time
+from collections.abc import Callable, Sequence
+from email.utils import formatdate
+from typing import Any
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
+
+from zmesh import _system
+from zmesh.exceptions import MeshError
+from zmesh.serve import context
+from zmesh.serve._routing.load_reports import RequestMetrics
+from zmesh.serve._routing.replica_pool import affinity_key
+from zmesh.serve._routing.router import Router
+from zmesh.serve._server import failover, forwarding
+from zmesh.serve._server.accept_loop import accept
+from zmesh.serve._server.admission import ConcurrencyLimiter
+from zmesh.serve._server.asgi_app import Lifespan
+from zmesh.serve._server.connection import READ_TIMEOUT_S, Connection
+from zmesh.serve._server.failover import RETRY, FailoverClient, send_connection
+from zmesh.serve._server.http_helpers import (
+    AsgiResponder,
+    LimitedReceive,
+    content_length,
+    find_cors_middleware,
+    has_bearer_token,
+    is_preflight,
+    is_request_error,
+    run_with_timeout,
+    send_text,
+)
+from zmesh.serve._server.journal import IDEMPOTENT_METHODS, read_capacity
+from zmesh.serve._server.listener import FAILOVER_SOCKET, LISTEN, WAITING_CLIENT
+from zmesh.serve._server.request_cycle import RequestCycle, log_failure
+from zmesh.serve._server.response_encoding import JSON
+from zmesh.serve._server.user_callable import UserCallable
+from zmesh.serve._system_actors import this_host
+from zmesh.serve.config import HTTPOptions
+from zmesh.serve.context import RequestContext
+from zmesh.serve.exceptions import BackPressureError, DeploymentUnavailableError, ElsewhereError, RayServeException
+from zmesh.util._private_api import private_api
+
+REPLICA_START_TIMEOUT_S = 60.0  # how long a client waits for the first replica of an application
+TRANSFER_DELAY_S = 0.01  # a request queued for this long moves to a replica with a free slot
+TRANSFERS_MAX = 16  # requests that other replicas may transfer to this one at a time
+ROUTE_CACHE_MAX = 256  # the number of cached paths, and the length of each
+READ_BYTES_MAX = 256 * 1024  # per read
+_RARE_HEADERS = frozenset(  # checked together, to keep the common case fast
+    (b"serve_multiplexed_model_id", b"serve-multiplexed-model-id", b"x-request-timeout-seconds", b"transfer-encoding")
+)
+
+Route = tuple[str, str, list[str]]  # (prefix, application, the sockets of its replicas)
+
+_log = logging.getLogger("zmesh.serve")
+
+
+class HTTPServer:
+    """Serves the HTTP connections of one replica. Use it only from the event loop.
+
+    Args:
+        app: Name of the application.
+        settings: The deployment's settings; see `ReplicaSet.settings`.
+        path: Path of the Unix socket on which this replica receives connections from other processes.
+        metrics: Records the requests that this replica handles itself.
+        is_draining: Returns whether this host is leaving the mesh.
+    """
+
+    def __init__(
+        self,
+        app: str,
+        servable: UserCallable,
+        limiter: ConcurrencyLimiter,
+        router: Router,
+        http: HTTPOptions,
+        settings: Any,
+        path: str,
+        metrics: RequestMetrics,
+        is_draining: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.connections: set[Any] = set()  # HTTP connections, and uvicorn's WebSockets
+        self.running: set[Any] = set()  # the tasks of requests: the event loop holds only weak references
+        self.app_state: dict[str, Any] = {}
+        self.retiring = False
+        self.buffer = memoryview(bytearray(READ_BYTES_MAX))  # shared: connections copy what they read immediately
+        self.failover: FailoverClient | None = None  # None with TLS, whose connections cannot move
+        self.idempotent = bool(settings["idempotent"])
+        self.keep_alive_s = http.keep_alive_timeout_s
+        self.body_bytes_max = http.max_body_bytes
+        self.entry_point = self.handle  # where each request begins
+        if http.forwarded_allow_ips:
+            self.entry_point = _behind_proxies(self.handle, http.forwarded_allow_ips)
+        self._app = app
+        self._deployment = settings["name"]
+        self._metrics = metrics
+        self._is_draining = is_draining
+        self._servable = servable
+        self._asgi = servable.handle_http if servable.asgi is None else servable.asgi
+        self._limiter = limiter
+        self._router = router
+        self._http = http
+        self._token = http.token and http.token.encode()
+        self._backpressure = settings["backpressure"]
+        self._queued_max = settings["queued_max"]
+        self._prefix = settings["prefix"]
+        self._queue: dict[Connection, None] = {}  # connections whose request waits for a slot
+        self._moving: asyncio.TimerHandle | None = None
+        self._asking: asyncio.Task[None] | None = None
+        self._path = path
+        self._routes: dict[str, Route] = {}  # {prefix without a slash at its end: route}
+        self._route_cache: dict[str, Route | None] = {}  # {path that was asked for: its route}
+        self._prefix_max = 0  # characters
+        self._table: Any = None
+        self._rng = random.Random()  # user code may seed `random` identically in every replica
+        self._ssl = http.ssl_context()
+        self._listening: socket.socket | None = None
+        self._inbox = _system.datagram_socket()
+        self._idle = asyncio.Event()
+        # by the task that connects them
+        self._connecting: dict[asyncio.Task[Any], tuple[Connection, socket.socket]] = {}
+        self._successors: list[str] = []
+        self._lifespan: Lifespan | None = None
+        self._uvicorn: Any = None  # the config and state that its WebSockets share
+        self._turn = self._second = 0
+        self._date = b""
+
+    async def start(self) -> None:
+        """Run the app's lifespan startup, and open the socket that receives connections."""
+        if self._servable.asgi is not None:
+            self._lifespan = Lifespan(self._servable.asgi)
+            await self._lifespan.send_event("startup")
+            self.app_state = self._lifespan.state
+        self._failover_client = FailoverClient(
+            os.path.join(os.path.dirname(self._path), FAILOVER_SOCKET), self._path, self._app
+        )
+        if self._ssl is None:
+            self.failover = self._failover_client
+            self._limiter.add_callback(self._publish_capacity, TRANSFERS_MAX)
+            self._publish_capacity()
+        self._inbox.bind(self._path)
+        self._inbox.setblocking(False)
+        self.loop.add_reader(self._inbox.fileno(), self._receive)
+        self.register()  # before others learn of this replica and send it connections
+
+    def _publish_capacity(self) -> None:
+        """Publish in the journal how many requests other replicas may transfer here."""
+        self._failover_client.journal.publish_capacity(max(0, min(self._limiter.free, TRANSFERS_MAX)))
+
+    def register(self) -> bool:
+        """Register with the listener, which may have restarted. Return whether the listening socket is needed."""
+        connections = [one for one in self.connections if isinstance(one, Connection) and one.journal_entry.slot]
+        kept = {one.journal_entry.slot: one.transport.get_extra_info("socket").fileno() for one in connections}
+        kept |= {
+            one.journal_entry.slot: found.fileno() for one, found in self._connecting.values() if one.journal_entry.slot
+        }
+        with contextlib.suppress(OSError):  # it was killed; the controller repeats this for its successor
+            self._failover_client.register(self._listening, kept)
+        return self._listening is None
+
+    async def stop(self, timeout_s: float, successors: Sequence[str]) -> None:
+        """Stop accepting connections, transfer the idle ones, and wait for the others."""
+        self.retiring = True
+        self._successors = [path for path in successors if path != self._path]
+        if self._listening is not None:
+            self.loop.remove_reader(self._listening.fileno())
+            self._listening.close()
+        for connection in list(self.connections):
+            if isinstance(connection, Connection):
+                connection.hand_off()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self.connections or self._connecting:
+                    self._idle.clear()
+                    await self._idle.wait()
+                while self._lifespan is not None and self._limiter.ongoing:  # background tasks may need what it holds
+                    await asyncio.sleep(TRANSFER_DELAY_S)
+        for connection in list(self.connections):
+            connection.shutdown()
+        self.loop.remove_reader(self._inbox.fileno())
+        self._inbox.close()
+        with contextlib.suppress(OSError):
+            os.unlink(self._path)
+        self._failover_client.close()
+        if self._lifespan is not None:
+            try:
+                await self._lifespan.send_event("shutdown")
+            except RayServeException as error:
+                _log.error("%s", error)
+
+    def connection_ended(self) -> None:
+        """Wake `stop`, because the set of connections has changed."""
+        if self.retiring:
+            self._idle.set()
+
+    @private_api("uvicorn", "0.58")
+    def websocket(self) -> Any:
+        """Return an asyncio protocol for a WebSocket. The first call imports uvicorn, which HTTP does not need."""
+        if self._uvicorn is None:
+            from uvicorn import Config
+            from uvicorn.server import ServerState
+
+            http_class: Any = Connection  # keeps uvicorn from importing its own; it is never instantiated
+            config = Config(
+                self.handle_asgi,
+                interface="asgi3",
+                lifespan="off",
+                log_config=None,
+                access_log=False,
+                proxy_headers=False,
+                server_header=False,
+                date_header=False,
+                http=http_class,
+            )
+            config.load()
+            state = ServerState()
+            state.connections = self.connections
+            self._uvicorn = config, state
+        config, state = self._uvicorn
+        made: Any = config.ws_protocol_class
+        return made(config=config, server_state=state, app_state=self.app_state)
+
+    @property
+    def date(self) -> bytes:
+        """The Date header line for the current second."""
+        now = int(time.time())
+        if now != self._second:
+            self._second = now
+            self._date = b"date: %b" % formatdate(now, usegmt=True).encode()
+        return self._date
+
+    # Connections come from the listening socket, and from other replicas.
+
+    def _receive(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                data, descriptors = failover.receive(self._inbox)
+                if descriptors:
+                    self._received(data, descriptors)
+
+    def _received(self, data: bytes, descriptors: list[int]) -> None:
+        for receipt in descriptors[1:]:  # see `send_connection`
+            os.close(receipt)
+        found = socket.socket(fileno=descriptors[0])
+        found.setblocking(False)
+        kind = data[:1]
+        if kind == LISTEN:
+            self._listening = found
+            self._start_accepting()
+        else:
+            self._begin(found, data[1:], is_retry=kind == RETRY)
+
+    def _start_accepting(self) -> None:
+        if self._listening is not None and not self.retiring:
+            self.loop.add_reader(self._listening.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        """Accept a single connection, leaving any others to idle replicas."""
+        assert self._listening is not None
+        connection = accept(self._listening, self._start_accepting)
+        if connection is not None:
+            self._begin(connection, None)
+
+    def _begin(self, connection: socket.socket, head: bytes | None, *, is_retry: bool = False) -> None:
+        protocol = Connection(self, head, is_retry=is_retry)
+        protocol.journal_entry.begin(connection, head)  # now: until the listener has it, it dies with this process
+        limit_s = READ_TIMEOUT_S if self._ssl else None
+        made = self.loop.connect_accepted_socket(
+            lambda: protocol, connection, ssl=self._ssl, ssl_handshake_timeout=limit_s
+        )
+        task = self.loop.create_task(made)
+        self._connecting[task] = protocol, connection
+        task.add_done_callback(self._begun)
+
+    def _begun(self, task: Any) -> None:
+        protocol, _ = self._connecting.pop(task)
+        self.connection_ended()
+        if not task.cancelled() and task.exception() is not None:
+            protocol.journal_entry.forget()
+            _log.debug("connection setup failed: %s", task.exception())
+
+    def send(self, path: str, transport: Any, head: bytes, slot: int) -> bool:
+        """Transfer a connection to the replica at `path`. Return whether that succeeded."""
+        if transport.get_extra_info("sslcontext") is not None:
+            return False  # the keys of the connection are in this process
+        if self._failover_client.move(slot, path, head):
+            return True
+        try:
+            send_connection(path, transport.get_extra_info("socket").fileno(), head)
+        except OSError as error:  # that replica has just died; the listener knows another one
+            if not self._failover_client.move(slot, path, head, failover.SEND_TIMEOUT_S):
+                _log.warning("cannot transfer a connection to another replica: %s", error)
+                return False
+        return True
+
+    # Choosing a replica.
+
+    def _refresh(self) -> None:
+        table = self._table = self._router.table
+        # if two share a prefix, the newer one wins
+        by_age = sorted(table.items(), key=lambda item: item[1]["created_at"])
+        found = [(entry["prefix"], app, entry["sockets"]) for app, entry in by_age if entry["prefix"] is not None]
+        if self._app not in table:  # other processes may learn of it before this replica does
+            found.insert(0, (self._prefix, self._app, []))
+        self._routes = {route[0].rstrip("/"): route for route in found}
+        self._prefix_max = max(map(len, self._routes), default=0)
+        self._route_cache = {}
+
+    def _find(self, path: str) -> Route | None:
+        """Return the route with the longest prefix that matches a path."""
+        if self._router.table is not self._table:
+            self._refresh()
+        if path not in self._route_cache:
+            prefix = path[: self._prefix_max + 1]  # a client may send thousands of slashes
+            while prefix and prefix not in self._routes:
+                prefix = prefix.rpartition("/")[0]
+            if len(self._route_cache) >= ROUTE_CACHE_MAX or len(path) > ROUTE_CACHE_MAX:
+                return self._routes.get(prefix)
+            self._route_cache[path] = self._routes.get(prefix)
+        return self._route_cache[path]
+
+    def other_app_socket(self, path: str) -> str | None:
+        """If another application owns a path, return one of its sockets, or "" if it has no replica. Else None."""
+        route = self._find(path)
+        if route is None or route[1] == self._app:
+            return None
+        if not route[2]:
+            return ""
+        self._turn += 1
+        return route[2][self._turn % len(route[2])]
+
+    async def wait_for_replica(self, path: str) -> str | None:
+        """Ask the application that owns a path for a replica, and return its socket, or None after a timeout."""
+        route = self._find(path)
+        if route is None:
+            return None
+        entry = self._router.table[route[1]]
+        entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPLICA_START_TIMEOUT_S):
+                while (found := self.other_app_socket(path)) == "":
+                    await self._router.next_table()
+                return found
+        return None
+
+    def successor(self) -> str | None:
+        """Return the socket of the replica that gets the next connection from this stopping one."""
+        self._turn += 1
+        return self._successors[self._turn % len(self._successors)] if self._successors else None
+
+    # Requests.
+
+    async def handle_asgi(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle a WebSocket or a forwarded request. This is an ASGI app."""
+        await self.entry_point(None, scope, receive, AsgiResponder(send))
+
+    async def handle(
+        self, connection: Connection | None, scope: Any, receive: Any, response: "RequestCycle | AsgiResponder"
+    ) -> None:
+        """Handle a request.
+
+        Args:
+            connection: Its connection, or None if the request cannot be transferred to another replica.
+        """
+        began = time.perf_counter()
+        kind, path, http, passed_here = scope["type"], scope["path"], self._http, forwarding.FORWARDED in scope
+        headers, method = dict(scope["headers"]), scope.get("method", "WS")
+        if known := headers.get(b"x-request-id"):
+            request_id, response.request_id = known.decode("latin-1"), known
+        else:
+            request_id = self._rng.getrandbits(128).to_bytes(16).hex()
+            response.request_id = request_id.encode()
+            scope["headers"].append((b"x-request-id", response.request_id))
+        model_id, limit = "", http.request_timeout_s
+        if not _RARE_HEADERS.isdisjoint(headers):
+            asked = headers.get(b"serve_multiplexed_model_id") or headers.get(b"serve-multiplexed-model-id", b"")
+            model_id, limit = asked.decode(errors="replace"), self._limit(headers)
+            if kind == "http" and b"transfer-encoding" in headers:
+                receive = LimitedReceive(receive, http.max_body_bytes)
+        context.request.set(RequestContext(request_id, model_id, method in IDEMPOTENT_METHODS))
+        if passed_here:
+            path = path.removeprefix(http.root_path)  # added by the forwarding host
+        route = self._find(path)
+        run = self._run
+        if route is not None and route[1] != self._app:
+            run = functools.partial(self._relay, route[1])
+            route = None if passed_here else route
+        refusal = self._builtin_response(path, headers, route)
+        if refusal is not None and refusal[0] == 401 and route is not None and is_preflight(method, headers):
+            if route[1] != self._app or isinstance(self._servable.asgi, forwarding.Relay):
+                refusal = None  # the replica to which it is relayed decides in the same way
+            elif (cors := find_cors_middleware(self._servable.asgi)) is not None:
+                await cors(scope, receive, response.send)  # the middleware responds; the application does not run
+                return
+        if refusal is not None:
+            await send_text(kind, response.send, *refusal)
+            return
+        if model_id and connection is not None and self._transfer_to_model(connection, model_id, route):
+            return
+        assert route is not None, "a request without a route was rejected above"
+        scope["root_path"] = http.root_path if route[0] == "/" else http.root_path + route[0]
+        if http.root_path:
+            scope["path"] = http.root_path + path
+        try:
+            if limit is None or kind != "http":
+                await run(connection, scope, receive, response.send)
+            else:
+                await run_with_timeout(
+                    limit, functools.partial(run, connection, scope, receive), response.send, request_id
+                )
+        except asyncio.CancelledError:
+            return  # only a client's disconnect cancels it
+        except Exception as error:
+            if response.is_disconnected and isinstance(error, OSError | ClientDisconnect):
+                return
+            if response.status:
+                raise  # the caller logs it
+            await send_text(kind, response.send, *self._error_response(error, request_id, path))
+        finally:
+            # otherwise the receiving replica counts it
+            if response.status and passed_here == (forwarding.FORWARDED in scope):
+                self._metrics.record(method, path, response.status, time.perf_counter() - began)
+
+    def _transfer_to_model(self, connection: Connection, model_id: str, route: Any) -> bool:
+        """Transfer a request to the local replica that owns its model, if that one has a free slot."""
+        if route[1] != self._app or not connection.is_untried:
+            return False
+        path = max(route[2], key=lambda one: affinity_key(model_id, os.path.basename(one)), default=self._path)
+        if path == self._path or read_capacity(f"{path}.board") <= 0:
+            return False
+        connection.transfer(path)
+        return True
+
+    def _limit(self, headers: dict[bytes, bytes]) -> float | None:
+        """Return the timeout of a request in seconds, or None."""
+        limit = self._http.request_timeout_s
+        asked = headers.get(b"x-request-timeout-seconds")
+        if asked is not None:
+            with contextlib.suppress(ValueError):
+                if float(asked) > 0:
+                    limit = min(float(asked), limit or float("inf"))
+        return limit
+
+    async def _run(self, connection: Connection | None, scope: Any, receive: Any, send: Any) -> None:
+        """Run a request once it has a slot, here or on another host."""
+        here = self._limiter.try_acquire() or await self._wait_for_slot(connection)
+        try:
+            if connection is not None:
+                connection.mark_running(scope["method"])
+            if here:
+                await self._asgi(scope, receive, send)
+            else:
+                await forwarding.Relay(self._app, self._deployment, prefer_remote=True)(scope, receive, send)
+        finally:
+            if here:
+                self._limiter.release()
+
+    async def _wait_for_slot(self, connection: Connection | None) -> bool:
+        """Return True when the request has a slot here, or False if it should run on another host."""
+        if connection is not None:
+            self._queue[connection] = None
+            if 0 <= self._queued_max <= -self._limiter.free:
+                self._transfer_queued()
+                if connection in self._queue:
+                    del self._queue[connection]
+                    raise BackPressureError("all replicas are busy")
+            elif self._moving is None:
+                self._moving = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
+        try:
+            await self._limiter.acquire(evictable=connection is not None)
+        except ElsewhereError:
+            return False
+        finally:
+            if connection is not None:
+                self._queue.pop(connection, None)
+        return True
+
+    async def _relay(self, app: str, connection: Connection | None, scope: Any, receive: Any, send: Any) -> None:
+        """Forward a request to another application, because its connection cannot move there, as with TLS."""
+        if connection is not None:
+            connection.mark_running(scope["method"])
+        await forwarding.Relay(app, self._router.table[app]["ingress"])(scope, receive, send)
+
+    def _transfer_queued(self) -> None:
+        """Transfer queued requests to local replicas that have free slots."""
+        if self._moving is not None:
+            self._moving.cancel()
+            self._moving = None
+        waiting = [one for one in self._queue if one.may_move]
+        for path in next((sockets for _, app, sockets in self._routes.values() if app == self._app), []):
+            if path != self._path and waiting:
+                slots = read_capacity(f"{path}.board")
+                for connection in waiting[:slots]:
+                    del self._queue[connection]
+                    connection.transfer(path)
+                waiting = waiting[slots:]
+        if self._queue:
+            self._moving = self.loop.call_later(TRANSFER_DELAY_S, self._transfer_queued)
+            if self._asking is None or self._asking.done():
+                self._asking = self.loop.create_task(self._offload_to_other_host())
+
+    async def _offload_to_other_host(self) -> None:
+        """Evict as many queued requests as a replica on another host has free slots."""
+        known = self._router.table.get(self._app, {}).get("deployments", {}).get(self._deployment, {})
+        remote = [actor for host, actor in known.get("replicas", {}).values() if host != this_host()]
+        if remote:
+            with contextlib.suppress(MeshError):
+                self._limiter.evict(await random.choice(remote).free_slots.remote())
+
+    def _builtin_response(
+        self, path: str, headers: dict[bytes, bytes], route: Any
+    ) -> tuple[int, str, list[Any]] | None:
+        """Return (status, text, headers) if the server responds itself, without calling user code."""
+        if path == "/-/healthz":
+            return (503, "this host is draining", []) if self._is_draining() else (200, "success", [])
+        if self._token and not has_bearer_token(headers.get(b"authorization", b""), self._token):
+            return (
+                401,
+                "authentication required: send the header Authorization: Bearer <token>",
+                [(b"www-authenticate", b"Bearer")],
+            )
+        if path == "/-/routes":
+            return 200, json.dumps({prefix: app for prefix, app, _ in self._routes.values()}), [(b"content-type", JSON)]
+        if route is None:
+            known = ", ".join(prefix for prefix, *_ in self._routes.values())
+            return 404, f"Path '{path}' not found. Applications: {known or 'none'}", []
+        if self.is_too_large(headers):
+            return (
+                413,
+                f"the request body exceeds the limit of {self._http.max_body_bytes} bytes",
+                [(b"connection", b"close")],
+            )
+        return None
+
+    def rejects(self, scope: Any) -> bool:
+        """Return whether the server responds to a request itself, so that its body is not needed."""
+        return self._builtin_response(scope["path"], dict(scope["headers"]), self._find(scope["path"])) is not None
+
+    def is_too_large(self, headers: dict[bytes, bytes]) -> bool:
+        """Return whether a request's Content-Length exceeds the limit."""
+        return content_length(headers) > self._http.max_body_bytes
+
+    def _error_response(self, error: Exception, request_id: str, path: str) -> tuple[int, str, list[Any]]:
+        """Return (status, text, headers) for an exception, and log it if it comes from user code."""
+        if isinstance(error, BackPressureError):
+            wait = max(1, round(self._backpressure.get("retry_after_s", 1)))
+            return (
+                self._backpressure.get("status_code", 503),
+                "all replicas are busy; retry later",
+                [(b"retry-after", b"%d" % wait)],
+            )
+        if isinstance(error, DeploymentUnavailableError):
+            _log.error("request %s to %s failed: %s", request_id, path, error)  # may quote a replica's stderr
+            return 502, f"a deployment died or was deleted. Request {request_id} may have run", []
+        if isinstance(error, json.JSONDecodeError | UnicodeDecodeError) and is_request_error(error):
+            return 400, f"the request body is not valid JSON: {error}", []
+        if isinstance(error, HTTPException):
+            text = error.detail if isinstance(error.detail, str) else json.dumps(error.detail)
+            response_headers = [
+                (name.encode("latin-1"), value.encode("latin-1")) for name, value in (error.headers or {}).items()
+            ]
+            return error.status_code, "" if error.status_code in (204, 304) else text, response_headers
+        log_failure(f"request {request_id} to {path} failed", error)
+        return 500, f"Internal Server Error. Request {request_id}", []
+
+
+def _behind_proxies(response: Any, proxies: list[str] | str) -> Any:
+    """Wrap `HTTPServer.handle` so that it takes the client and scheme from the headers of trusted proxies."""
+    from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
+
+    async def nothing(*_: Any) -> None:
+        """Leave the scope as the middleware has changed it."""
+
+    correct: Any = ProxyHeadersMiddleware(nothing, proxies)
+
+    async def entry_point(connection: Connection | None, scope: Any, receive: Any, sent: Any) -> None:
+        if forwarding.FORWARDED not in scope:  # otherwise the forwarding host has already done this
+            await correct(scope, None, None)
+        await response(connection, scope, receive, sent)
+
+    return entry_point

@@ -1,0 +1,339 @@
+"""The listener actor, which owns a host's listening socket and its table of applications.
+
+It is not a proxy. It passes the socket to the replicas, which accept connections themselves, so a request needs no
+extra hop. Controllers publish their applications in the table, and routers long-poll it.
+"""
+
+import asyncio
+import contextlib
+import errno
+import os
+import shutil
+import socket
+import time
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from zmesh import _system
+from zmesh._api import cluster, internal
+from zmesh.exceptions import ConfigError
+from zmesh.runtime_context import get_runtime_context
+from zmesh.serve._routing import event_loop
+from zmesh.serve._server.accept_loop import accept
+from zmesh.serve._server.failover import FailoverManager
+from zmesh.serve._server.request_cycle import closing_response
+from zmesh.serve._server.user_callable import wait_forever
+from zmesh.serve._system_actors import PRELOAD_MODULES
+from zmesh.serve.config import HTTPOptions
+
+LISTEN = b"L"  # the datagram carries the listening socket
+FAILOVER_SOCKET = "door"  # file name of the socket on which replicas report their connections
+PORT_FILE = "port"  # stores the port number for a restarted listener
+READER_TIMEOUT_S = 1.0  # a reader that has not polled again by then is considered gone
+SOCKET_HANDOVER_TIMEOUT_S = 10.0  # how long a restarted listener waits for a replica to return the socket
+BACKLOG = 2048
+DISCOVERY_INTERVAL_S = 2.0  # between checks for new hosts; callers notice dead ones immediately
+REQUEST_TIMEOUT_S = 10.0  # for a request that no application handles
+NOT_FOUND = closing_response("404 Not Found", "no application is running")
+STARTING = closing_response("503 Service Unavailable", "the application is starting")
+FAILED = closing_response("503 Service Unavailable", "the application failed to start")
+DRAINING = closing_response("503 Service Unavailable", "this host is draining")
+HEALTHY = closing_response("200 OK", "success")
+WAITING_CLIENT = "door"  # the source of the load report for an HTTP client that waits for a first replica
+
+
+class Listener:
+    """The listener actor. Each host has one.
+
+    Args:
+        http: The HTTP options.
+    """
+
+    __preload__ = PRELOAD_MODULES
+
+    def __init__(self, http: HTTPOptions) -> None:
+        self._http = http
+        self._directory = os.path.join(internal.node_info().run_dir, "serve")  # for sockets of replicas
+        os.makedirs(self._directory, mode=0o700, exist_ok=True)
+        self._listening: socket.socket | None = None
+        self._opening = asyncio.Lock()
+        self._offered = asyncio.Event()
+        self._table: dict[str, Any] = {}  # {application: its entry}; see Controller.entry
+        self._starting: dict[str, Any] = {}  # {application: the controller of its starting version}
+        self._failed: set[str] = set()  # applications whose last start failed
+        self._opened_port = False  # also False if replicas returned it after a restart
+        self._version = 0
+        self._ended: dict[str, float] = {}  # {application: timestamp of the latest deleted version}
+        self._readers: dict[str, int] = {}  # {reader that polls the table: the version that it has}
+        self._changed = asyncio.Condition()
+        self._responders: set[asyncio.Task[None]] = set()  # for clients that find no application
+        self._failover: FailoverManager | None = None
+
+    async def settings(self) -> tuple[HTTPOptions, str]:
+        """Return the HTTP options, and the directory for the replicas' sockets."""
+        return self._http, self._directory
+
+    async def configure(self, http: HTTPOptions) -> HTTPOptions:
+        """Replace the HTTP options, unless the port is already open. Return the options in effect."""
+        if self._listening is None:
+            self._http = http
+        return self._http
+
+    async def listen(self) -> tuple[str, int]:
+        """Open the port if necessary, and return its address.
+
+        Raises:
+            ConfigError: The port is in use.
+        """
+        async with self._opening:
+            if self._listening is None:
+                await self._open()
+        assert self._listening is not None
+        host, port = self._listening.getsockname()[:2]
+        return host, port
+
+    async def _open(self) -> None:
+        self._ensure_failover()
+        path, http = os.path.join(self._directory, PORT_FILE), self._http
+        before = os.path.exists(path)
+        if before:
+            with open(path, "rb") as file:
+                http = replace(http, port=int(file.read()))
+        try:
+            self._adopt_socket(_open(http))
+            self._opened_port = True
+        except ConfigError:
+            if not before:
+                raise
+            # the replicas still hold the previous listener's socket
+            async with asyncio.timeout(SOCKET_HANDOVER_TIMEOUT_S):
+                await self._offered.wait()
+        assert self._listening is not None
+        with open(path, "wb") as file:
+            file.write(b"%d" % self._listening.getsockname()[1])
+        self._update_accepting()
+
+    def _ensure_failover(self) -> FailoverManager:
+        """Return the failover manager, starting it if necessary."""
+        if self._failover is None:
+            path = os.path.join(self._directory, FAILOVER_SOCKET)
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)  # left by a listener that was killed
+            self._failover = FailoverManager(path, self._adopt_socket)
+        return self._failover
+
+    def _adopt_socket(self, listening: socket.socket) -> None:
+        """Adopt a listening socket, unless this listener already has one."""
+        if self._listening is None:
+            self._listening = listening
+            self._offered.set()
+        elif listening is not self._listening:
+            listening.close()
+
+    async def send_socket(self, path: str) -> None:
+        """Send the listening socket to the replica whose Unix socket is at `path`."""
+        await self.listen()
+        assert self._listening is not None
+        with _system.datagram_socket() as sender:
+            sender.connect(path)
+            socket.send_fds(sender, [LISTEN], [self._listening.fileno()])
+
+    async def table(self, version: int, reader: str = "") -> tuple[int, dict[str, Any]]:
+        """Long poll: return (version, table) as soon as the version differs. `reader` identifies a repeated caller."""
+        async with self._changed:
+            if reader:
+                self._readers[reader] = version
+                self._changed.notify_all()
+            await self._changed.wait_for(lambda: self._version != version)
+            return self._version, self._table
+
+    async def wait_until_readers_updated(self) -> None:
+        """Wait until all readers have the current table, so that any connection can reach a new application."""
+        async with self._changed:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(READER_TIMEOUT_S):
+                    await self._changed.wait_for(lambda: set(self._readers.values()) <= {self._version})
+            self._readers = {reader: known for reader, known in self._readers.items() if known == self._version}
+
+    async def lookup(self, name: str, prefix: str | None, others: Collection[str] = ()) -> dict[str, Any] | None:
+        """Return the entry of an application, or None if it is not running. Also check that `prefix` is available.
+
+        Args:
+            others: Applications whose prefixes do not count, because they are about to be moved or deleted.
+
+        Raises:
+            ConfigError: Another application has the prefix.
+        """
+        for other, entry in self._table.items():
+            if other != name and other not in others and prefix is not None and entry["prefix"] == prefix:
+                raise ConfigError(
+                    f"application {other!r} already uses the route prefix {prefix!r}; pass a different route_prefix "
+                    f"for {name!r}, or call serve.delete({other!r}) first"
+                )
+        return self._table.get(name)
+
+    async def begin_start(self, name: str, controller: Any) -> Any:
+        """Record that a version is starting. Return the controller of another version that still is, or None."""
+        before, self._starting[name] = self._starting.get(name), controller
+        return None if before == controller else before
+
+    async def end_start(self, name: str, controller: Any, failed: bool = False) -> None:
+        """Record that a version has started, or has failed to start."""
+        if self._starting.get(name) == controller:
+            del self._starting[name]
+            (self._failed.add if failed else self._failed.discard)(name)
+
+    async def starting(self) -> dict[str, Any]:
+        """Return {application: its controller} for the applications that are starting for the first time."""
+        return {name: controller for name, controller in self._starting.items() if name not in self._table}
+
+    async def new_timestamp(self, name: str) -> float:
+        """Return a timestamp for a new version that is later than all known ones, even if the hosts' clocks differ."""
+        return max(time.time(), self._latest(name) + 0.001)
+
+    def _latest(self, name: str) -> float:
+        return max(self._table.get(name, {}).get("created_at", 0.0), self._ended.get(name, 0.0))
+
+    async def version_state(self, name: str, created_at: float) -> str:
+        """Return "deleted" or "replaced" for an obsolete version of an application, or "" for the latest."""
+        if created_at <= self._ended.get(name, 0.0):
+            return "deleted"
+        return "replaced" if created_at < self._latest(name) else ""
+
+    async def publish(self, name: str, entry: dict[str, Any]) -> None:
+        """Store an application's entry in the table. Of two versions, the older one is asked to retire.
+
+        The listener sends that request, because the newer controller might itself be replaced at any moment.
+        """
+        if await self.version_state(name, entry["created_at"]):
+            entry["controller"].retire.remote(self._table.get(name, {}).get("sockets", ()))
+            return
+        before = self._table.get(name, {}).get("controller")
+        async with self._changed:
+            self._table = {**self._table, name: entry}
+            self._version += 1
+            self._changed.notify_all()
+        self._update_accepting()
+        if before not in (None, entry["controller"]):
+            before.retire.remote(entry["sockets"])
+
+    async def unpublish(self, name: str) -> Any:
+        """Remove an application from the table. Return its controller, or None if it is not running or starting."""
+        async with self._changed:
+            self._ended[name] = self._latest(name)
+            self._failed.discard(name)
+            self._table = {**self._table}
+            entry = self._table.pop(name, None)
+            self._version += 1
+            self._changed.notify_all()
+        self._update_accepting()
+        return entry["controller"] if entry else self._starting.get(name)
+
+    async def members(self, known: list[str]) -> list[str]:
+        """Long poll: return the IDs of all live hosts, this one first, as soon as they differ from `known`."""
+        while True:
+            found: tuple[list[str], bool] = await event_loop.in_thread(_members)
+            members, may_change = found
+            if members != known:
+                return members
+            await (asyncio.sleep(DISCOVERY_INTERVAL_S) if may_change else wait_forever())
+
+    def _update_accepting(self) -> None:
+        """Watch the listening socket while no replica does.
+
+        That is the case when the applications have no replicas yet, or when there is no application.
+        """
+        for name, entry in self._table.items():
+            self._ensure_failover().set_replicas(name, entry["sockets"])
+        if self._listening is None:
+            return
+        entries = [entry for entry in self._table.values() if entry["prefix"] is not None]
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self._listening.fileno())
+        if entries and not any(entry["sockets"] for entry in entries):
+            loop.add_reader(self._listening.fileno(), self._on_waiting_client, entries)
+        elif not entries and (self._opened_port or self._ended):
+            loop.add_reader(self._listening.fileno(), self._respond_without_app)
+
+    def _on_waiting_client(self, entries: list[dict[str, Any]]) -> None:
+        """Ask for replicas because a client is waiting. One of them will accept the connection."""
+        assert self._listening is not None
+        asyncio.get_running_loop().remove_reader(self._listening.fileno())
+        for entry in entries:
+            entry["controller"].report_load.remote(entry["ingress"], WAITING_CLIENT, 1)
+
+    def _respond_without_app(self) -> None:
+        """Accept a connection, and respond that no application is available."""
+        assert self._listening is not None
+        connection = accept(self._listening, self._update_accepting)
+        if connection is not None:
+            idle = DRAINING if is_draining() else NOT_FOUND
+            response = STARTING if self._starting else FAILED if self._failed else idle
+            task = asyncio.get_running_loop().create_task(_respond(connection, response, self._http))
+            self._responders.add(task)
+            task.add_done_callback(self._responders.discard)
+
+    async def wait_for_exit(self) -> None:
+        """Never return. The call fails when this actor exits, which notifies the caller."""
+        await wait_forever()
+
+    async def close(self) -> None:
+        """Close the port, and remove the directory."""
+        if self._listening is not None:
+            asyncio.get_running_loop().remove_reader(self._listening.fileno())
+            self._listening.close()
+            self._listening = None
+        if self._failover is not None:
+            self._failover.close()
+            self._failover = None
+        with contextlib.suppress(OSError):
+            shutil.rmtree(self._directory)
+
+
+def is_draining() -> bool:
+    """Return whether this host is leaving the mesh, so that a load balancer should send it no more requests."""
+    return get_runtime_context().leaving_in() is not None
+
+
+def _members() -> tuple[list[str], bool]:
+    """Return the IDs of the nodes that can serve, and whether more can join. A private node stays alone."""
+    return cluster.compatible_node_ids(), cluster.nodes()[0]["NodeManagerPort"] != 0
+
+
+async def _respond(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:
+    """Send `response` to any request, except that a host that merely has no application passes health checks."""
+    reader = asyncio.StreamReader()
+    transport: Any = None
+    try:
+        with contextlib.suppress(OSError, EOFError, TimeoutError, asyncio.LimitOverrunError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                    lambda: asyncio.StreamReaderProtocol(reader), connection, ssl=http.ssl_context()
+                )
+                head = await reader.readuntil(b"\r\n\r\n")
+                transport.write(HEALTHY if response is NOT_FOUND and head.split()[1:2] == [b"/-/healthz"] else response)
+                if transport.can_write_eof():
+                    transport.write_eof()
+                while await reader.read(1 << 16):  # closing earlier could discard the response
+                    pass
+    finally:
+        (transport or connection).close()
+
+
+def _open(http: HTTPOptions) -> socket.socket:
+    family = socket.AF_INET6 if ":" in http.host else socket.AF_INET
+    # Naming the protocol makes asyncio disable Nagle's algorithm, which delays responses by 40 ms.
+    made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        made.bind((http.host, http.port))
+        made.listen(BACKLOG)
+    except OSError as error:
+        made.close()
+        text = f"cannot listen on {http.host}:{http.port}: {error.strerror}"
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            text += ". Use serve.start(http_options={'port': 0}) to select a free port"
+        raise ConfigError(text) from None
+    made.setblocking(False)
+    return made

@@ -1,0 +1,328 @@
+"""One HTTP request and its response, as an ASGI app receives and sends them.
+
+If the response has a Content-Length, its headers are written together with the first part of the body, so a short
+response is one packet. The headers of a streaming response are written immediately.
+
+Source: the ASGI specification, "HTTP & WebSocket ASGI Message Format", version 2.4.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import IO, TYPE_CHECKING, Any
+
+from zmesh._base.tracebacks import shorten
+
+if TYPE_CHECKING:
+    from zmesh.serve._server.connection import Connection
+
+_LINES = {one.value: b"HTTP/1.1 %d %b" % (one.value, one.phrase.encode()) for one in HTTPStatus}
+_FRAMING = frozenset((b"content-length", b"connection", b"transfer-encoding"))
+_IN_NAMES = b"!#$%&'*+-.^_`|~0123456789abcdefghijklmnopqrstuvwxyz"  # Source: RFC 9110, 5.6.2
+_IN_VALUES = bytes([9, *range(32, 127), *range(128, 256)])  # Source: RFC 9110, 5.5
+_WITHOUT_BODY = (204, 304)  # Source: RFC 9112, 6.3
+SPOOLED_BYTES_MAX = 1_000_000_000  # for all spooled bodies of a replica; beyond it, the app reads from the client
+PIECE_BYTES = 256 * 1024  # an app receives a spooled body in chunks of this size
+_FAILED = b"Internal Server Error"
+
+_log = logging.getLogger("zmesh.serve")
+
+
+def closing_response(status: str, text: str) -> bytes:
+    """Return a complete response from the server itself that closes the connection. `text` must be ASCII."""
+    head = f"HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {len(text)}\r\nconnection: close\r\n\r\n"
+    return (head + text).encode()
+
+
+def ends_response(message: Any) -> bool:
+    """Return whether an ASGI message is the last one of an HTTP response."""
+    return message["type"] == "http.response.body" and not message.get("more_body")
+
+
+def log_failure(text: str, error: Exception) -> None:
+    """Log an exception from user code, with a traceback that starts in that code."""
+    last = error.__traceback__
+    shorten(error)
+    if error.__traceback__ is None:  # it was raised by zmesh
+        BaseException.with_traceback(error, last)  # it may be a frozen dataclass
+    _log.error("%s", text, exc_info=error)
+
+
+class Spool:
+    """The first part of a large request body, in an anonymous temporary file. Use it only from the event loop.
+
+    Attributes:
+        nbytes: The number of bytes written.
+    """
+
+    all_bytes = 0  # in this process
+
+    def __init__(self) -> None:
+        self.nbytes = self._at = 0
+        self._file: IO[bytes] | None = None
+
+    def write(self, data: bytes) -> bool:
+        """Append data, and return whether there was space."""
+        import tempfile
+
+        if Spool.all_bytes + len(data) > SPOOLED_BYTES_MAX:
+            return False
+        with contextlib.suppress(OSError):  # the disk is full, or there is no descriptor
+            self._file = self._file or tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  # see `close`
+            if os.pwrite(self._file.fileno(), data, self.nbytes) == len(data):
+                self.nbytes += len(data)
+                Spool.all_bytes += len(data)
+                return True
+        return False
+
+    def read(self) -> bytes:
+        """Return the next chunk, or b"" after the last one."""
+        if self._file is None:
+            return b""
+        piece = os.pread(self._file.fileno(), min(PIECE_BYTES, self.nbytes - self._at), self._at)
+        self._at += len(piece)
+        return piece
+
+    def close(self) -> None:
+        """Remove the file."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+            Spool.all_bytes -= self.nbytes
+
+
+class RequestCycle:
+    """One request and its response: implements ASGI's `receive` and `send`. Use it only from the event loop.
+
+    Args:
+        scope: The ASGI scope.
+        keep_alive: The connection stays open after the response.
+
+    Attributes:
+        request_id: The value of the response's X-Request-ID header.
+        status: The status of the response, or 0 if it has not started.
+        expects_continue: The client is waiting for 100 Continue before it sends the body.
+        is_disconnected: The client has disconnected.
+    """
+
+    __slots__ = (
+        "_body",
+        "_complete",
+        "_connection",
+        "_head",
+        "_is_chunked",
+        "_is_stream",
+        "_keep_alive",
+        "_left",
+        "_receivable",
+        "_spool",
+        "_taken",
+        "body_complete",
+        "expects_continue",
+        "is_disconnected",
+        "request_id",
+        "scope",
+        "status",
+    )
+
+    def __init__(self, connection: "Connection", scope: dict[str, Any], keep_alive: bool) -> None:
+        self.scope = scope
+        self.request_id = b""
+        self.status = 0
+        expects = dict(scope["headers"]).get(b"expect")  # Source: RFC 9110, 10.1.1, for the case and for HTTP/1.0
+        self.expects_continue = (
+            expects is not None and expects.lower() == b"100-continue" and scope["http_version"] != "1.0"
+        )
+        self.body_complete = False
+        self._connection = connection
+        self._keep_alive = keep_alive
+        self._body = b""  # what the app has not received yet
+        self._spool: Spool | None = None  # the part of the body before `_body`
+        self._taken = False  # the app has received the whole body
+        self.is_disconnected = self._complete = False
+        self._receivable: asyncio.Event | None = None  # set when there is something to receive
+        self._head = b""  # response headers that are not written yet
+        self._left = 0  # remaining bytes of the response body
+        self._is_stream = False  # the response has no Content-Length
+        self._is_chunked = False  # and uses chunks; in HTTP/1.0 it ends when the connection closes
+
+    # The request, as the connection reads it.
+
+    def add(self, body: bytes) -> None:
+        """Buffer a part of the request body."""
+        if not self._complete:
+            self._body += body
+            if self._receivable is not None:
+                self._receivable.set()
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The number of body bytes in memory."""
+        return len(self._body)
+
+    def send_continue(self) -> None:
+        """Send 100 Continue if the client is waiting for it."""
+        if self.expects_continue:
+            self.expects_continue = False
+            self._connection.send_continue()
+
+    def spool_body(self, bytes_max: int) -> bool:
+        """Move the buffered body to a file before the app runs. Return False if that would exceed a limit."""
+        self._spool = self._spool or Spool()
+        if self._spool.nbytes + len(self._body) > bytes_max or not self._spool.write(self._body):
+            return False
+        self._body = b""
+        return True
+
+    def _drop_spool(self) -> None:
+        if self._spool is not None:
+            self._spool.close()
+            self._spool = None
+
+    def end_body(self) -> None:
+        """Record that the whole request body has arrived."""
+        self.body_complete, self.expects_continue = True, False
+        if self._receivable is not None:
+            self._receivable.set()
+
+    def disconnect(self) -> None:
+        """Record that the client has disconnected."""
+        self.is_disconnected = True
+        self._drop_spool()
+        if self._receivable is not None:
+            self._receivable.set()
+
+    # The app.
+
+    async def run(self, app: Callable[..., Awaitable[None]]) -> None:
+        """Call `app(connection, scope, receive, self)`, and send a 500 response if it sends none."""
+        try:
+            await app(self._connection, self.scope, self.receive, self)
+        except Exception as error:
+            how = "failed" if self._complete else "failed while sending its response"  # it may raise after responding
+            log_failure(f"request {self.request_id.decode('latin-1')} to {self.scope['path']} {how}", error)
+        if self.is_disconnected or self._complete:
+            return
+        if self.status:
+            self._connection.transport.close()
+            return
+        _log.error("request %s: the application returned without sending a response", self.request_id.decode("latin-1"))
+        headers = [(b"content-length", b"%d" % len(_FAILED))]
+        await self.send({"type": "http.response.start", "status": 500, "headers": headers})
+        await self.send({"type": "http.response.body", "body": _FAILED})
+
+    async def receive(self) -> dict[str, Any]:
+        """Return the next part of the body. After the last one, wait until the client disconnects."""
+        connection = self._connection
+        if self.expects_continue:
+            self.send_continue()
+        if self._spool is not None:
+            await asyncio.sleep(0)  # otherwise other requests would wait for the whole file
+            if self._spool is not None and (piece := self._spool.read()):
+                return {"type": "http.request", "body": piece, "more_body": True}
+            self._drop_spool()
+        while not (self.is_disconnected or self._complete):
+            if self._body or (self.body_complete and not self._taken):
+                body, self._body = self._body, b""
+                self._taken = self.body_complete
+                return {"type": "http.request", "body": body, "more_body": not self.body_complete}
+            connection.resume_body()
+            self._receivable = self._receivable or asyncio.Event()
+            self._receivable.clear()
+            await self._receivable.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(self, message: Any) -> None:
+        """Send an ASGI response message.
+
+        Raises:
+            RuntimeError: The message is invalid or out of order.
+            OSError: The client has disconnected.
+        """
+        connection = self._connection
+        if connection.drained is not None:
+            await connection.drained.wait()
+        if self.is_disconnected:
+            raise ConnectionResetError("the client disconnected")  # so a stream needs no task that watches for this
+        kind = message["type"]
+        if not self.status:
+            if kind != "http.response.start":
+                raise RuntimeError(f"expected the ASGI message http.response.start; got {kind}")
+            self._begin(message["status"], message.get("headers", ()))
+            return
+        if self._complete and kind == "http.response.body" and not message.get("body"):
+            return  # the end of a body that was complete by its length
+        if self._complete or kind != "http.response.body":
+            expected = "no further ASGI message" if self._complete else "the ASGI message http.response.body"
+            raise RuntimeError(f"expected {expected}; got {kind}")
+        body, more = message.get("body", b""), message.get("more_body")
+        if self._is_chunked:
+            body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""  # an empty one would be the last
+            if not more:
+                body += b"0\r\n\r\n"
+        else:
+            if self.scope["method"] == "HEAD" or self.status in _WITHOUT_BODY:
+                body = b""
+            elif not self._is_stream:
+                self._left = left = self._left - len(body)
+                if left and (left < 0 or not more):
+                    raise RuntimeError("the length of the response body does not match its Content-Length")
+                more = more and left  # the client may close before the app's last message
+            body, self._head = self._head + body, b""
+        if more:
+            connection.write(body, last=False)
+            return
+        self._complete = True
+        connection.write(body, last=True)
+        if self._spool is not None:
+            self._drop_spool()
+        if self._receivable is not None:
+            self._receivable.set()
+        connection.finish_response(keep_alive=self._keep_alive)
+
+    def _begin(self, status: int, headers: Any) -> None:
+        if not 100 <= status <= 999:
+            raise RuntimeError(f"{status!r} is not a valid HTTP status")
+        lines = [_LINES.get(status) or b"HTTP/1.1 %d " % status, self._connection.server.date]
+        if self.request_id:
+            lines.append(b"x-request-id: " + self.request_id)
+        length = None
+        for name, value in headers:
+            name = name.lower()
+            if not name or name.translate(None, _IN_NAMES):
+                raise RuntimeError(f"{name!r} is not a valid response header name")
+            if name in _FRAMING:
+                if name == b"content-length":
+                    if status == 204:  # Source: RFC 9110, 8.6
+                        continue
+                    if not value.strip().isdigit() or length not in (None, int(value)):
+                        raise RuntimeError(f"the response has an invalid or ambiguous Content-Length: {value!r}")
+                    is_repeated, length = length is not None, int(value)
+                    if is_repeated:
+                        continue
+                elif name == b"connection":
+                    self._keep_alive = self._keep_alive and b"close" not in value.lower()
+                    continue
+                elif value.lower() == b"chunked":
+                    continue  # see below
+            lines.append(b": ".join((name, value)))
+        # otherwise the client could not know whether to send the body
+        if self.expects_continue or not self._keep_alive:
+            self._keep_alive = False
+            lines.append(b"connection: close")
+        is_stream = length is None and not (status in _WITHOUT_BODY or self.scope["method"] == "HEAD")
+        is_chunked = is_stream and self.scope["http_version"] != "1.0"
+        if is_chunked:
+            lines.append(b"transfer-encoding: chunked")
+        if b"".join(lines).translate(None, _IN_VALUES):
+            raise RuntimeError("a response header contains a line break or another control character")
+        self._left = length or 0
+        self.status, head = status, b"\r\n".join(lines) + b"\r\n\r\n"
+        if is_stream:
+            self._is_stream, self._is_chunked = True, is_chunked
+            self._connection.write(head, last=False)
+        else:
+            self._head = head

@@ -1,0 +1,63 @@
+"""Runs the training function in the calling process when `num_workers=0`, for debugging or under torchrun."""
+
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh.train._execution.gang import REPORT
+from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
+
+OnReport = Callable[[dict[str, Any], Checkpoint | None], None]
+
+
+class _InlineSession(TrainSession):
+    """A session that reports directly to the run. Under torchrun, it synchronizes through torch.distributed."""
+
+    def __init__(self, on_report: OnReport, *facts: Any) -> None:
+        super().__init__(*facts)
+        self._on_report = on_report
+
+    def collective_call(self, call: str, given: Any) -> Any:
+        if self.rank_info.world_size > 1:
+            import torch.distributed
+
+            torch.distributed.barrier()
+        if call != REPORT:
+            return None
+        if self.rank_info.rank == 1 and given[1] is not None:
+            warnings.warn(
+                "under torchrun, only the checkpoint of rank 0 is saved. Set num_workers to save those of all ranks",
+                stacklevel=3,
+            )
+        self._on_report(*given)
+        return given[1]
+
+    def broadcast(self, data: Any) -> Any:
+        box = [data]
+        if self.rank_info.world_size > 1:
+            import torch.distributed
+
+            torch.distributed.broadcast_object_list(box)
+        return box[0]
+
+
+def run_inline(
+    function: Callable[..., Any],
+    arguments: tuple[Any, ...],
+    name: str,
+    checkpoint: Checkpoint | None,
+    shards: dict[str, Any],
+    on_report: OnReport,
+) -> Any:
+    """Call the training function in this process and return its result."""
+    session = _InlineSession(on_report, RankInfo.from_environment(), name, checkpoint, 1, "", shards)
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_initialized():  # only rank 0 has the database
+        session.checkpoint = session.broadcast(checkpoint)
+    enter_session(session)
+    try:
+        return function(*arguments)
+    finally:
+        leave_session(session)

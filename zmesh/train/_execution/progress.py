@@ -1,0 +1,62 @@
+"""The status line of a training run."""
+
+import time
+from math import inf
+from numbers import Real
+
+from zmesh._base.status_line import StatusLine
+from zmesh._runs.metrics import flat
+from zmesh.train._execution.gang import Gang
+from zmesh.tune import progress
+
+MAX_METRICS = 6
+
+
+class Progress:
+    """Shows the number of ranks and reports, and the latest metrics, on stderr as often as Tune would.
+
+    Args:
+        gang: The state of the run.
+        is_enabled: If false, nothing is shown.
+    """
+
+    def __init__(self, gang: Gang, *, is_enabled: bool) -> None:
+        self._gang = gang
+        self._status = StatusLine()
+        interval_s = progress.LIVE_S if self._status.is_live else progress.LOG_INTERVAL_S
+        self._interval_s = interval_s if is_enabled else inf
+        self._started_at = self._updated_at = time.monotonic()
+        self._was_shown = False
+
+    def update(self) -> None:
+        """Update the line if an update is due, and otherwise restore it if it is hidden."""
+        now = time.monotonic()
+        if now - self._updated_at < self._interval_s:
+            self._status.restore()
+        else:
+            self._updated_at, self._was_shown = now, True
+            self._status.show(self._line())
+
+    def hide(self) -> None:
+        """Hide the line until the next `update`, because this thread may print."""
+        self._status.hide()
+
+    def finish(self) -> None:
+        """Leave the final state on a line of its own, unless the run was too short to be shown."""
+        if self._was_shown:
+            self._status.finish(self._line())
+
+    def _line(self) -> str:
+        reports = self._gang.trial.rows
+        seconds = time.monotonic() - self._started_at
+        line = f"{_count(self._gang.size, 'rank')}, {_count(len(reports), 'report')}, {seconds:.0f} s"
+        metrics = [
+            f"{name} {value:.4g}" if isinstance(value, float) else f"{name} {value}"
+            for name, value in flat(reports[-1][3] if reports else {}).items()
+            if isinstance(value, Real)
+        ]
+        return f"{line}; {', '.join(metrics[:MAX_METRICS])}" if metrics else line
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,139 @@
+"""Persistence and callbacks of a training run: its directory, reports and checkpoints."""
+
+import logging
+import os
+from dataclasses import asdict, replace
+from typing import Any
+
+from zmesh._api.internal import has_ray_semantics
+from zmesh._base.urls import redact
+from zmesh._runs import results
+from zmesh._runs.checkpoints import LENT_DIR, Checkpoint
+from zmesh._runs.settings import CheckpointConfig, RunConfig
+from zmesh._runs.types import FileSystem
+from zmesh.exceptions import ConfigError
+from zmesh.train.callback import TrainRunContext
+from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
+from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
+from zmesh.tune.experiment import ERROR, RUNNING, TERMINATED, Trial
+from zmesh.tune.reporting import get_checkpoint, get_context
+
+CHECKPOINTS = "checkpoints"  # the name of the checkpoint directory
+KIND = "a training run"  # stored in the database to distinguish a training run from an experiment
+
+_log = logging.getLogger("zmesh.train")
+
+
+class Result(results.Result):
+    """The result of a training run. See `zmesh.air.Result` for the attributes."""
+
+    @classmethod
+    def from_path(cls, path: str | os.PathLike[str], storage_filesystem: "FileSystem | None" = None) -> "Result":
+        """Load a run's result from its directory or URL, which is the `path` of an earlier result.
+
+        Raises:
+            ConfigError: The path does not contain a training run.
+        """
+        with open_experiment(path, storage_filesystem) as (folder, storage):
+            rank_info = folder if storage is None else storage.url
+            trials = read_trials(folder, storage)[0] if StudyDB.exists_in(folder) else []
+            if [trial.folder for trial in trials] != [CHECKPOINTS]:
+                raise ConfigError(f"no training run found in {redact(rank_info)}")
+            return _result(trials[0], rank_info, read_checkpoint_config(folder))
+
+
+def _result(trial: Trial, folder: str, checkpoints: CheckpointConfig, value: Any = None) -> Result:
+    reports = [row[3] for row in trial.rows]
+    kept = checkpoints.best([(checkpoint, reports[at]) for checkpoint, at in trial.checkpoints()])
+    last = reports[-1] if reports else {}
+    return Result(last, trial.error, folder, trial.checkpoint, kept, reports, return_value=value)
+
+
+class RunRecorder:
+    """Stores a training run as an experiment with one trial, and calls its callbacks.
+
+    Inside a Tune trial, the run resumes from the trial's checkpoint and is stored in the trial directory by default.
+
+    Args:
+        config: The user's RunConfig.
+        default_name: The name to use if the config has none.
+        first: The checkpoint to start from if the run has none of its own.
+
+    Attributes:
+        name, folder: The run's name and directory.
+        trial: Its reports and checkpoints, including those of an interrupted earlier run.
+
+    Raises:
+        ConfigError: The directory is in use by another program, is not writable, or contains a Tune experiment.
+    """
+
+    def __init__(self, config: RunConfig, default_name: str, first: Checkpoint | None) -> None:
+        trial_folder = get_context().get_trial_dir()
+        if trial_folder is not None and config.storage_path is None:
+            config = replace(config, storage_path=trial_folder)
+        self.folder = config.folder(default_name)
+        self.name = os.path.basename(self.folder)
+        self._callbacks: list[Any] = list(config.callbacks)
+        self._context = TrainRunContext(replace(config, name=self.name))
+        storage = config.storage(self.folder)
+        is_new = not has_ray_semantics() and archive_finished_run(self.folder, storage)
+        self._db = StudyDB(self.folder, storage, is_shared=True, is_new=is_new)
+        if self._db.metadata().setdefault("trainable", KIND) != KIND:
+            self._db.close()
+            raise ConfigError(f"{self.folder} contains a Tune experiment. Choose a different name for the training run")
+        self._db.set_metadata(trainable=KIND, ended=False, prefix="", checkpoints=asdict(config.checkpoint_config))
+        given = get_checkpoint()
+        trials = [] if given is not None else self._db.load()
+        self.trial = trials[0] if trials else Trial(0, self.name, CHECKPOINTS, {}, repeats=True)
+        self.trial.checkpoint = given or self.trial.checkpoint or first
+        if self.trial.kept:
+            _log.warning("resuming the training run in %s after report %d", self.folder, self.trial.reached[0])
+        self._db.increment_version()
+        self.trial.status, self.trial.error, self.trial.failures, self.trial.losses = RUNNING, None, 0, 0
+
+    def reported(self, metrics: list[dict[str, Any]]) -> None:
+        """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""
+        trial = self.trial
+        checkpoint = trial.rows[-1][4]
+        self._db.save([trial])  # save first, so that the backups reference the objects before they are released
+        if checkpoint is not None:
+            self._db.persist_checkpoints(trial, last=True)
+            self._context.run_config.checkpoint_config.warn_without_score(metrics[0])
+        for callback in self._callbacks:
+            callback.after_report(run_context=self._context, metrics=metrics, checkpoint=checkpoint)
+
+    def failed(self, errors: dict[int, BaseException]) -> None:
+        """Notify the callbacks that ranks have failed."""
+        for callback in self._callbacks:
+            if hasattr(callback, "after_exception"):
+                callback.after_exception(run_context=self._context, worker_exceptions=errors)
+
+    @property
+    def has_callbacks(self) -> bool:
+        """Whether `reported` runs user code, which may print."""
+        return bool(self._callbacks)
+
+    @property
+    def replicas(self) -> int:
+        """The number of hosts that hold a copy of each checkpoint."""
+        return min(2, self._db.hosts)
+
+    @property
+    def lend_dir(self) -> str:
+        """The directory for lent checkpoints on a single-host cluster, otherwise ""."""
+        return os.path.join(self.folder, LENT_DIR) if self.replicas == 1 else ""
+
+    def maintain(self) -> None:
+        """Maintain the database backups on other hosts. Call this periodically."""
+        self._db.maintain()
+
+    def close(self, error: BaseException | None = None, *, finished: bool = False) -> None:
+        """Save the final status and unlock the directory. An unfinished run resumes if its name is used again."""
+        self.trial.status, self.trial.error = (TERMINATED if finished else ERROR), error
+        self._db.save([self.trial])
+        self._db.set_metadata(ended=finished)
+        self._db.close()
+
+    def result(self, value: Any) -> Result:
+        """Return the run's result. `value` is the return value of rank 0."""
+        return _result(self.trial, self._db.location, self._context.run_config.checkpoint_config, value)

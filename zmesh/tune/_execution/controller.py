@@ -1,0 +1,537 @@
+"""The control loop of an experiment. It runs in the process that calls `fit`.
+
+`Study` decides what to run. The controller performs the I/O: it starts slot actors, assigns trials to them, passes
+their reports to the study, calls callbacks and saves progress to `study.db`.
+"""
+
+import logging
+import os
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import ceil, inf
+from typing import Any
+
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._runs.checkpoints import Checkpoint, remove_folder
+from zmesh._runs.interrupt import DeferredInterrupt
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import kill
+from zmesh.exceptions import (
+    ActorDiedError,
+    ActorError,
+    ObjectLostError,
+    PlacementGroupUnschedulableError,
+    TaskUnschedulableError,
+)
+from zmesh.remote_function import remote
+from zmesh.tune._execution import resources
+from zmesh.tune._execution.session import IDLE, PAUSED, RETIRED, Row, TrialRequest
+from zmesh.tune._execution.slots import FAILED, STOPPED, Slot, last_started_trial
+from zmesh.tune._storage.study_db import StudyDB
+from zmesh.tune._study import Study, stronger_decision
+from zmesh.tune.callback import Callback
+from zmesh.tune.experiment import ERROR, PENDING, TERMINATED, Trial
+from zmesh.tune.logger import LoggerCallback
+from zmesh.tune.progress import Progress
+from zmesh.tune.schedulers import TrialScheduler
+from zmesh.tune.search.searcher import save_state, stateful_searcher
+from zmesh.tune.trainables import TrainableSpec
+from zmesh.util.placement_group import PlacementGroup, remove_placement_group
+
+POLL_INTERVAL_S = 0.5  # the longest wait before checking for new hosts and deadlines
+GRACE_S = 10.0  # when the experiment ends, trials that do not report are killed after this time
+STOP_S = 5.0  # time for trials' `finally` blocks after Ctrl-C or a controller error
+FALSE_STARTS_MAX = 5  # the number of actors that may die before running any trial
+SAVE_INTERVAL_S = 1.0  # reports of running trials are written this often
+MAX_BATCH_SIZE = 256  # the largest batch of trials per call; only short trials that need no decisions are batched
+BATCH_TARGET_S = 0.02  # target duration of a batch; finished trials are also saved within this time
+STARTING_MAX = 2  # with per-trial resources: the number of actors that may be pending at once
+
+_UNSCHEDULABLE = TaskUnschedulableError, PlacementGroupUnschedulableError
+
+_log = logging.getLogger("zmesh.tune")
+
+
+@dataclass(eq=False)
+class SlotState:
+    """The controller's view of one slot actor.
+
+    Attributes:
+        actor: The actor handle.
+        group: The actor's placement group, if it has one.
+        where: The pid, hostname and IP address of its process, or None until it has started.
+        trials: {ID: trial} for the assigned trials that have not finished, in order.
+        start_checkpoints: The checkpoints that those trials resume from, referenced here so that they stay readable.
+        batch_size: The number of trials to assign next.
+        worked_s: Total run time of the batch's finished trials. On a busy host this is far less than the elapsed time.
+        decision: The decision sent for the running trial, which may report once more before it receives the decision.
+    """
+
+    actor: Any
+    group: PlacementGroup | None = None
+    where: dict[str, Any] | None = None
+    trials: dict[str, Trial] = field(default_factory=dict)
+    start_checkpoints: list[Checkpoint | None] = field(default_factory=list)
+    batch_size: int = 1
+    worked_s: float = 0.0
+    decision: str = TrialScheduler.CONTINUE
+
+    def kill(self) -> None:
+        """Kill the actor and release its resources."""
+        kill(self.actor)
+        if self.group is not None:
+            remove_placement_group(self.group)
+
+
+class TuneController:
+    """Runs a study to completion on a pool of slot actors.
+
+    Args:
+        trainable: The function to tune and its resources.
+        study: The state of the experiment.
+        stop: {metric: value at which a trial stops}.
+        budget_s: Time limit for the whole experiment, in seconds from the start of the first trial.
+        reuse: Whether an actor runs several trials in sequence. If None, it does unless trials use GPUs.
+        log_files: Each trial's stdout and stderr file names, or ().
+        db: The experiment's database. Trial directories are created next to it.
+    """
+
+    def __init__(
+        self,
+        trainable: TrainableSpec,
+        study: Study,
+        *,
+        stop: dict[str, float],
+        budget_s: float,
+        reuse: bool | None,
+        log_files: tuple[str, ...],
+        db: StudyDB,
+        callbacks: list[Callback],
+        progress: Progress,
+    ) -> None:
+        self._study, self._trainable = study, trainable
+        self._budget_s, self._total, self._db = budget_s, study.rules.total, db
+        self._callbacks, self._progress = callbacks, progress
+        # {resource: amount} per trial; empty if it depends on the config
+        self._needs = trainable.needs or resources.amounts(trainable.resources)
+        self._varies = callable(trainable.resources)
+        self._reuse = not self._varies and (not self._needs.get("GPU") if reuse is None else reuse)
+        self._can_batch = study.can_batch and self._reuse  # until a trial waits, or a process dies
+        self._actor_class, self._more = remote(_slot_for(trainable)), trainable.resources
+        if isinstance(self._more, dict):  # apply the options once, because each copy of the class is pickled again
+            self._actor_class, self._more = self._actor_class.options(**self._more), {}
+        me = socket.gethostname(), os.getpid()
+        isolate = self._reuse and not reuse  # as if each trial had a new process
+        keep_cwd = os.environ.get("RAY_CHDIR_TO_TRIAL_DIR") == "0"
+        checkpoint_config = study.rules.checkpoints
+        self._arguments = trainable.parameters, stop, me, db.folder, log_files, checkpoint_config, keep_cwd, isolate
+        self._calls: dict[ObjectRef[Any], SlotState] = {}  # {pending call: slot}
+        self._idle: list[SlotState] = []
+        self._checked_at = -inf  # when the capacity was last checked, by time.monotonic()
+        self._fits = 1
+        self._addresses: dict[str, str] = {}  # {node: its IP address}
+        self._deadline = inf
+        self._ends_at = inf  # when the remaining trials are killed
+        self._unsaved: dict[str, Trial] = {}  # {ID: trial} with changes that are not in the database yet
+        self._recorded: dict[str, Any] = {}  # {ID: checkpoints}, referenced while the database names them
+        self._saved_at = -inf  # by time.monotonic()
+        self._is_urgent = False  # an unsaved trial has started or finished, so save soon
+        self._finished: list[Trial] = []  # trials that have ended, and whose checkpoints are to be written
+        self._dropped: list[str] = []  # directories of lent checkpoints that are waiting to be deleted
+        self._searcher = stateful_searcher(study.rules.searcher)
+        self._searcher_at = -inf  # when it may be saved again, by time.monotonic()
+        self._round = 0
+        self._false_starts = 0
+        self._has_warned = False  # about a non-finite metric
+
+    def run(self) -> None:
+        """Run until the study is finished.
+
+        Raises:
+            TaskUnschedulableError: No host has the resources for a trial.
+            PlacementGroupUnschedulableError: The cluster cannot fit the ranks of a trainer.
+            ActorDiedError: The slot actors cannot start.
+        """
+        ctrl_c = DeferredInterrupt()
+        with ctrl_c.deferring():
+            self._run(ctrl_c)
+        self._progress.show(self._study, last=True)
+        self._notify("on_experiment_end")
+
+    def _run(self, ctrl_c: DeferredInterrupt) -> None:
+        try:
+            while not self._study.is_finished:
+                ctrl_c.release()
+                self._round += 1
+                self._notify("on_step_begin", iteration=self._round)
+                self._add_slots()
+                self._assign_trials()
+                self._end_dropped()
+                self._write_checkpoints()
+                if self._unsaved and time.monotonic() - self._saved_at > (
+                    BATCH_TARGET_S if self._is_urgent else SAVE_INTERVAL_S
+                ):
+                    self._save()
+                self._progress.show(self._study)
+                self._poll()
+                self._enforce_deadlines()
+                self._db.maintain()
+                self._notify("on_step_end", iteration=self._round)
+        except BaseException:
+            self._progress.leave()
+            self._stop()
+            raise
+        finally:
+            self._finished += [trial for trial in self._study.trials if trial.kept and not trial.is_finished()]
+            self._write_checkpoints()
+            self._searcher_at = -inf
+            self._save()
+            self._study.close()
+            for slot in {*self._calls.values(), *self._idle}:
+                slot.kill()
+
+    def _stop(self) -> None:
+        """Interrupt the running trials and wait for their `finally` blocks. A second Ctrl-C ends the wait."""
+        stops = [slot.actor.stop.remote() for slot in self._calls.values() if slot.where is not None]
+        if stops:
+            with suppress(KeyboardInterrupt):
+                api.wait(stops, num_returns=len(stops), timeout=STOP_S)
+
+    def _add_slots(self) -> None:
+        """Start as many actors as fit, but no more than there are trials to run."""
+        if self._varies:
+            self._add_slots_for_trials()
+            return
+        now = time.monotonic()
+        if now - self._checked_at > POLL_INTERVAL_S:
+            self._checked_at, self._fits = now, self._count_fits()
+        most = min(self._fits, self._remaining(), self._study.rules.concurrent or self._fits)
+        while self._study.has_more and len(self._calls) + len(self._idle) < most:
+            self._start(self._more)
+
+    def _add_slots_for_trials(self) -> None:
+        """Start one actor per trial until STARTING_MAX actors are waiting for resources."""
+        while sum(slot.where is None for slot in self._calls.values()) < STARTING_MAX:
+            trial = self._study.next_trial()
+            if trial is None:
+                return
+            try:
+                needs = resources.normalize_resources(self._trainable.resources(trial.config))  # type: ignore[operator]
+                self._start(needs).trials = {trial.trial_id: trial}
+            except Exception as error:  # user code
+                self._fail_unschedulable(trial, error)
+
+    def _fail_unschedulable(self, trial: Trial, error: Exception) -> None:
+        """Fail a trial whose actor cannot be created."""
+        self._study.on_failed(trial, error, final=True)
+        self._notify_end(trial)
+        self._db.save([trial], self._study.goals)
+
+    def _start(self, needs: resources.Resources) -> SlotState:
+        slot = SlotState(*resources.start(self._actor_class, needs, (*self._arguments, self._replicas)))
+        self._calls[slot.actor.process_info.remote()] = slot
+        return slot
+
+    @property
+    def _replicas(self) -> int:
+        """The number of hosts that hold a copy of each checkpoint."""
+        return min(2, self._db.hosts)
+
+    def _remaining(self) -> float:
+        """Return the number of unfinished trials."""
+        return inf if self._total is None else max(1, self._total - self._study.ended_count)
+
+    def _count_fits(self) -> int:
+        there = self._refresh_nodes()
+        needs = [(name, amount) for name, amount in self._needs.items() if amount]
+        if not needs:  # any number would fit, and each is a process
+            return self._study.rules.concurrent or max(1, int(sum(one.get("CPU", 0) for one in there)))
+        return max(1, int(min(sum(one.get(name, 0) for one in there) / amount for name, amount in needs)))
+
+    def _refresh_nodes(self) -> list[dict[str, float]]:
+        """Return the resources of each node, and refresh the cached node addresses."""
+        nodes = cluster.nodes()
+        self._addresses = {one["NodeID"]: one["NodeManagerAddress"] for one in nodes}
+        return [one["Resources"] for one in nodes]
+
+    def _assign_trials(self) -> None:
+        """Assign trials to idle slots."""
+        waiting = self._idle
+        self._idle = []
+        for slot in waiting:
+            size = slot.batch_size if self._can_batch else 1
+            if size > 1 and self._total is not None:  # the last ones are shared out
+                size = min(size, ceil(self._remaining() / (2 * len(waiting) + 2 * len(self._calls))))
+            trials: list[Trial] = []
+            while len(trials) < size and (trial := self._study.next_trial()) is not None:
+                trials.append(trial)
+            if not trials and self._study.has_more:
+                self._idle.append(slot)
+                continue
+            if not trials:
+                slot.kill()  # tasks of the last trials can use its CPU
+                continue
+            self._begin(slot, trials)
+
+    def _begin(self, slot: SlotState, trials: list[Trial]) -> None:
+        for trial in trials:
+            trial.where = slot.where or {}
+            trial.local_path = os.path.join(self._db.folder, trial.folder)
+            self._notify("on_trial_start", trial)
+            if trial.checkpoint is not None:
+                self._notify("on_trial_restore", trial)
+        slot.trials = {trial.trial_id: trial for trial in trials}
+        slot.start_checkpoints = [trial.checkpoint for trial in trials]
+        self._unsaved |= slot.trials
+        self._is_urgent = True
+        slot.worked_s = 0.0
+        if self._deadline == inf:
+            self._deadline = time.monotonic() + self._budget_s
+        is_here = self._replicas == 1 and (slot.where or {}).get("hostname") == socket.gethostname()
+        given = [tuple(self._request_for(trial, is_here=is_here)) for trial in trials]
+        self._calls[slot.actor.run_trials.remote(given, self._deadline - time.monotonic())] = slot
+
+    def _request_for(self, trial: Trial, *, is_here: bool) -> TrialRequest:
+        until = self._study.next_decision_at(trial)
+        checkpoint = trial.checkpoint
+        if checkpoint is not None and not (checkpoint.is_lent and is_here):
+            checkpoint = checkpoint.shared(self._replicas)
+        return TrialRequest(
+            trial.trial_id, trial.name, trial.config, trial.local_path, until, *trial.reached, checkpoint
+        )
+
+    def _poll(self) -> None:
+        """Wait for a slot to reply, and pass its events to the study."""
+        if not self._calls:
+            time.sleep(0.01)  # the searcher has no config yet, and nothing is running
+            return
+        refs = list(self._calls)
+        ready, _ = api.wait(refs, num_returns=1, timeout=0.0 if self._is_urgent else POLL_INTERVAL_S)
+        if not ready and self._is_urgent:
+            self._save()  # while the slots work
+        for ref in ready:
+            self._handle_reply(self._calls[ref], ref)
+            del self._calls[ref]
+
+    def _handle_reply(self, slot: SlotState, ref: ObjectRef[Any]) -> None:
+        try:
+            answer = api.get(ref)
+        except Exception as error:  # a report that cannot be pickled also costs its process
+            slot.kill()
+            if slot.where is None and not isinstance(error, ActorError):
+                if not (self._varies and isinstance(error, _UNSCHEDULABLE)):
+                    raise  # no host can run trials
+                for trial in slot.trials.values():
+                    self._fail_unschedulable(trial, error)
+                return
+            self._handle_actor_death(slot, error)
+            return
+        if slot.where is not None:
+            self._handle_events(slot, *answer)
+            return
+        node, facts = answer
+        if node not in self._addresses:
+            self._refresh_nodes()
+        slot.where = facts | {"node_ip": self._addresses.get(node, "")}
+        if slot.trials:
+            self._begin(slot, list(slot.trials.values()))
+        else:
+            self._idle.append(slot)
+
+    def _handle_events(self, slot: SlotState, events: list[tuple[str, list[Row], str | None]], state: str) -> None:
+        study = self._study
+        decision, current = TrialScheduler.CONTINUE, None
+        for trial_id, rows, end in events:
+            trial = slot.trials[trial_id]
+            for row in rows:
+                if row[4] is not None:
+                    row[4].own(self._dropped.append)
+            news = self._with_callbacks(trial, rows) if self._callbacks else rows
+            decision, current = stronger_decision(slot.decision, study.on_reports(trial, news)), trial
+            if end is not None:
+                del slot.trials[trial_id]
+                slot.worked_s += trial.rows[-1][2] if trial.rows else BATCH_TARGET_S
+                self._ended(slot, trial, end)
+                self._is_urgent = True
+                decision, current = TrialScheduler.CONTINUE, None
+            if trial.is_finished() and trial.kept:
+                self._finished.append(trial)
+                continue
+            self._db.persist_checkpoints(trial, last=trial.is_finished())
+            self._unsaved[trial_id] = trial
+        if study.non_finite_report and not self._has_warned:
+            self._has_warned = True
+            self._progress.hide()
+            _log.warning("%s; non-finite values rank as the worst", study.non_finite_report)
+        if state in (IDLE, RETIRED):
+            self._free(slot, is_retired=state == RETIRED)
+            return
+        answer: tuple[Any, ...] = ()
+        if current is not None and (state == PAUSED or decision != TrialScheduler.CONTINUE):
+            self._can_batch = False
+            slot.decision = decision
+            goes_on = decision == TrialScheduler.CONTINUE
+            answer = current.trial_id, study.next_decision_at(current) if goes_on else None
+        self._calls[slot.actor.advance.remote(*answer)] = slot
+
+    def _with_callbacks(self, trial: Trial, rows: list[Row]) -> Iterator[Row]:
+        """Yield reports, calling the callbacks after each one so that they see the trial as it was at that report."""
+        for row in rows:
+            is_amended = bool(trial.rows) and trial.rows[-1][:2] == row[:2]
+            yield row
+            if not is_amended:
+                self._notify("on_trial_result", trial, result=trial.last_result)
+            if row[4] is not None:
+                self._notify("on_trial_save", trial)
+                self._notify("on_checkpoint", trial, checkpoint=row[4])
+
+    def _write_checkpoints(self) -> None:
+        """Persist finished trials' checkpoints and delete unused ones. This can be slow, so assign trials first."""
+        for trial in self._finished:
+            self._db.persist_checkpoints(trial, last=True)
+            self._unsaved[trial.trial_id] = trial
+            self._is_urgent = True
+        self._finished.clear()
+        while self._dropped:
+            remove_folder(self._dropped.pop())
+
+    def _save(self) -> None:
+        self._db.save_searcher_space(self._study.rules.searcher)
+        self._db.save(self._unsaved.values(), self._study.goals)
+        self._save_searcher()
+        self._recorded |= {one: trial.checkpoints() for one, trial in self._unsaved.items() if trial.kept}
+        self._unsaved.clear()
+        self._is_urgent = False
+        self._saved_at = time.monotonic()
+
+    def _save_searcher(self) -> None:
+        """Save the state of a custom searcher, spending at most a tenth of the time on it."""
+        began = time.monotonic()
+        if self._searcher is None or began < self._searcher_at:
+            return
+        try:
+            self._db.set_metadata(searcher=save_state(self._searcher))
+        except Exception as error:  # user code
+            self._searcher = None
+            _log.warning(
+                "the searcher's save() raised %r; it will lose its state if the experiment is interrupted", error
+            )
+        self._searcher_at = began + 10 * (time.monotonic() - began)
+
+    def _end_dropped(self) -> None:
+        """Finalize the trials that the scheduler terminated while they were paused."""
+        for trial in self._study.dropped:
+            self._notify_end(trial)
+        self._finished += self._study.dropped
+        self._study.dropped.clear()
+
+    def _ended(self, slot: SlotState, trial: Trial, end: str) -> None:
+        study = self._study
+        if end == FAILED:
+            try:
+                api.get(slot.actor.error.remote(trial.trial_id))
+            except Exception as error:  # zmesh errors arrive unwrapped, not as TaskError
+                is_too_large = isinstance(error, PlacementGroupUnschedulableError) and bool(self._trainable.needs)
+                if is_too_large and "scaling_config" not in trial.config:  # every other trial would fail too
+                    raise
+                if isinstance(error, ObjectLostError) and trial.checkpoint is not None and trial.checkpoint.is_shared:
+                    study.on_checkpoint_lost(trial, error)
+                else:
+                    study.on_failed(trial, trial.error or error)
+        elif slot.decision == TrialScheduler.PAUSE and end == STOPPED:
+            study.on_paused(trial)
+        elif end == STOPPED:
+            study.on_stopped(trial)
+        else:
+            study.on_finished(trial)
+        slot.decision = TrialScheduler.CONTINUE
+        self._notify_end(trial)
+
+    def _notify_end(self, trial: Trial) -> None:
+        if trial.status == ERROR:
+            self._notify("on_trial_error", trial)
+        elif trial.status == TERMINATED:
+            self._notify("on_trial_complete", trial)
+        elif trial.status == PENDING and trial.failures:
+            self._notify("on_trial_recover", trial)
+
+    def _free(self, slot: SlotState, *, is_retired: bool) -> None:
+        """Return a slot that has finished its batch to the idle pool, or kill it if it cannot be reused."""
+        for trial in slot.trials.values():  # they have not begun
+            self._study.on_not_started(trial)
+        slot.trials = {}
+        if is_retired or not self._reuse:
+            slot.kill()
+            return
+        if slot.worked_s < BATCH_TARGET_S:
+            slot.batch_size = min(2 * slot.batch_size, MAX_BATCH_SIZE)
+        elif slot.batch_size > 1:
+            slot.batch_size //= 2
+        self._idle.append(slot)
+
+    def _handle_actor_death(self, slot: SlotState, error: Exception) -> None:
+        """Handle an actor's death. If it is unknown which trial of a batch was running, retry each one separately."""
+        trials = list(slot.trials.values())
+        if slot.where is None:
+            self._false_starts += not self._study.closing
+            if getattr(error, "actor_init_failed", False) or self._false_starts > FALSE_STARTS_MAX:
+                raise error
+            for trial in trials:
+                self._study.on_not_started(trial)
+            return
+        ran = trials[0] if len(trials) == 1 else slot.trials.get(last_started_trial(self._db.folder, slot.where))
+        self._can_batch = self._can_batch and ran is not None
+        slot.trials = {}
+        for trial in trials:
+            if self._study.closing:
+                self._study.on_stopped(trial)
+            elif trial is not ran:
+                self._study.on_not_started(trial)
+            elif isinstance(error, ActorDiedError) and error.exit_code is None and error.signal_name is None:
+                self._study.on_host_lost(trial, error)
+            else:
+                self._study.on_failed(trial, error)
+            self._notify_end(trial)
+        self._finished += [trial for trial in trials if trial.kept and trial.is_finished()]
+        self._db.save(trials, self._study.goals)
+
+    def _enforce_deadlines(self) -> None:
+        """Stop the trials if the time budget is used up or the experiment is ending for another reason."""
+        now = time.monotonic()
+        stopper = self._study.rules.stopper
+        if now >= self._deadline or (stopper is not None and stopper.stop_all()):
+            self._study.close()
+        if self._study.closing and self._ends_at == inf:
+            self._ends_at = now + (0 if self._study.rules.fail_fast else GRACE_S)
+        if now >= self._ends_at:
+            for slot in self._calls.values():
+                kill(slot.actor)  # `_poll` handles the resulting actor errors
+
+    def _notify(self, name: str, trial: Trial | None = None, **facts: Any) -> None:
+        if trial is not None:
+            facts |= {"iteration": self._round, "trial": trial}
+        for callback in tuple(self._callbacks):
+            if not isinstance(callback, LoggerCallback):  # these write to files
+                self._progress.hide()
+            try:
+                getattr(callback, name)(trials=self._study.trials, **facts)
+            except Exception as error:
+                if not isinstance(callback, LoggerCallback):
+                    raise
+                self._callbacks.remove(callback)  # a logging failure must not stop the experiment
+                _log.warning("%s failed and has been disabled: %r", type(callback).__name__, error)
+
+
+def _slot_for(trainable: TrainableSpec) -> type[Slot]:
+    """Return the actor class. The function is a class attribute so that in-process tests share its state."""
+
+    class TrialSlot(Slot):
+        __preload__ = (Slot.__module__, *trainable.classes)  # each host imports it once, for all workers
+        function = staticmethod(trainable.function)
+
+    TrialSlot.__name__ = TrialSlot.__qualname__ = trainable.__name__  # the prefix of each line that a trial prints
+    return TrialSlot

@@ -1,0 +1,297 @@
+"""Slots: actors that run trials one after another, so that a trial costs an actor call instead of a new process."""
+
+import gc
+import os
+import socket
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from math import inf
+from queue import Empty, SimpleQueue
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+from zmesh._api import functions as api
+from zmesh._api import internal
+from zmesh._runs.checkpoints import LENT_DIR
+from zmesh._runs.interrupt import interrupt, is_clean_exit
+from zmesh._runs.settings import CheckpointConfig
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.exceptions import TuneError
+from zmesh.runtime_context import get_runtime_context
+from zmesh.tune._execution.invocation import run_function
+from zmesh.tune._execution.log_files import LogFiles
+from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, RETIRED, UNSTOPPABLE, Row, TrialRequest, TrialSession
+from zmesh.tune.reporting import TrialStopped, set_session
+
+DELIVER_S = 0.1  # reports that need no decision are buffered for this long
+HEARTBEAT_S = 1.0  # `advance` returns at least this often, as `stop` waits for it
+THREAD = "trial"  # the name of the thread that runs trials
+
+# How a trial has ended.
+ENDED, STOPPED, FAILED = "ended", "stopped", "failed"
+
+Event = tuple[str, list[Row], str | None]  # (trial, its new reports, how it ended or None)
+
+
+class Slot:
+    """An actor that runs trials in a thread. The controller calls `run_trials`, then `advance` until the slot is idle.
+
+    Args:
+        parameters: {name: ref} for the keyword arguments that every trial receives.
+        stop: {metric: value at which a trial stops}.
+        driver: The controller's (hostname, pid). A slot in the controller's own process never changes directory.
+        folder: The experiment directory.
+        log_files: The file names for `LogFiles`, or ().
+        checkpoint_config: Which checkpoints the experiment retains. None retains all.
+        keep_cwd: Run trials in the driver's working directory instead of their own directories.
+        isolate: Give each trial a fresh copy of the function and its captured variables, reseed the random generators,
+            and retire the actor if a trial leaves a thread running.
+        replicas: The number of hosts that hold a copy of each checkpoint.
+
+    Attributes:
+        function: The function to tune. Set by a subclass.
+    """
+
+    function: Callable[..., Any]
+
+    def __init__(
+        self,
+        parameters: dict[str, ObjectRef[Any]],
+        stop: dict[str, float],
+        driver: tuple[str, int],
+        folder: str,
+        log_files: tuple[str, ...] = (),
+        checkpoint_config: CheckpointConfig | None = None,
+        keep_cwd: bool = False,
+        isolate: bool = False,
+        replicas: int = 1,
+    ) -> None:
+        self._parameters = parameters
+        self._stop = stop
+        self._host = socket.gethostname()
+        self._has_own_process = driver != (self._host, os.getpid())
+        self._changes_directory = self._has_own_process and not keep_cwd
+        self._original = api.put(self.function) if isolate and self._has_own_process else None
+        self._scratch = os.path.join(folder, f".work-{self._host}-{os.getpid()}")
+        self._log_files = LogFiles(*log_files) if log_files else None
+        self._checkpoint_config, self._replicas = checkpoint_config or CheckpointConfig(), replicas
+        self._lend_dir = os.path.join(folder, LENT_DIR) if replicas == 1 and driver[0] == self._host else ""
+        self._mark: int | None = None  # a file that records which trial of a batch is running
+        if self._has_own_process:  # trials change the directory, and may import modules afterwards
+            sys.path[:] = [os.path.abspath(path) for path in sys.path]
+            with suppress(FileNotFoundError):  # the directory was deleted
+                os.environ["TUNE_ORIG_WORKING_DIR"] = os.getcwd()
+        self._others = set(threading.enumerate())  # threads that trials did not start
+        self._signals: SimpleQueue[str] = SimpleQueue()
+        self._ended: deque[tuple[TrialSession, str]] = deque()  # finished trials not yet sent to the controller
+        self._trial: TrialSession | None = None  # the trial that is running or waiting for a decision
+        self._errors: dict[str, BaseException] = {}
+        self._collect_at = inf  # when garbage is collected, by time.monotonic()
+        self._ends_at = inf  # the end of the time budget, by time.monotonic()
+        self._deadline = 0.0  # the same by time.time(); no trial begins later
+
+    def process_info(self) -> tuple[str, dict[str, Any]]:
+        """Return the node ID, and the process details that are added to each result."""
+        return get_runtime_context().get_node_id(), {"pid": os.getpid(), "hostname": self._host}
+
+    def run_trials(self, trials: list[tuple[Any, ...]], seconds_left: float) -> tuple[list[Event], str]:
+        """Start running trials in sequence, and return as `advance` does. The slot must be idle.
+
+        Args:
+            trials: The fields of one `TrialRequest` per trial. Plain tuples are cheaper to serialize.
+            seconds_left: The remaining time budget of the experiment.
+        """
+        if len(trials) > 1 and self._mark is None and self._has_own_process:
+            self._mark = os.open(f"{self._scratch}.mark", os.O_CREAT | os.O_WRONLY, 0o600)
+        self._ends_at = time.monotonic() + seconds_left
+        self._deadline = time.time() + seconds_left
+        self._thread = threading.Thread(target=self._work, args=(trials,), name=THREAD, daemon=True)
+        self._thread.start()
+        return self.advance()
+
+    def advance(self, decided: str = "", until: float | None = None) -> tuple[list[Event], str]:
+        """Wait until a trial needs a decision, all trials have finished, or there are reports to deliver.
+
+        Args:
+            answered: The ID of the trial that this call carries a decision for, or "".
+            until: The iteration up to which that trial may continue, or None to stop it.
+
+        Returns:
+            (events, state). The state is PAUSED if a trial is waiting for a decision, IDLE if no trials remain,
+            REPORTED if a trial is running, and RETIRED if this process must not run further trials.
+        """
+        if decided:
+            self._apply_decision(decided, until)
+        state = self._wait()
+        if time.monotonic() >= self._collect_at:
+            self._collect_at = inf
+            gc.collect()  # handles in finished trials' garbage keep actors, and their CPUs, alive
+        if state == UNSTOPPABLE and self._trial is not None:
+            self._ended.append((self._trial, ENDED if self._trial.is_done else STOPPED))
+            self._trial, state = None, RETIRED
+        events: list[Event] = []
+        while self._ended:
+            trial, end = self._ended.popleft()
+            events.append((trial.request.trial_id, trial.take_rows(), end))
+        running = self._trial
+        rows = [] if running is None else running.take_rows()
+        if running is not None and (rows or state == PAUSED):  # an earlier reply may have carried its last report
+            events.append((running.request.trial_id, rows, None))
+        return events, state
+
+    def _apply_decision(self, trial_id: str, until: float | None) -> None:
+        trial = self._trial
+        if trial is None or trial.request.trial_id != trial_id:
+            return  # it has ended meanwhile
+        if trial.is_waiting:
+            set_session(trial)
+            trial.is_waiting = False
+            trial.decisions.put(until)
+        elif until is None:
+            trial.stopped = True
+
+    def _wait(self) -> str:
+        deliver_at = time.monotonic() + HEARTBEAT_S
+        while True:
+            until = min(deliver_at, self._ends_at)
+            try:
+                signal = self._signals.get(timeout=max(0.0, until - time.monotonic()))
+            except Empty:
+                if until == deliver_at:
+                    return REPORTED
+                self._ends_at = inf
+                interrupt(self._thread, TrialStopped)  # a trial that reports would have stopped itself
+                continue
+            if signal != REPORTED:
+                return signal
+            if self._has_own_process:  # else the driver and the trial would run at the same time
+                deliver_at = min(deliver_at, time.monotonic() + DELIVER_S)
+
+    def stop(self) -> None:
+        """Interrupt the trials, and return once their `finally` blocks have run."""
+        trial, self._deadline = self._trial, 0.0
+        if trial is not None and trial.is_waiting:
+            trial.decisions.put(None)
+        else:
+            interrupt(self._thread, TrialStopped)
+        self._thread.join()
+
+    def _work(self, trials: list[tuple[Any, ...]]) -> None:
+        get_runtime_context().work_in_this_thread()
+        state = IDLE
+        with suppress(TrialStopped):  # `interrupt` may come a moment after the end of a trial
+            for request in map(TrialRequest._make, trials):
+                if time.time() >= self._deadline:
+                    break
+                if self._mark is not None:
+                    os.pwrite(self._mark, f"{request.trial_id}\n".encode(), 0)  # it stays when the process is killed
+                facts = (
+                    self._stop,
+                    self._deadline,
+                    self._signals,
+                    self._replicas,
+                    self._lend_dir,
+                    self._checkpoint_config,
+                )
+                self._trial = trial = TrialSession(request, *facts)
+                set_session(trial)
+                end = ENDED
+                try:
+                    if self._changes_directory:
+                        trial.enter_directory(self._scratch)
+                    with self._log_files.open(trial.own_directory()) if self._log_files else nullcontext():
+                        self._call(trial)
+                except BaseException as error:  # user code; `error` raises it
+                    if _is_stop(error):
+                        end = ENDED if trial.is_done else STOPPED
+                    elif not is_clean_exit(error):
+                        self._errors[request.trial_id] = error
+                        end = FAILED
+                set_session(None)
+                trial.leave_directory()
+                self._trial = None  # clear this first, so that a trial is never seen as both finished and running
+                self._ended.append((trial, end))
+                self._collect_at = min(self._collect_at, time.monotonic() + HEARTBEAT_S)
+                if self._original is None:
+                    continue
+                if self._has_left_thread() or _has_process_group():
+                    state = RETIRED
+                    break
+                _reset_process_state()
+        self._signals.put(state)
+
+    def _has_left_thread(self) -> bool:
+        """Return whether a thread started by a trial is still alive and might report."""
+        left = [one for one in threading.enumerate() if one not in self._others and one.name != THREAD]
+        frames = sys._current_frames() if left else {}
+        return any(_may_report(frames[one.ident]) for one in left if one.ident in frames)
+
+    def _call(self, trial: TrialSession) -> None:
+        """Run the function. A trial's changes to its parameters, such as model weights, are private to it."""
+
+        def read() -> tuple[Callable[..., Any], dict[str, Any]]:
+            function = self.function if self._original is None else api.get(self._original)
+            return function, {name: api.get(ref) for name, ref in self._parameters.items()}
+
+        if self._original is None:
+            run_function(trial, *read())
+        else:
+            run_function(trial, *internal.load_private_copy(read))
+
+    def error(self, trial_id: str) -> None:
+        """Raise a trial's exception so that the controller receives it with its traceback."""
+        error = self._errors.pop(trial_id)
+        if isinstance(error, SystemExit):
+            raise TuneError(f"the trial called sys.exit({error.code!r})") from error
+        raise error
+
+
+def _is_stop(error: BaseException) -> bool:
+    """Return whether an exception is TrialStopped, possibly wrapped by a library."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_stop, error.exceptions))
+    return isinstance(error, TrialStopped) or isinstance(error.__cause__, TrialStopped)
+
+
+def _has_process_group() -> bool:
+    """Return whether this process has joined a torch process group, which it can do only once."""
+    distributed = sys.modules.get("torch.distributed")
+    return distributed is not None and distributed.is_available() and distributed.is_initialized()
+
+
+def _reset_process_state() -> None:
+    """Reset the random generators and the multiprocessing start method, as in a new process."""
+    if "multiprocessing" in sys.modules:
+        sys.modules["multiprocessing"].set_start_method(None, force=True)
+    internal.reseed_generators()
+
+
+def _may_report(frame: FrameType) -> bool:
+    """Return whether a thread is running user code or, like a timer, has yet to call its function.
+
+    Idle threads left by libraries such as tqdm and thread pools do not justify replacing the process.
+    """
+    places = [(str(one.f_globals.get("__name__")).partition(".")[0], one.f_code) for one, _ in walk_stack(frame)]
+    return all(package == "threading" for package, _ in places) or not all(
+        package == "zmesh" or package in sys.stdlib_module_names or f"-packages{os.sep}" in code.co_filename
+        for package, code in places
+    )
+
+
+def last_started_trial(folder: str, where: dict[str, Any]) -> str:
+    """Return the ID of the last trial that a process ran, or "" if unknown, as when its disk is not shared.
+
+    Args:
+        folder: The experiment directory.
+        where: The process details returned by `Slot.process_info`.
+    """
+    try:
+        with open(os.path.join(folder, f".work-{where['hostname']}-{where['pid']}.mark")) as file:
+            return file.readline().rstrip("\n")
+    except OSError:
+        return ""

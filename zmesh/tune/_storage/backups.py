@@ -1,0 +1,210 @@
+"""Backups of `study.db` on other hosts, so that an experiment survives the loss of the driver's host.
+
+Each backup is a detached, named actor with an in-memory copy of the database. It applies the same SQL statements as the
+driver and holds references that keep the checkpoints in the object store alive.
+"""
+
+import contextlib
+import sqlite3
+import time
+from copy import copy
+from typing import Any
+
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._runs.checkpoints import Checkpoint
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import get_actor, kill
+from zmesh.exceptions import ConfigError, GetTimeoutError, MeshError, NodeDiedError
+from zmesh.remote_function import remote
+from zmesh.runtime_context import get_runtime_context
+from zmesh.util.placement_group import PlacementGroup, get_placement_group, placement_group, remove_placement_group
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+MAX_BACKUPS = 2
+DISCOVERY_INTERVAL_S = 2.0  # how often to check for hosts; shorter experiments get no backups
+REPLY_TIMEOUT_S = 10.0  # a backup that takes longer to reply is treated as dead
+
+Statement = tuple[str, list[tuple[Any, ...]]]  # (SQL, rows)
+Checkpoints = dict[int, dict[int, Checkpoint]]  # {trial: {report: checkpoint}}
+
+
+def snapshot(connection: sqlite3.Connection) -> bytes:
+    """Serialize a database as a file without a write-ahead log."""
+    return without_log(connection.serialize())
+
+
+def without_log(content: bytes) -> bytes:
+    """Mark a serialized database as having no write-ahead log, which is required to open it in memory."""
+    return content[:18] + b"\1\1" + content[20:]  # Source: SQLite's file format, offsets 18 and 19
+
+
+def _merge(known: Checkpoints, new: Checkpoints) -> None:
+    """Update `known` with the current checkpoints of some trials.
+
+    The driver releases a checkpoint's objects once it has written the files. Those files can be lost with the driver's
+    host, so the copies made here continue to reference the objects.
+    """
+    for trial, kept in new.items():
+        before = known.get(trial, {})
+        known[trial] = {at: copy(one) if one.is_shared else before.get(at, one) for at, one in kept.items()}
+
+
+class StudyBackup:
+    """An actor that holds an in-memory copy of the database and references to the checkpoints."""
+
+    def __init__(self) -> None:
+        self._connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self._checkpoints: Checkpoints = {}
+        self._is_initialized = False
+
+    def initialize(self, content: bytes, checkpoints: Checkpoints) -> None:
+        """Load a full snapshot."""
+        self._connection.deserialize(content)
+        self._checkpoints = checkpoints
+        self._is_initialized = True
+
+    def write(self, statements: list[Statement], checkpoints: Checkpoints) -> None:
+        """Apply SQL statements, and update the checkpoints of some trials."""
+        for statement, rows in statements:
+            self._connection.executemany(statement, rows)
+        _merge(self._checkpoints, checkpoints)
+
+    def read(self) -> tuple[bytes, Checkpoints]:
+        """Return the serialized database, which is empty before `initialize`, and the checkpoints."""
+        return snapshot(self._connection) if self._is_initialized else b"", self._checkpoints
+
+
+@remote(num_cpus=0)
+def _create_backup(name: str) -> Any:
+    """Create a backup actor from a task, so that it belongs to the task's host rather than the driver's."""
+    return remote(StudyBackup).options(name=name, lifetime="detached", num_cpus=0).remote()
+
+
+def _kill_stale(name: str) -> None:
+    """Kill a backup, if there is one, that was left by an earlier driver or on a host that has reconnected."""
+    with contextlib.suppress(MeshError):
+        kill(get_actor(name))
+
+
+def has_backups(folder: str) -> bool:
+    """Return whether another host holds a backup of the experiment in `folder`."""
+    with contextlib.suppress(MeshError):
+        return get_actor(f"tune:{folder}:0") is not None
+    return False
+
+
+class BackupManager:
+    """Maintains an experiment's backup actors from the driver, and holds the cluster-wide lease on the experiment.
+
+    Args:
+        folder: The experiment directory. Its path must be the same on all hosts.
+
+    Attributes:
+        hosts: The number of hosts in the cluster.
+
+    Raises:
+        ConfigError: Another program in the cluster is running this experiment.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self._name = f"tune:{folder}"
+        self._actors: dict[str, Any] = {}  # {name: handle}
+        self._starting: dict[str, ObjectRef[Any]] = {}  # {name: result of _create_backup}
+        self._nodes: dict[str, str] = {}  # {name: ID of its node}
+        self._calls: dict[str, ObjectRef[None]] = {}  # {name: the last call}
+        self._checkpoints: Checkpoints = {}
+        self._checked_at = time.monotonic()
+        self.hosts = len(cluster.nodes())
+        self._lease: PlacementGroup | None = None
+        if self.hosts > 1:
+            try:
+                self._take_lease(folder)
+            except GetTimeoutError:  # the host of the other program has just died, which the mesh knows by now
+                self._take_lease(folder)
+
+    def _take_lease(self, folder: str) -> None:
+        try:  # the name is unique in the mesh, and free when the program has ended
+            self._lease = placement_group([{"memory": 1}], name=self._name)
+        except ConfigError:
+            where = get_placement_group(self._name).id[:8].hex()
+            host = next((one["NodeManagerAddress"] for one in cluster.nodes() if one["NodeID"] == where), where)
+            raise ConfigError(f"the experiment in {folder} is already running on host {host}") from None
+
+    def read(self) -> list[tuple[bytes, Checkpoints]]:
+        """Return the contents of the backups left by an earlier driver."""
+        found = []
+        for name in self._names() if self.hosts > 1 else ():
+            with contextlib.suppress(MeshError):
+                found.append(api.get(get_actor(name).read.remote(), timeout=REPLY_TIMEOUT_S))
+        return [(content, checkpoints) for content, checkpoints in found if content]
+
+    def write(self, statements: list[Statement], checkpoints: Checkpoints) -> None:
+        """Send SQL statements and checkpoints to the backups, without waiting."""
+        if self.hosts == 1:
+            return
+        _merge(self._checkpoints, checkpoints)
+        for name, backup in self._actors.items():
+            self._calls[name] = backup.write.remote(statements, checkpoints)
+
+    def maintain(self, connection: sqlite3.Connection) -> None:
+        """Start or replace backups so that up to MAX_BACKUPS other hosts have one."""
+        for name, ref in list(self._starting.items()):
+            if api.wait([ref], timeout=0)[0]:
+                del self._starting[name]
+                try:
+                    backup = self._actors[name] = api.get(ref)
+                except MeshError:  # its host has left, or the name was still taken; the next check retries
+                    del self._nodes[name]
+                else:
+                    self._calls[name] = backup.initialize.remote(snapshot(connection), self._checkpoints)
+        now = time.monotonic()
+        if now - self._checked_at < DISCOVERY_INTERVAL_S:
+            return
+        self._checked_at = now
+        here = get_runtime_context().get_node_id()
+        others = [node for node in cluster.compatible_node_ids() if node != here]
+        self.hosts = len(others) + 1
+        for name in [name for name in self._actors if self._nodes[name] not in others or self._has_failed(name)]:
+            del self._actors[name], self._nodes[name]
+        free = [name for name in self._names() if name not in self._actors and name not in self._starting]
+        for name, node in zip(free, [one for one in others if one not in self._nodes.values()], strict=False):
+            _kill_stale(name)
+            place = NodeAffinitySchedulingStrategy(node)
+            self._starting[name] = _create_backup.options(scheduling_strategy=place).remote(name)
+            self._nodes[name] = node
+
+    def _names(self) -> list[str]:
+        return [f"{self._name}:{number}" for number in range(MAX_BACKUPS)]
+
+    def _has_failed(self, name: str) -> bool:
+        """Return whether the last call to a backup failed, which means that it is dead or incomplete."""
+        if name not in self._calls or not api.wait([self._calls[name]], timeout=0)[0]:
+            return False
+        try:
+            api.get(self._calls[name])
+        except Exception:  # after any error, a new backup replaces it
+            kill(self._actors[name])
+            return True
+        return False
+
+    def close(self, *, forget: bool) -> None:
+        """Release the lease. If `forget` is true, also kill the backups."""
+        try:
+            cluster.nodes()
+        except NodeDiedError:  # this host may be failing, so the backups must stay
+            return
+        if forget:
+            self._kill_all()
+        if self._lease is not None:
+            remove_placement_group(self._lease)
+
+    def _kill_all(self) -> None:
+        for ref in self._starting.values():
+            with contextlib.suppress(MeshError):
+                kill(api.get(ref, timeout=REPLY_TIMEOUT_S))
+        for backup in self._actors.values():
+            kill(backup)
+        for name in self._names() if self.hosts > 1 else ():
+            if name not in self._actors:
+                _kill_stale(name)

@@ -1,0 +1,91 @@
+"""Reads `study.db` without locking it, so the experiment may still be running."""
+
+import contextlib
+import json
+import os
+import pathlib
+import sqlite3
+from collections.abc import Iterator
+from typing import Any
+
+from zmesh import stored
+from zmesh._runs import scratch
+from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name
+from zmesh._runs.settings import CheckpointConfig
+from zmesh._runs.storage import Storage, is_url, plain_path
+from zmesh.tune._storage.schema import (
+    FILE,
+    connect_to_read,
+)
+from zmesh.tune.experiment import Trial
+
+
+@contextlib.contextmanager
+def open_experiment(path: str | os.PathLike[str], filesystem: Any = None) -> Iterator[tuple[str, Storage | None]]:
+    """Yield the (folder, storage) arguments for `read_trials`. A remote database is downloaded temporarily."""
+    if filesystem is None and not is_url(path):
+        yield plain_path(path), None
+        return
+    storage = Storage(os.fspath(path), filesystem)
+    with scratch.folder() as folder:
+        if content := storage.read(FILE):
+            pathlib.Path(folder, FILE).write_bytes(content)
+        yield folder, storage
+
+
+def read_trials(folder: str, storage: Storage | None = None) -> tuple[list[Trial], tuple[tuple[str, str], ...]]:
+    """Return the trials of an experiment, which may be running, and the (metric, mode) of each objective.
+
+    Args:
+        folder: The experiment directory.
+        storage: The remote storage that holds any checkpoints missing from the directory.
+    """
+    with contextlib.closing(connect_to_read(folder)) as connection:
+        goals = connection.execute("select metric, direction from goal order by number").fetchall()
+        return load_trials(connection, folder, {}, storage), tuple(
+            (metric, direction[:3].lower()) for metric, direction in goals
+        )
+
+
+def read_checkpoint_config(folder: str) -> CheckpointConfig:
+    """Return the experiment's stored CheckpointConfig, or the default."""
+    with contextlib.closing(connect_to_read(folder)) as connection:
+        row = connection.execute("select value from study where key = 'checkpoints'").fetchone()
+    return CheckpointConfig() if row is None else CheckpointConfig(**stored.loads(row[0]))
+
+
+def load_trials(
+    connection: sqlite3.Connection,
+    folder: str,
+    elsewhere: dict[tuple[int, int], Checkpoint],
+    storage: Storage | None,
+    *,
+    lent: bool = False,
+) -> list[Trial]:
+    """Load all trials. Their checkpoints may be in the directory, on another host, or in remote storage.
+
+    Args:
+        lent: Include the temporary checkpoints of running trials. Only safe if no driver is running the experiment,
+            because it would delete them.
+    """
+    trials = {}
+    for number, trial_id, status, state in connection.execute("select number, trial_id, status, state from trial"):
+        trials[number] = Trial(number=number, trial_id=trial_id, status=status, **stored.loads(state))
+    rows = connection.execute("select * from report order by trial, iteration")
+    for number, iteration, timestamp, seconds, metrics, path in rows:
+        trial = trials[number]
+        checkpoint = elsewhere.get((number, iteration))
+        place = f"{trial.folder}/{folder_name(iteration)}"
+        if path and os.path.basename(os.path.dirname(path)) == LENT_DIR:
+            path = os.path.join(folder, LENT_DIR, os.path.basename(path))
+            if lent and os.path.isdir(path):
+                checkpoint = Checkpoint(path)
+                checkpoint.is_lent = True
+        elif path and os.path.isdir(os.path.join(folder, place)):  # the folder may have moved since
+            checkpoint = Checkpoint(os.path.join(folder, place))
+            checkpoint.is_kept = True
+        elif path and checkpoint is None and storage is not None:
+            checkpoint = Checkpoint(*storage.locate(place))
+            checkpoint.is_kept = True
+        trial.add((iteration, timestamp, seconds, json.loads(metrics), checkpoint))
+    return list(trials.values())

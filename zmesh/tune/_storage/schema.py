@@ -1,0 +1,99 @@
+"""The format of `study.db`: its tables, its version, and how trials and reports are encoded.
+
+The `trial` and `report` tables hold JSON for other programs. `trial.state` holds the pickle that zmesh resumes from.
+"""
+
+import contextlib
+import os
+import sqlite3
+from typing import Any
+
+from zmesh import stored
+from zmesh._base.formats import check_format
+from zmesh.exceptions import TuneError
+from zmesh.tune._storage.backups import without_log
+from zmesh.tune._storage.file_systems import is_on_network
+from zmesh.tune._storage.optuna_views import text
+from zmesh.tune.experiment import Trial
+
+FILE = "study.db"
+FORMAT = 2  # in the table `zmesh_format`, which format 1 lacks
+TABLES = """
+create table study(key text primary key, value blob);
+create table trial(number integer primary key, trial_id text, status text, config text, state blob,
+    outcome text, begun real, ended real, results text, iterations integer);
+create table report(trial integer, iteration integer, timestamp real, seconds real, metrics text, checkpoint text,
+    primary key (trial, iteration)) without rowid;
+"""
+
+
+def connect(path: str) -> sqlite3.Connection:
+    """Open a database for writing, with a write-ahead log unless it is on a network file system."""
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    connection.execute("pragma synchronous=off")  # otherwise SQLite syncs four times to create an empty file
+    # All processes that open a database with a write-ahead log must be on one host. Source: sqlite.org/wal.html.
+    connection.execute(f"pragma journal_mode={'delete' if is_on_network(path) else 'wal'}")
+    connection.execute("pragma synchronous=normal")
+    return connection
+
+
+def format_version(connection: sqlite3.Connection) -> int:
+    """Return the format version of a database."""
+    if connection.execute("select 1 from sqlite_master where name = 'zmesh_format'").fetchone() is None:
+        return 1
+    return int(connection.execute("select version from zmesh_format").fetchone()[0])
+
+
+def connect_to_read(folder: str) -> sqlite3.Connection:
+    """Open a directory's database without modifying it. Raise ConfigError if it has a newer format."""
+    path = os.path.join(folder, FILE)
+    with contextlib.ExitStack() as on_error:
+        connection = on_error.enter_context(contextlib.closing(sqlite3.connect(path)))
+        check_format(format_version(connection), FORMAT, path)
+        on_error.pop_all()
+    return connection
+
+
+def check_copy(content: bytes, what: str) -> None:
+    """Raise ConfigError if a serialized database has a newer format."""
+    with contextlib.closing(sqlite3.connect(":memory:")) as connection, contextlib.suppress(sqlite3.Error):
+        connection.deserialize(without_log(content))
+        check_format(format_version(connection), FORMAT, what)
+
+
+def report_row(number: int, row: Any) -> tuple[Any, ...]:
+    """Return the row of the `report` table for a report of trial `number`."""
+    iteration, timestamp, seconds, metrics, checkpoint = row
+    path = checkpoint.location if checkpoint is not None and (checkpoint.is_kept or checkpoint.is_lent) else None
+    return number, iteration, timestamp, seconds, text(metrics), path
+
+
+def pickle_trial(trial: Trial) -> bytes:
+    """Pickle the state of a trial, replacing or omitting what cannot be pickled."""
+    names = ("name", "folder", "config", "former", "where", "failures", "losses", "begun", "pruned")
+    facts = {name: getattr(trial, name) for name in names}
+    facts["error"] = trial.error
+    try:
+        return stored.dumps(facts)
+    except Exception:  # functions and classes of the script, or an error that cannot be pickled
+        if trial.error is not None:
+            facts["error"] = TuneError(f"{type(trial.error).__name__}: {trial.error}")
+    try:
+        return stored.cloud_dumps(facts)
+    except Exception:  # refs and actors in the config
+        facts["config"] = _storable(trial.config)
+        facts["former"] = [(until, _storable(config)) for until, config in trial.former]
+        return stored.cloud_dumps(facts)
+
+
+def _storable(config: dict[str, Any]) -> dict[str, Any]:
+    """Return a config without its unpicklable values. On resume they are taken from the search space."""
+    kept = {}
+    for key, value in config.items():
+        if isinstance(value, dict):
+            kept[key] = _storable(value)
+            continue
+        with contextlib.suppress(Exception):
+            stored.cloud_dumps(value)
+            kept[key] = value
+    return kept

@@ -1,0 +1,460 @@
+"""Writes an experiment's trials, reports and checkpoints, so that it can resume after its driver is killed.
+
+`study.db` is a plain SQLite file that other programs can read during the experiment; see `schema.py` and `reader.py`.
+Checkpoints are directories next to it. Changes are also sent to backups on other hosts and to remote storage.
+"""
+
+import contextlib
+import errno
+import fcntl
+import logging
+import os
+import pathlib
+import shutil
+import socket
+import sqlite3
+import time
+from collections.abc import Iterable
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain, count
+from math import inf
+from operator import is_
+from typing import Any
+from weakref import WeakValueDictionary
+
+from zmesh import stored
+from zmesh._base.urls import join, redact
+from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, rename
+from zmesh._runs.storage import Storage
+from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
+from zmesh.tune._storage import optuna_views
+from zmesh.tune._storage.backups import BackupManager, Statement, snapshot
+from zmesh.tune._storage.optuna_views import config_text
+from zmesh.tune._storage.reader import load_trials
+from zmesh.tune._storage.schema import (
+    FILE,
+    FORMAT,
+    TABLES,
+    check_copy,
+    connect,
+    connect_to_read,
+    format_version,
+    pickle_trial,
+    report_row,
+)
+from zmesh.tune.experiment import RUNNING, Trial
+
+LOCK = ".lock"
+ORIGIN = ".url"  # records the URL of the remote storage
+CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is written; the rest follow at its end
+TABLES_S = 0.5  # delay from a checkpoint upload to the database upload, which covers all trials
+EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
+LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
+WARN_S = 60.0  # minimum interval between warnings about write errors
+
+
+_log = logging.getLogger("zmesh.tune")
+
+
+class StudyDB:
+    """The database and checkpoint directories of one experiment, locked for this process. Not thread-safe.
+
+    Args:
+        folder: The experiment directory. It is created if necessary.
+        storage: The remote storage to upload to, if `storage_path` is a URL.
+        is_shared: Whether to maintain backups on other hosts.
+        is_new: Whether a finished run of the same name has just been archived. Backups are then ignored, because a host
+            that was disconnected when that run finished may still hold one.
+
+    Raises:
+        ConfigError: Another program is running the experiment, the directory is not writable, or the database has a
+            newer format.
+    """
+
+    def __init__(
+        self, folder: str, storage: Storage | None = None, *, is_shared: bool = False, is_new: bool = False
+    ) -> None:
+        self.folder = folder
+        self._writes_best = False
+        self._storage = storage
+        self._uploader = ThreadPoolExecutor(1, "tune-storage") if storage is not None else None
+        self._uploads: list[Future[None]] = []  # pending uploads
+        self._uploaded_at = time.monotonic()
+        self._saved: dict[int, int] = {}  # {trial: how many of its reports are written}
+        self._states: dict[int, tuple[Any, tuple[str, bytes]]] = {}  # {trial: (cache key, (config JSON, state))}
+        self._written: dict[int, float] = {}  # {trial: when a checkpoint of it was written, by time.monotonic()}
+        self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {directory: its checkpoint}
+        self._warned_at = -inf
+        self._goals: tuple[tuple[str, str], ...] = ()
+        if StudyDB.exists_in(folder):
+            with contextlib.suppress(sqlite3.Error):  # `_open` reports it
+                connect_to_read(folder).close()
+        copy = None if storage is None or is_new else storage.read(FILE)
+        if storage is not None and copy:
+            check_copy(copy, redact(join(storage.url, FILE)))
+        try:
+            os.makedirs(folder, exist_ok=True)
+            self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - open as long as the search runs
+        except OSError as error:
+            raise ConfigError(
+                f"cannot write the experiment's results: {error}. Choose a different storage_path"
+            ) from None
+        self._take_lock()
+        self._check_storage()
+        self._backups = BackupManager(folder) if is_shared else None
+        # {(trial, report): checkpoint that other hosts have}
+        self._remote_checkpoints: dict[tuple[int, int], Checkpoint] = {}
+        try:
+            self._connection = self._open(copy, is_new=is_new)
+        except ConfigError:
+            self._lock.close()
+            raise
+
+    def _take_lock(self) -> None:
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+                return  # some network disks have no locks
+            self._lock.seek(0)
+            owner = self._lock.read()
+            self._lock.close()
+            raise ConfigError(
+                f"the experiment in {self.folder} is already running ({owner}). Use tune.ExperimentAnalysis to read "
+                "its results"
+            ) from None
+        self._lock.truncate(0)
+        self._lock.write(f"process {os.getpid()} on {socket.gethostname()}")
+        self._lock.flush()
+
+    def _check_storage(self) -> None:
+        """Reject a directory that belongs to a run with the same name but a different storage location."""
+        if self._storage is None:
+            return
+        origin = pathlib.Path(self.folder, ORIGIN)
+        if not origin.exists() and StudyDB.exists_in(self.folder) and self._storage.has(FILE):
+            self._lock.close()
+            url = redact(self._storage.url)
+            raise ConfigError(
+                f"{self.folder} is needed for the local copy of {url} but contains a different run. Rename the "
+                "directory"
+            )
+        if not origin.exists():
+            origin.write_text(self._storage.url)
+        elif (url := origin.read_text()) != self._storage.url:
+            self._lock.close()
+            raise ConfigError(
+                f"{self.folder} already contains the local copy of {redact(url)}. Remove the directory or choose a "
+                "different name"
+            )
+
+    def _open(self, copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
+        """Open the local database, first replacing it with a newer backup if the experiment continued elsewhere.
+
+        Copies are ordered by creation time (`application_id`), then by the number of starts (`user_version`).
+        """
+        path = os.path.join(self.folder, FILE)
+        try:
+            connection = connect(path)
+            ours = tuple(
+                connection.execute(f"pragma {name}").fetchone()[0] for name in ("application_id", "user_version")
+            )
+            copies = [] if self._backups is None else self._backups.read()
+            if copy:
+                copies.append((copy, {}))
+            for content, checkpoints in [] if is_new else copies:
+                version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
+                if version > ours:
+                    connection.close()
+                    check_copy(content, f"another host's copy of {path}")
+                    for ending in ("-wal", "-shm"):
+                        pathlib.Path(path + ending).unlink(missing_ok=True)
+                    pathlib.Path(path).write_bytes(content)
+                    connection, ours = connect(path), version
+                if version == ours:
+                    for trial, kept in checkpoints.items():
+                        self._remote_checkpoints |= {(trial, at): one for at, one in kept.items()}
+        except sqlite3.Error as error:  # the disk is full, or has no locks
+            self._warn(error)
+            connection, ours = connect(":memory:"), (0, 0)
+        if not any(ours):
+            marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
+            connection.executescript(f"begin; {TABLES} {optuna_views.TABLES} {marks} commit")
+            connection.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
+        # format 1 differs only in the names in its pickles, which are still understood
+        if format_version(connection) < FORMAT:
+            try:
+                connection.executescript(f"begin; create table zmesh_format as select {FORMAT} as version; commit")
+            except sqlite3.Error as error:
+                connection.rollback()
+                self._warn(error)
+        return connection
+
+    def increment_version(self) -> None:
+        """Count a new start of the experiment, so that this copy supersedes any that have diverged."""
+        (version,) = self._connection.execute("pragma user_version").fetchone()
+        self._connection.execute(f"pragma user_version={version + 1}")
+
+    @staticmethod
+    def exists_in(folder: str) -> bool:
+        """Return whether a directory contains a database."""
+        return os.path.exists(os.path.join(folder, FILE))
+
+    @property
+    def location(self) -> str:
+        """The location to report to users: the URL of the remote storage, or the local directory."""
+        return self.folder if self._storage is None else self._storage.url
+
+    @property
+    def hosts(self) -> int:
+        """The number of hosts that the experiment can use."""
+        return 1 if self._backups is None else self._backups.hosts
+
+    def close(self, *, forget: bool = True) -> None:
+        """Finish uploads, close the database and release the lock.
+
+        Args:
+            forget: Whether to discard the backups on other hosts.
+        """
+        with contextlib.suppress(OSError):  # a missing or read-only directory must not lose the results
+            # otherwise it was only inspected
+            for entry in os.scandir(self.folder) if self._backups is not None else ():
+                if entry.name.startswith(".work-"):  # where trials of this host have worked
+                    shutil.rmtree(entry.path) if entry.is_dir() else os.unlink(entry.path)
+        if self._uploader is not None:
+            self._upload()
+            self._uploader.shutdown()
+            self._collect_uploads()
+        if self._backups is not None:
+            self._backups.close(forget=forget)
+        self._connection.close()
+        self._lock.close()
+
+    def maintain(self) -> None:
+        """Maintain the backups and upload the database if that is due. Call this periodically."""
+        if self._backups is not None:
+            self._backups.maintain(self._connection)
+        if self._uploader is not None and time.monotonic() - self._uploaded_at > CHECKPOINT_INTERVAL_S:
+            self._upload()
+
+    def _upload(self, folder: str = "") -> None:
+        """Queue the upload of a subdirectory, or of the database by default. One thread uploads in order."""
+        storage, sender = self._storage, self._uploader
+        if storage is None or sender is None:
+            return
+        if folder:
+            self._uploads.append(sender.submit(storage.send, os.path.join(self.folder, folder), folder))
+        else:
+            self._uploaded_at = time.monotonic()
+            self._uploads.append(sender.submit(storage.write, FILE, snapshot(self._connection)))
+        self._collect_uploads()
+
+    def _collect_uploads(self) -> None:
+        for one in [one for one in self._uploads if one.done()]:
+            self._uploads.remove(one)
+            error = one.exception()
+            if error is not None:
+                self._warn(error)
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the values stored by `set_metadata`, except the settings."""
+        rows = self._connection.execute("select key, value from study where key != 'settings'")
+        return {key: stored.loads(value) for key, value in rows}
+
+    def settings(self) -> Any:
+        """Return the experiment's settings, or None if they could not be pickled.
+
+        Unpickling restores the stored methods and attributes of any user-defined classes in them.
+        """
+        row = self._connection.execute("select value from study where key = 'settings'").fetchone()
+        return None if row is None else stored.loads(row[0])
+
+    def set_metadata(self, **facts: Any) -> None:
+        """Store experiment-wide values.
+
+        Raises:
+            Exception: A value cannot be pickled.
+        """
+        rows = [(key, stored.cloud_dumps(value)) for key, value in facts.items()]
+        self._write([("insert or replace into study values (?, ?)", rows)])
+
+    def save_checkpoint_config(self, config: dict[str, Any]) -> None:
+        """Store the CheckpointConfig fields. With a score metric, running trials persist all retained checkpoints."""
+        self.set_metadata(checkpoints=config)
+        self._writes_best = config["checkpoint_score_attribute"] is not None
+
+    def save_search_space(self, space: Any) -> None:
+        """Store the search space in the form that Optuna reads."""
+        rows = optuna_views.parameter_rows(space)
+        self._write([("insert or replace into parameter values (?, ?, ?, ?, ?)", rows)])
+
+    def save_searcher_space(self, searcher: Any) -> None:
+        """Store the parameters that a searcher defines itself, in the form that Optuna reads."""
+        if rows := optuna_views.searcher_rows(searcher):
+            self._write([(optuna_views.ADD_PARAMETER, rows)])
+
+    def save(self, trials: Iterable[Trial], goals: tuple[tuple[str, str], ...] = ()) -> None:
+        """Write the changes to some trials. Write errors are logged, not raised.
+
+        Args:
+            trials: The trials to save.
+            goals: The (metric, mode) of each objective.
+        """
+        rows, reports, repeated, saved = [], [], [], {}
+        checkpoints: dict[int, dict[int, Checkpoint]] = {}
+        for trial in trials:
+            first = 0 if trial.repeats else self._saved.get(trial.number, 0)
+            if trial.repeats:
+                repeated.append((trial.number,))
+            reports += [report_row(trial.number, row) for row in trial.rows[first:]]
+            facts = optuna_views.outcome(trial, goals)
+            rows.append((trial.number, trial.trial_id, trial.status, *self._config_and_state(trial), *facts))
+            saved[trial.number] = len(trial.rows)
+            trial.repeats = False
+            if self._backups is not None and trial.kept:
+                checkpoints[trial.number] = _backup_checkpoints(trial)
+        statements: list[Statement] = [
+            ("delete from report where trial = ?", repeated),
+            ("insert or replace into trial values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows),
+            ("insert or replace into report values (?, ?, ?, ?, ?, ?)", reports),
+        ]
+        if goals != self._goals:
+            statements.append(("insert or replace into goal values (?, ?, ?, ?)", optuna_views.goal_rows(goals)))
+            self._goals = goals
+        if self._write(statements, checkpoints):
+            self._saved |= saved  # after a failed write, these reports are written again next time
+
+    def _config_and_state(self, trial: Trial) -> tuple[str, bytes]:
+        """Return (config as JSON, pickled state). They are cached, because most trials finish with both unchanged."""
+        key = trial.config, trial.where, trial.failures, trial.losses, trial.begun, trial.pruned, trial.error
+        known = self._states.pop(trial.number, None)
+        is_known = known is not None and all(map(is_, known[0], key))
+        made = known[1] if known is not None and is_known else (config_text(trial.config), pickle_trial(trial))
+        if trial.number == 0 and known is None and len(made[1]) > LARGE_CONFIG_BYTES:
+            _log.warning(
+                "each trial's config is %d MB; use tune.with_parameters to store large values only once",
+                len(made[1]) >> 20,
+            )
+        if trial.status == RUNNING:
+            self._states[trial.number] = key, made
+        return made
+
+    def _write(self, statements: list[Statement], checkpoints: dict[int, dict[int, Checkpoint]] | None = None) -> bool:
+        """Run statements in one transaction and send them to the backups. Return whether the local write succeeded."""
+        if self._backups is not None:
+            self._backups.write(statements, checkpoints or {})
+        try:
+            self._connection.execute("begin")
+            try:
+                for statement, rows in statements:
+                    self._connection.executemany(statement, rows)
+            except sqlite3.Error:
+                with contextlib.suppress(sqlite3.Error):
+                    self._connection.execute("rollback")
+                raise
+            self._connection.execute("commit")
+        except sqlite3.Error as error:
+            self._warn(error)
+            return False
+        return True
+
+    def _warn(self, error: BaseException) -> None:
+        if time.monotonic() - self._warned_at > WARN_S:
+            self._warned_at = time.monotonic()
+            _log.warning("cannot save the run to %s; continuing anyway: %s", self.folder, error)
+
+    def persist_checkpoints(self, trial: Trial, *, last: bool) -> None:
+        """Write a trial's checkpoints to disk: all retained ones if `last`, otherwise the latest periodically."""
+        kept = trial.checkpoints()
+        now = time.monotonic()
+        if kept and (last or now - self._written.setdefault(trial.number, now) >= CHECKPOINT_INTERVAL_S):
+            self._written[trial.number] = now
+            try:
+                self._write_checkpoints(trial, kept, last=last)
+            except (OSError, ObjectLostError) as error:
+                self._warn(error)
+        if last and self._storage is not None and os.path.isdir(os.path.join(self.folder, trial.folder)):
+            self._upload(trial.folder)
+
+    def _write_checkpoints(self, trial: Trial, kept: list[tuple[Checkpoint, int]], *, last: bool) -> None:
+        folder = os.path.join(self.folder, trial.folder)
+        os.makedirs(folder, exist_ok=True)
+        paths = {}  # {path: number of the report}
+        for checkpoint, index in kept if last or self._writes_best else kept[-1:]:
+            path = os.path.join(folder, folder_name(trial.rows[index][0]))
+            is_new = checkpoint.location != path
+            if self._holders.get(path, checkpoint) is not checkpoint:  # the trial resumed from an earlier iteration
+                self._remove(path)
+            checkpoint.keep(path)
+            self._holders[path] = checkpoint
+            paths[path] = trial.rows[index][0]
+            if is_new and not last:
+                self._upload(os.path.relpath(path, self.folder))
+        update = "update report set checkpoint = ? where trial = ? and iteration = ?"
+        self._write([(update, [(path, trial.number, iteration) for path, iteration in paths.items()])])
+        if last:
+            if self._backups is not None:  # the backups must reference the objects before the driver releases them
+                self._backups.write([], {trial.number: _backup_checkpoints(trial)})
+            for checkpoint, _ in kept:
+                checkpoint.release()
+        else:
+            # save before deleting, so that the database always names an existing checkpoint
+            self.save([trial], self._goals)
+            self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + TABLES_S)
+        wanted = {folder_name(trial.rows[index][0]) for _, index in kept}
+        for name in os.listdir(folder):
+            if name.startswith("checkpoint_") and name not in wanted:
+                self._remove(os.path.join(folder, name))
+
+    def _remove(self, path: str) -> None:
+        """Remove a checkpoint directory, moving it aside if another trial may still resume from it."""
+        holder = self._holders.pop(path, None)
+        if holder is not None:
+            with contextlib.suppress(OSError):
+                holder.step_aside(os.path.join(self.folder, LENT_DIR))
+        shutil.rmtree(path, ignore_errors=True)
+
+    def load(self) -> list[Trial]:
+        """Return all trials as they were last saved."""
+        trials = load_trials(self._connection, self.folder, self._remote_checkpoints, self._storage, lent=True)
+        self._saved = {trial.number: len(trial.rows) for trial in trials}
+        kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
+        self._holders.update({str(one.location): one for one in kept})
+        for trial in trials:
+            was_shared = any((trial.number, trial.rows[at][0]) in self._remote_checkpoints for at in trial.kept)
+            if (was_shared or trial.is_finished()) and not all(one.is_kept for one, _ in trial.checkpoints()):
+                self.persist_checkpoints(trial, last=True)  # the program was killed first, or its folder is lost
+            if was_shared:
+                self._share_again(trial)
+        return trials
+
+    def _share_again(self, trial: Trial) -> None:
+        """Replicate an earlier driver's checkpoints to two hosts again, since one of their holders may have failed."""
+        assert self._backups is not None
+        kept = [(one, trial.rows[at][0]) for one, at in trial.checkpoints() if one.is_kept]
+        try:
+            self._backups.write([], {trial.number: {at: one.shared(min(2, self.hosts)) for one, at in kept}})
+        except (OSError, MeshError) as error:
+            self._warn(error)
+
+
+def archive_finished_run(folder: str, storage: Storage | None) -> bool:
+    """Rename the directory of a finished run so that its name can be reused. Return whether there was one."""
+    if StudyDB.exists_in(folder) or (storage is not None and storage.read(FILE)):
+        db = StudyDB(folder, storage)
+        ended = db.metadata().get("ended")
+        db.close()
+        if ended:
+            when = time.strftime("_until_%Y-%m-%d_%H-%M-%S", time.localtime(os.path.getmtime(folder)))
+            endings = chain([when], (f"{when}_{number}" for number in count(2)))  # others may have ended in that second
+            ending = next(one for one in endings if not os.path.exists(folder + one))
+            rename(folder, folder + ending)
+            if storage is not None:
+                storage.rename(ending)
+            return True
+    return False
+
+
+def _backup_checkpoints(trial: Trial) -> dict[int, Checkpoint]:
+    """Return {iteration: checkpoint} for the checkpoints that other hosts can read."""
+    return {trial.rows[at][0]: one for one, at in trial.checkpoints() if not one.is_lent}

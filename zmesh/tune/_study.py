@@ -1,0 +1,431 @@
+"""The state machine of an experiment: its trials, and what happens to them next. It uses no I/O, clock or threads.
+
+The controller calls `next_trial` when a slot is free, and reports what happened through the `on_*` methods. Tests drive
+it directly.
+"""
+
+import random
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+from zmesh._runs.metrics import FLOAT_MAX, MISSING, keys, lookup, score
+from zmesh._runs.settings import CheckpointConfig
+from zmesh.exceptions import ConfigError, TuneError
+from zmesh.tune._execution.session import Row
+from zmesh.tune.experiment import AUTO_RESULT_KEYS, ERROR, PAUSED, PENDING, RUNNING, TERMINATED, Trial
+from zmesh.tune.schedulers import FIFOScheduler, TrialScheduler
+from zmesh.tune.search._variants import draw, merged, parts
+from zmesh.tune.search.searcher import Searcher, for_searcher
+from zmesh.tune.stopper import Stopper
+
+MAX_HOST_LOSSES = 5  # restarts of a trial after host failures; these do not count as trial failures
+
+
+@dataclass(frozen=True)
+class StudyConfig:
+    """The configuration of a study.
+
+    Attributes:
+        searcher: Proposes configs.
+        scheduler, stopper: Stop or pause trials.
+        metric, mode: The objective, or None.
+        goals: The (metric, mode) of each objective if there are several. `metric` and `mode` are then None.
+        infer: Use the only reported number as the metric.
+        samples: The number of configs to request from the searcher, or -1 to continue until it is finished.
+        total: The expected number of trials, or None if unknown.
+        concurrent: The maximum number of concurrent trials, or 0 for as many as fit.
+        max_failures: The number of retries of a failed trial, or -1 for no limit.
+        fail_fast: Whether the first error ends the study.
+        checkpoints: Which checkpoints to retain.
+        space: What the searcher does not propose itself: constants and `sample_from` functions.
+        parameters: The paths of the sampled values in a config.
+        name_of, folder_of: Return a trial's name and its directory name. Default: the trainable's name and the trial
+            ID.
+    """
+
+    searcher: Searcher
+    scheduler: TrialScheduler = field(default_factory=FIFOScheduler)
+    stopper: Stopper | None = None
+    metric: str | None = None
+    mode: str | None = None
+    goals: tuple[tuple[str, str], ...] = ()
+    infer: bool = False
+    samples: int = -1
+    total: int | None = None
+    concurrent: int = 0
+    max_failures: int = 0
+    fail_fast: bool = False
+    checkpoints: CheckpointConfig = field(default_factory=CheckpointConfig)
+    space: dict[str, Any] = field(default_factory=dict)
+    parameters: tuple[tuple[Any, ...], ...] = ()
+    name_of: Callable[[Trial], str] | None = None
+    folder_of: Callable[[Trial], str] | None = None
+
+
+class Study:
+    """The state of an experiment. Schedulers receive it as their first argument.
+
+    Args:
+        rules: The study's configuration.
+        name: The prefix of each trial ID.
+        trainable: The name of the trainable.
+    """
+
+    def __init__(self, rules: StudyConfig, name: str, trainable: str = "") -> None:
+        self.rules = rules
+        self.metric = rules.metric
+        self.trials: list[Trial] = []
+        self.running: dict[str, Trial] = {}  # {ID: trial} for trials that have been handed out
+        self.ended_count = 0
+        self.exhausted = False  # no new config will come
+        self.closing = False  # all trials are to end
+        self._has_failed_fast = False  # closing because of `fail_fast`
+        self._name, self._trainable = name, trainable
+        self._folders: dict[str, Trial] = {}  # {name of a folder: its trial}, if users choose these names
+        self._pending: deque[Trial] = deque()  # trials to retry or resume
+        self._paused: deque[Trial] = deque()  # paused trials
+        self.non_finite_report = ""  # describes the first report of a NaN or infinite metric
+        self.dropped: list[Trial] = []  # trials terminated while paused; the controller empties the list
+        self._needs_results = type(rules.scheduler) is not FIFOScheduler or rules.searcher.learns
+
+    @property
+    def goals(self) -> tuple[tuple[str, str], ...]:
+        """The (metric, mode) of each objective, or () if there are none."""
+        if self.metric is not None and self.rules.mode is not None:
+            return ((self.metric, self.rules.mode),)
+        return self.rules.goals
+
+    def get_trials(self) -> list[Trial]:
+        """Return all trials. Provided for custom schedulers."""
+        return self.trials
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no trial is running and none will start."""
+        return not self.running and not self.has_more
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another trial may still start."""
+        return not self.closing and self.has_waiting
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether trials would run if there were capacity for them."""
+        return not self.exhausted or bool(self._pending or self._paused)
+
+    @property
+    def can_batch(self) -> bool:
+        """Whether trials can be assigned in batches, because no result affects which trial runs next."""
+        return not (self.rules.searcher.learns or self.rules.stopper or self.rules.concurrent)
+
+    def next_trial(self) -> Trial | None:
+        """Return the next trial to run, or None if there is none now."""
+        if self.closing or 0 < self.rules.concurrent <= len(self.running):
+            return None
+        trial = self._pending.popleft() if self._pending else self._new()
+        if trial is None and self._paused:
+            trial = self.rules.scheduler.choose_paused(self, tuple(self._paused))
+            if trial is not None:
+                self._paused.remove(trial)
+        if trial is not None:
+            trial.status = RUNNING
+            trial.start = trial.reached
+            trial.begun += (trial.start,)
+            self.running[trial.trial_id] = trial
+        return trial
+
+    def _new(self) -> Trial | None:
+        if self.exhausted or len(self.trials) == self.rules.samples:
+            self.exhausted = True
+            return None
+        number = len(self.trials)
+        trial_id = f"{self._name}_{number:05d}"
+        config: Any = self.rules.searcher.suggest(trial_id)
+        if config == Searcher.FINISHED:
+            self.exhausted = True
+        if config is None or self.exhausted:
+            return None
+        if self.rules.space:
+            config = draw(merged(self.rules.space, config), random.Random(number))
+        trial = Trial(number, trial_id, f"{self._trainable}_{trial_id}".lstrip("_"), config, self._trainable)
+        trial.parameters = self.rules.parameters
+        self._apply_names(trial)
+        self.trials.append(trial)
+        self.exhausted = len(self.trials) == self.rules.total
+        self.rules.scheduler.on_trial_add(self, trial)
+        return trial
+
+    def _apply_names(self, trial: Trial) -> None:
+        """Apply the user's trial name and directory name functions."""
+        rules = self.rules
+        if rules.name_of is not None:
+            trial.name = str(rules.name_of(trial))
+        if rules.folder_of is None:
+            return
+        trial.folder = str(rules.folder_of(trial))
+        other = self._folders.setdefault(trial.folder, trial)
+        if other is not trial or "/" in trial.folder or trial.folder in ("", ".", ".."):
+            taken = "" if other is trial else f", which is already used by {other.trial_id}"
+            raise ConfigError(
+                f"trial_dirname_creator must return a unique directory name without '/'; got {trial.folder!r}{taken}. "
+                "Include trial.trial_id to make it unique"
+            )
+
+    def next_decision_at(self, trial: Trial) -> float:
+        """Return the iteration at which a trial must wait for a decision."""
+        if self.rules.stopper is not None:
+            return 0
+        return self.rules.scheduler.next_report(trial, trial.rows[-1][0] if trial.start is None else trial.start[0])
+
+    def on_reports(self, trial: Trial, rows: Iterable[Row]) -> str:
+        """Record a trial's reports, and return CONTINUE, PAUSE or STOP.
+
+        A trial whose report lacks the metric is stopped and then marked as failed.
+        """
+        decision = TrialScheduler.CONTINUE
+        for row in rows:
+            if trial.error is not None:
+                break
+            trial.add(row)
+            if row[4] is not None:
+                trial.keep_best(self.rules.checkpoints)
+            trial.error = self._report_error(row[3])
+            if trial.error is not None:
+                break
+            if (
+                not self.non_finite_report
+                and self.metric is not None
+                and score(row[3].get(self.metric, 0), "max") == -inf
+            ):
+                self.non_finite_report = f"{trial} reported {self.metric}={row[3][self.metric]}"
+            if self._needs_results or self.rules.stopper is not None:
+                decision = stronger_decision(decision, self._decide(trial))
+        return TrialScheduler.STOP if self.closing or trial.error is not None else decision
+
+    def _decide(self, trial: Trial) -> str:
+        result = trial.result(-1)
+        self.rules.searcher.on_trial_result(trial.trial_id, for_searcher(result))
+        decision = self.rules.scheduler.on_trial_result(self, trial, result)
+        trial.pruned = decision == TrialScheduler.STOP and not self.rules.scheduler.has_all(result)
+        stopper = self.rules.stopper
+        if stopper is not None:
+            if stopper(trial.trial_id, result):
+                decision = TrialScheduler.STOP
+            self.closing = self.closing or stopper.stop_all()
+        return decision
+
+    def _report_error(self, metrics: dict[str, Any]) -> TuneError | None:
+        """Return the error for an invalid report, or None. Infers the metric from the first report if necessary."""
+        if self.metric is None and self.rules.infer:
+            numbers = [key for key, value in metrics.items() if isinstance(value, int | float) and key != "done"]
+            if not numbers:
+                return TuneError(f"a trial must report at least one number; got {metrics!r:.80}")
+            if len(numbers) > 1:
+                raise ConfigError(
+                    f"trials report several metrics ({keys(metrics)}); specify the one to optimize, such as "
+                    "metric='loss'"
+                )
+            (self.metric,) = numbers
+            self.rules.scheduler.set_search_properties(self.metric, self.rules.mode)
+            self.rules.searcher.on_metric_found(self.metric)
+        needed = [metric for metric, _ in self.rules.goals] if self.metric is None else [self.metric]
+        needed.append(self.rules.scheduler.time_attr)
+        return next((lack for metric in needed if (lack := _metric_error(metrics, metric)) is not None), None)
+
+    def on_finished(self, trial: Trial) -> None:
+        """Record that a trial's function returned or was stopped."""
+        if trial.error is not None:
+            self._finish(trial, ERROR)
+        elif trial.kept and trial.reached[0] > trial.rows[-1][0] and not self.closing:
+            trial.undo_copy()  # it copied a finished trial's state, which left nothing to do
+            self._retry(trial)
+        else:
+            self._finish(trial, TERMINATED)
+
+    def on_stopped(self, trial: Trial) -> None:
+        """Record that a trial was stopped. If another trial's failure was the reason, it remains unfinished."""
+        if not self._has_failed_fast or trial.error is not None or trial.pruned:
+            self.on_finished(trial)
+            return
+        del self.running[trial.trial_id]
+        trial.status = PENDING
+        self._pending.append(trial)
+
+    def on_paused(self, trial: Trial) -> None:
+        """Record that a trial was paused and will resume from its checkpoint."""
+        if trial.checkpoint is None:
+            text = f"{type(self.rules.scheduler).__name__} pauses trials, which requires a checkpoint"
+            self.on_failed(
+                trial,
+                TuneError(f"{text}. Call report(..., checkpoint=...) at or before report {len(trial.rows)}"),
+                final=True,
+            )
+            return
+        del self.running[trial.trial_id]
+        trial.status = PAUSED
+        self._paused.append(trial)
+
+    def drop(self, trial: Trial) -> None:
+        """Terminate a paused trial."""
+        self._paused.remove(trial)
+        trial.pruned = True
+        self._finish(trial, TERMINATED)
+        self.dropped.append(trial)
+
+    def on_failed(self, trial: Trial, error: BaseException, *, final: bool = False) -> None:
+        """Record a trial's error. The trial is retried from its latest checkpoint if it has retries left."""
+        trial.failures += 1
+        tries = self.rules.max_failures
+        if final or self.closing or 0 <= tries < trial.failures:
+            trial.error = error
+            self._finish(trial, ERROR)
+            if self.rules.fail_fast:
+                self.closing = self._has_failed_fast = True
+        else:
+            self._retry(trial)
+
+    def on_host_lost(self, trial: Trial, error: BaseException) -> None:
+        """Record that a trial's host left the cluster. This does not count as a trial failure."""
+        trial.losses += 1
+        if trial.losses > MAX_HOST_LOSSES:
+            self.on_failed(trial, error)
+        else:
+            self._retry(trial)
+
+    def on_checkpoint_lost(self, trial: Trial, error: BaseException) -> None:
+        """Record that a trial's checkpoint was lost with its hosts. It resumes from the latest one on disk."""
+        trial.undo_copy()
+        for checkpoint, at in trial.checkpoints():
+            checkpoint.release()
+            if checkpoint.is_shared:
+                trial.rows[at] = (*trial.rows[at][:4], None)
+                trial.kept.remove(at)
+        trial.checkpoint, trial.start = trial.rows[trial.kept[-1]][4] if trial.kept else None, None
+        self.on_host_lost(trial, error)
+
+    def on_not_started(self, trial: Trial) -> None:
+        """Record that a trial was assigned but never started."""
+        self._retry(trial)
+
+    def _retry(self, trial: Trial) -> None:
+        del self.running[trial.trial_id]
+        self._queue(trial)
+
+    def _queue(self, trial: Trial) -> None:
+        """Queue a trial to resume from its latest checkpoint."""
+        trial.status = PENDING
+        del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]  # it reports the rest again
+        trial.repeats = True
+        self._pending.append(trial)
+
+    def resume(
+        self, trials: list[Trial], *, finished: str = "skip", unfinished: str = "resume", errored: str = "skip"
+    ) -> None:
+        """Adopt the trials of an earlier driver. Call this before the first `next_trial`.
+
+        Args:
+            trials: The trials as they were last saved.
+            finished, unfinished, errored: What to do with trials in each state: "resume" from the latest checkpoint,
+                "restart" from the beginning, or "skip".
+        """
+        rules = self.rules
+        self.trials = trials
+        self.exhausted = rules.total is not None and len(trials) >= rules.total
+        self._folders = {trial.folder: trial for trial in trials} if rules.folder_of is not None else {}
+        for trial in trials:
+            trial.trainable_name, trial.parameters = self._trainable, rules.parameters
+            trial.keep_best(rules.checkpoints)  # the earlier program may not have removed the others yet
+            rules.scheduler.on_trial_add(self, trial)
+        rows = [(trial.number, at, row) for trial in trials for at, row in enumerate(trial.rows)]
+        reports = [(row[1], number, at) for number, at, row in rows if self._report_error(row[3]) is None]
+        for _, number, at in sorted(reports) if self._needs_results else ():
+            rules.scheduler.on_trial_restored(self, trials[number], trials[number].result(at))
+        for trial in trials:
+            how = {ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished)
+            if how != "skip":
+                if how == "restart":
+                    trial.rows, trial.kept, trial.checkpoint, trial.former = [], [], None, []
+                lost = next(parts(trial.config), None)
+                if lost is not None:
+                    name = "/".join(map(str, lost[0]))
+                    raise ConfigError(
+                        f"cannot resume {trial} because its value of {name} could not be saved. Start a new experiment"
+                    )
+                trial.error, trial.failures = None, 0
+                self._queue(trial)
+                continue
+            trial.status = ERROR if trial.error is not None else TERMINATED
+            self.ended_count += 1
+            if trial.rows and trial.error is None:
+                rules.scheduler.on_trial_complete(self, trial, trial.last_result)
+            rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
+        for trial in [one for one in self._pending if one.checkpoint is not None and rules.scheduler.was_paused(one)]:
+            self._pending.remove(trial)
+            trial.status = PAUSED
+            self._paused.append(trial)
+
+    def _finish(self, trial: Trial, status: str) -> None:
+        self.running.pop(trial.trial_id, None)  # a trial that was paused did not run
+        trial.status = status
+        trial.undo_copy()
+        self.ended_count += 1
+        result = trial.last_result if self._needs_results else {}
+        if result and status != ERROR:
+            self.rules.scheduler.on_trial_complete(self, trial, result)
+        else:
+            self.rules.scheduler.on_trial_error(self, trial)
+        self.rules.searcher.on_trial_complete(trial.trial_id, for_searcher(result) or None, error=status == ERROR)
+
+    def close(self) -> None:
+        """Start no more trials, and stop the running ones at their next report."""
+        self.closing = True
+
+    def best(self) -> tuple[Trial, float] | None:
+        """Return the trial whose last result is best, and its metric."""
+        if self.metric is None or self.rules.mode is None:
+            return None
+        found = None
+        top = -inf
+        for trial in self.trials:
+            value = lookup(trial.rows[-1][3], self.metric, None) if trial.rows else None
+            if score(value, self.rules.mode) > top:
+                found, top = trial, score(value, self.rules.mode)
+        return None if found is None else (found, top if self.rules.mode == "max" else -top)
+
+    def check(self) -> None:
+        """Assert the invariants. Used by tests."""
+        for trial in self.trials:
+            assert (trial.status == RUNNING) == (trial.trial_id in self.running)
+            assert (trial.status == PENDING) == (trial in self._pending)
+            assert (trial.status == PAUSED) == (trial in self._paused)
+            assert (trial.status == ERROR) <= (trial.error is not None)
+            assert [row[0] for row in trial.rows] == sorted(row[0] for row in trial.rows)
+        assert not self.rules.concurrent or len(self.running) <= self.rules.concurrent
+
+
+def _metric_error(metrics: dict[str, Any], metric: str) -> TuneError | None:
+    """Return the error if a report has no valid value for `metric`, or None."""
+    if metric in AUTO_RESULT_KEYS:
+        return None
+    value = metrics.get(metric, MISSING)
+    if value is MISSING:
+        value = lookup(metrics, metric, MISSING)
+    if value is MISSING:
+        return TuneError(f"every report must contain the metric {metric!r}; this one contains {keys(metrics)}")
+    if not isinstance(value, int | float):
+        return TuneError(f"the metric {metric!r} must be a number; got {value!r:.80}")
+    if type(value) is int and abs(value) > FLOAT_MAX:
+        return TuneError(f"the metric {metric!r} is too large for a float: it has {value.bit_length():,} bits")
+    return None
+
+
+def stronger_decision(one: str, other: str) -> str:
+    """Return the decision that takes precedence: STOP over PAUSE over CONTINUE."""
+    return max(one, other, key=_STRENGTH.index)
+
+
+_STRENGTH = (TrialScheduler.CONTINUE, TrialScheduler.PAUSE, TrialScheduler.STOP)

@@ -1,0 +1,109 @@
+"""Checkpoints in files, from which a program, task or actor can resume after a crash."""
+
+import logging
+import os
+import urllib.parse
+from typing import Any
+
+from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._memo.folder import Folder
+from zmesh._options.limits import is_text
+from zmesh.exceptions import ConfigError
+
+_log = logging.getLogger("zmesh.checkpoint")
+
+
+class Store:
+    """A folder of named checkpoints. It can be passed to tasks and actors, and shared by threads and processes.
+
+    Saving is atomic: a checkpoint is either complete or absent, whatever happens while it is being written.
+
+    Args:
+        path: A directory or URL that all hosts using the store can reach. It is created on the first save.
+        keep: Number of most recent checkpoints to keep for each name.
+
+    Raises:
+        ConfigError: `path` or `keep` is invalid, or `path` is a URL and fsspec is not installed.
+
+    Example:
+        >>> import tempfile
+        >>> store = zmesh.util.checkpoint.Store(tempfile.mkdtemp())
+        >>> done, total = store.load("sum", default=(0, 0))
+        >>> for number in range(done, 4):
+        ...     total += number
+        ...     _ = store.save("sum", (number + 1, total))
+        >>> store.load("sum")
+        (4, 6)
+    """
+
+    def __init__(self, path: str | os.PathLike[str], keep: int = 2) -> None:
+        check_integer("keep", keep, 1, INT32_MAX)
+        self._folder = Folder(path)
+        self._keep = keep
+
+    def save(self, name: str, value: Any, step: int | None = None) -> int:
+        """Save a checkpoint and return its step. All but the latest `keep` checkpoints of this name are removed.
+
+        Args:
+            name: Identifies what is being checkpointed.
+            value: Any picklable value that contains no ObjectRefs.
+            step: A non-negative integer. Default: one more than the latest step. Checkpoints with a higher step are
+                removed, because the program has rolled back.
+
+        Raises:
+            SerializationError: The value cannot be pickled.
+            OSError: The checkpoint cannot be written. Earlier checkpoints are unaffected.
+            ConfigError: The latest checkpoint of this name was saved by a newer release of zmesh.
+        """
+        before = self.steps(name)
+        if before:
+            self._folder.check_format(self._file(name, before[-1]))
+        if step is None:
+            step = before[-1] + 1 if before else 0
+        check_integer("step", step, 0, INT32_MAX)
+        self._folder.write(self._file(name, step), value)
+        earlier = [one for one in before if one < step]
+        for one in (*earlier[: max(0, len(earlier) + 1 - self._keep)], *(one for one in before if one > step)):
+            self._folder.remove(self._file(name, one))
+        return step
+
+    def load(self, name: str, default: Any = None) -> Any:
+        """Return the latest checkpoint of a name, or `default` if there is none.
+
+        Damaged checkpoints are skipped with a warning.
+
+        Raises:
+            ConfigError: The checkpoint was saved by a newer release of zmesh.
+            OSError: The folder cannot be read.
+        """
+        tried: set[int] = set()
+        # List again after each failure: another process may have saved later checkpoints and removed this one.
+        while steps := [step for step in self.steps(name) if step not in tried]:
+            file = self._file(name, steps[-1])
+            found = self._folder.read(file)
+            if found is not None:
+                return found[0]
+            tried.add(steps[-1])
+            if self._folder.has(file):
+                _log.warning("checkpoint %s is damaged and was skipped", self._folder.describe(file))
+        return default
+
+    def steps(self, name: str) -> list[int]:
+        """Return the steps of the existing checkpoints of a name, in ascending order."""
+        return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
+
+    def delete(self, name: str) -> None:
+        """Remove all checkpoints of a name."""
+        self._folder.remove(_folder_of(name))
+
+    def _file(self, name: str, step: int) -> str:
+        return f"{_folder_of(name)}/{step:012d}"
+
+    def __repr__(self) -> str:
+        return f"Store({str(self._folder)!r}, keep={self._keep})"
+
+
+def _folder_of(name: str) -> str:
+    if not is_text(name) or not name:
+        raise ConfigError(f"a checkpoint name must be a non-empty string; got {name!r}")
+    return urllib.parse.quote(name, safe=" ").replace(".", "%2E")

@@ -1,0 +1,87 @@
+"""Keeps counters monotonic between scrapes. Prometheus treats a decrease as a restart and shows a false peak.
+
+The values that nodes report can decrease: nodes merge rare functions into "others", the counters of a program
+disappear when it is killed, and a node that is restarted begins at zero. Nodes are identified by their label here.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+FUNCTIONS_MAX = 50  # functions with their own label; the rest are summed
+OTHERS = "others"
+SERIES_MAX = 20_000  # of a node; beyond that, those that it no longer reports are forgotten
+
+
+class Counters:
+    """The counter values of earlier scrapes. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._labelled: set[str] = set()
+        self._ids: dict[str, str] = {}  # {node: its ID}
+        self._earlier: dict[str, dict[str, dict[str, float]]] = {}  # as `_functions`, from before its last restart
+        self._functions: dict[str, dict[str, dict[str, float]]] = {}  # {node: {counter: {label: last value}}}
+        self._series: dict[str, dict[Any, tuple[Mapping[str, float], dict[str, float]]]] = {}  # see `of_series`
+
+    def keep_only(self, nodes: Collection[str]) -> None:
+        """Forget the nodes that are no longer members."""
+        for table in (self._ids, self._earlier, self._functions, self._series):
+            for node in [node for node in table if node not in nodes]:
+                del table[node]
+
+    def identify(self, node: str, node_id: str) -> None:
+        """Note the ID of a node. If it has changed, the new node's counts are added to those of the old one."""
+        previous, self._ids[node] = self._ids.get(node, node_id), node_id
+        if previous == node_id:
+            return
+        earlier = self._earlier.setdefault(node, {})
+        for counter, last in self._functions.pop(node, {}).items():
+            earlier[counter] = _added(earlier.get(counter, {}), last)
+        self._series[node] = {key: ({}, returned) for key, (_, returned) in self._series.get(node, {}).items()}
+
+    def label(self, functions: Iterable[str]) -> None:
+        """Assign permanent labels to functions, until the limit is reached."""
+        for name in functions:
+            if name != OTHERS and len(self._labelled) < FUNCTIONS_MAX:
+                self._labelled.add(name)
+
+    def of_functions(self, node: str, counter: str, counts: Mapping[str, float]) -> dict[str, float]:
+        """Return {label: value} for the {function: count} that a node reports."""
+        last = self._functions.setdefault(node, {}).setdefault(counter, {})
+        for name in filter(self._labelled.__contains__, counts):
+            last[name] = max(last.get(name, 0), counts[name])
+        if not self._labelled.issuperset(counts):
+            rest = sum(counts.values()) - sum(value for name, value in last.items() if name != OTHERS)
+            last[OTHERS] = max(last.get(OTHERS, 0), rest)
+        return _added(self._earlier.get(node, {}).get(counter, {}), last)
+
+    def of_series(
+        self, node: str, series: Mapping[Any, Mapping[str, float]], *, is_complete: bool
+    ) -> dict[Any, dict[str, float]]:
+        """Return a node's user-defined counters and histograms as {series: {part: value}}, including exited processes.
+
+        Args:
+            node: The label of the node.
+            series: The values that the node reported.
+            is_complete: Whether all processes responded. If not, missing counts keep their last values.
+        """
+        before = self._series.get(node, {})  # {series: (what the node reported, what was returned)}
+        now = dict(before)
+        if is_complete:
+            now = {key: ({}, returned) for key, (_, returned) in before.items()} if len(before) <= SERIES_MAX else {}
+        for key, parts in series.items():
+            reported, returned = before.get(key, ({}, {}))
+            growth = {part: parts.get(part, 0.0) - reported.get(part, 0.0) for part in {**returned, **parts}}
+            if any(change < 0 for part, change in growth.items() if part != "sum"):  # observations may be negative
+                if not is_complete:
+                    continue
+                growth = {part: max(0.0, change) for part, change in growth.items()}
+            elif returned == reported:  # nothing has ever ended, so there is no need to accumulate rounding errors
+                now[key] = parts, dict(parts)
+                continue
+            now[key] = parts, {part: returned.get(part, 0.0) + change for part, change in growth.items()}
+        self._series[node] = now
+        return {key: returned for key, (_, returned) in now.items()}
+
+
+def _added(one: Mapping[str, float], other: Mapping[str, float]) -> dict[str, float]:
+    return {name: one.get(name, 0) + other.get(name, 0) for name in {**one, **other}}

@@ -1,0 +1,50 @@
+"""Short IDs, which tables show and users can type. JSON output always has full IDs.
+
+A task ID has 48 hexadecimal digits: 16 for its node, 16 random ones for its program, and 16 for its sequence number.
+The short form is the first 6 random digits and the sequence number: `5bc2ef-147a`. An actor has the short ID of its
+creation task, and a program's short ID is `5bc2ef`.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+
+from zmesh.exceptions import ConfigError
+
+_PROGRAM_DIGITS = slice(16, 22)
+_SHORT = re.compile(r"([0-9a-f]{6})(?:-([0-9a-f]{1,16}))?", re.IGNORECASE)
+
+
+def short(text: str) -> str:
+    """Return the short ID of a task, an actor or a program."""
+    return f"{text[_PROGRAM_DIGITS]}-{int(text[32:48], 16):x}" if len(text) > 32 else text[_PROGRAM_DIGITS]
+
+
+def expand_id(text: str, programs: Callable[[], Iterable[str]]) -> str:
+    """Expand the short ID of a task or a program. Any other string is returned unchanged.
+
+    Args:
+        text: The ID.
+        programs: Returns the IDs of all known programs. Called only for a short ID.
+
+    Raises:
+        ConfigError: The short ID matches no program, or several.
+    """
+    found = _SHORT.fullmatch(text)
+    if not found:
+        return text
+    program, number = found[1].lower(), found[2]
+    known = {one for one in programs() if one[_PROGRAM_DIGITS] == program}
+    if len(known) != 1:
+        many = f"{len(known)} programs match" if known else "no program matches"
+        raise ConfigError(f"{many} the short ID {text!r}: `zmesh tasks` lists tasks, and shows full IDs with --json")
+    return known.pop() + (number.lower().zfill(16) if number else "")
+
+
+def unique_names(hosts: Sequence[Sequence[str]]) -> list[str]:
+    """Return a name for each host: the first of its candidate names that is unique, or else the last one.
+
+    `zmesh up` names every node `default`, so the node name alone is often ambiguous.
+    """
+    count = Counter(name for names in hosts for name in set(names))
+    return [next((name for name in names if name and count[name] == 1), names[-1]) for names in hosts]

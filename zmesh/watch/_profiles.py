@@ -1,0 +1,47 @@
+"""Converts the stack samples of workers to speedscope's file format."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from zmesh._version import __version__
+
+SAMPLE_INTERVAL_S = 0.01  # the time that one sample represents
+SCHEMA = "https://www.speedscope.app/file-format-schema.json"
+
+
+def speedscope(stacks: Iterable[dict[str, int]], name: str) -> dict[str, Any]:
+    """Return a profile that https://www.speedscope.app can display.
+
+    Args:
+        stacks: {stack: number of samples} for each worker. A stack has one line per frame, outermost first, with the
+            name, file and first line number separated by tabs.
+        name: The title of the profile.
+    """
+    numbers: dict[str, int] = {}
+    total: dict[str, int] = {}
+    for one in stacks:
+        for stack, count in one.items():
+            total[stack] = total.get(stack, 0) + count
+    samples = [[numbers.setdefault(call, len(numbers)) for call in stack.split("\n")] for stack in total]
+    weights = [count * SAMPLE_INTERVAL_S for count in total.values()]
+    frames = []
+    for call in numbers:
+        function, _, rest = call.partition("\t")
+        file, _, line = rest.rpartition("\t")
+        frames.append({"name": function, "file": file, "line": int(line) if line.isdecimal() else 0})
+    profile = {
+        "type": "sampled",
+        "name": name,
+        "unit": "seconds",
+        "startValue": 0,
+        "endValue": sum(weights),
+        "samples": samples,
+        "weights": weights,
+    }
+    return {
+        "$schema": SCHEMA,
+        "shared": {"frames": frames},
+        "profiles": [profile],
+        "name": name,
+        "exporter": f"zmesh {__version__}",
+    }

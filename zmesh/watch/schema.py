@@ -1,0 +1,323 @@
+"""The result types of monitoring queries: plain, JSON-serializable dicts, described in docs/monitoring.md.
+
+Times are Unix timestamps, durations are in seconds, and sizes are in bytes. Keys may be added, but are never removed.
+The command line, the dashboard and `zmesh.util.state` all use these dicts, so they agree with each other.
+"""
+
+from typing import Any, Literal, NotRequired, Protocol, TypedDict
+
+State = Literal["WAITING", "QUEUED", "RUNNING", "FINISHED", "FAILED", "CANCELLED"]
+FINISHED, FAILED, CANCELLED, DIED = 0, 1, 2, 3  # outcomes of a run, in lanes
+
+
+class TaskRow(TypedDict):
+    """One task or actor call. Consecutive short runs are combined into one row with a `count` above 1."""
+
+    task_id: str  # 48 digits, as `ref.task_id()`
+    attempt: int  # 0 is the first
+    name: str
+    function: str
+    state: State
+    node: str  # ID of the node on which it ran or is running; "" while it is waiting
+    node_name: str
+    pid: int  # of the worker; 0 while it waits
+    job: str  # the PeerID of its driver
+    actor_id: str
+    parent_id: str  # the task that submitted it, "" for the program itself
+    submitted_s: float | None  # None if it is no longer known
+    started_s: float | None
+    ended_s: float | None
+    waits_for: str  # why a runnable task has not started; otherwise ""
+    error_type: str
+    error: str  # the traceback, "" if there is none
+    arguments: str  # types and sizes of a failed run's arguments: "rows: list of 3"
+    made_at: str
+    count: int  # the number of runs combined in this row
+
+
+class NextRow(TypedDict):
+    """The tasks of one function that are waiting for another task's result."""
+
+    function: str
+    count: int
+    task_id: str  # one of these tasks
+
+
+class FailureRow(TypedDict):
+    """The failures of one function that share an exception class and a line of user code."""
+
+    function: str
+    error_type: str
+    at: str  # file:line of the last frame outside of zmesh
+    count: int
+    first_s: float
+    last_s: float
+    nodes: list[str]  # NodeIDs
+    node_names: list[str]
+    error: str  # one traceback
+    task_id: str  # the task with that traceback
+
+
+class WorkerRow(TypedDict):
+    """One worker process."""
+
+    node: str  # NodeID
+    node_name: str
+    pid: int
+    state: str  # as in `zmesh.status()`
+    function: str  # the current or most recent function
+    task_id: str  # the current task; "" if it is idle
+    since_s: float | None  # when that task started
+    memory: int  # private bytes
+    job: str
+
+
+class ActorRow(TypedDict):
+    """One actor."""
+
+    actor_id: str
+    class_name: str
+    name: str
+    state: str  # PENDING_CREATION, ALIVE, RESTARTING or DEAD
+    node: str  # NodeID
+    node_name: str
+    pid: int
+    job: str
+    restarts: int
+    calls: int  # the owner's calls that have not finished
+    runs: str  # the method that has been running longest
+    since_s: float | None
+    why: str  # the cause of death
+
+
+class HostRow(TypedDict):
+    """One member of the mesh."""
+
+    node: str  # NodeID
+    name: str
+    state: str
+    address: str
+    labels: dict[str, str]
+    link: str  # the state of the connection to it
+    since_s: float | None  # when its node started
+    idle_s: float | None  # how long it has been idle; None while it is busy
+    last_words: str  # why a member did not report
+    cpus: float
+    cpus_busy: float  # reserved CPUs
+    memory: int
+    memory_used: int
+    store: int
+    store_used: int
+    spilled: int  # bytes of objects on disk
+    history: dict[str, Any]  # {"step_s": 1.0, "cpu": [0..1], "memory": [0..1], "store": [0..1], "net": [bytes/s]}
+    deaths: dict[str, int]  # {exit, signal, oom or timeout: the number of workers that died during a task}
+    workers: list[WorkerRow]
+
+
+class LogLine(TypedDict):
+    """One line of a task's output."""
+
+    time_s: float
+    node: str  # NodeID
+    node_name: str
+    pid: int
+    job: str
+    function: str
+    stream: Literal["stdout", "stderr"]
+    text: str
+
+
+class JobRow(TypedDict):
+    """One program that uses the mesh, or one job."""
+
+    id: str
+    name: str
+    command: str
+    state: Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"]
+    node: str  # NodeID
+    node_name: str
+    attempt: int
+    submitted_s: float | None
+    started_s: float | None
+    ended_s: float | None
+    exit_code: int | None
+    why: str
+    tail: str  # the end of a job's output; "" for a program
+
+
+class PoolRow(TypedDict):
+    """One autoscaling pool of hosts."""
+
+    name: str
+    min: int
+    max: int
+    states: dict[str, int]  # {ordered, up, leaving or stopping: how many hosts}
+    said: str  # the last output of a failed command
+    why: str  # what currently prevents the mesh from starting or stopping hosts
+
+
+class SearchRow(TypedDict):
+    """One `zmesh.tune` search of a connected program."""
+
+    name: str
+    ended: int  # trials that finished successfully
+    failed: int
+    running: int
+    planned: int | None  # None if the search runs until a limit is reached
+    metric: str  # "" if the search has no objective
+    mode: str  # min or max
+    best: float | None
+
+
+class ServedRow(TypedDict):
+    """One deployment of `zmesh.serve`."""
+
+    application: str
+    deployment: str
+    replicas: int
+    hosts: int  # the number of hosts with replicas
+    answered: int  # requests handled since the deployment started
+    failed: int  # those that resulted in a server error
+    times: list[tuple[float, int]]  # latency histogram: (upper bound in seconds, requests in that bucket)
+
+
+class OperatorRow(TypedDict):
+    """One dataset operator of a connected program."""
+
+    name: str
+    done: int  # finished tasks
+    running: int
+    waiting: int  # blocks that no task is processing yet
+
+
+class Part(TypedDict):
+    """One share of the last minute's CPU time. "starved" means idle while tasks were waiting."""
+
+    kind: Literal["function", "copy", "starved", "idle"]
+    seconds: float
+    name: NotRequired[str]  # of the function
+    why: NotRequired[str]  # the reason, for "starved"
+
+
+class Wait(TypedDict):
+    """The tasks of one function that are waiting for the same thing."""
+
+    count: int
+    function: str
+    what: str  # e.g. "slot 1"
+    why: str  # a sentence
+    holder: str  # the function that holds the resource; "" if unknown
+    since_s: float | None
+    task_id: str  # one of them
+
+
+class FunctionRow(TypedDict):
+    """The call statistics of one function."""
+
+    function: str
+    done: int  # successful runs
+    running: int
+    queued: int
+    waiting: int  # for arguments
+    failed: int
+    cancelled: int
+    died: int  # their workers died
+    mean_s: float
+    longest_s: float
+    total_s: float
+    rest_s: float | None  # estimated time until all queued calls have run; None if unknown
+
+
+class Now(TypedDict):
+    """The overview that `zmesh top` and the dashboard's first page show."""
+
+    cursor: str
+    time_s: float
+    version: str
+    nodes: dict[str, int]  # {"alive": 3, "total": 3}
+    cpus: dict[str, float]  # {"busy": 5.5, "total": 8.0}
+    memory: dict[str, int]  # {"used": bytes, "total": bytes}
+    tasks: dict[str, float]  # {"per_s", "done", "failed", "running", "queued", "waiting"}
+    rest_s: float | None
+    queued_work_s: float
+    spent: dict[str, Any]  # {"span_s": 60.0, "core_s": 480.0, "parts": [Part]}: they add up to core_s
+    # {"from_s", "to_s", "functions": [name], "more": workers left out, "rows": [{"node", "node_name", "pid",
+    #   "runs": [[started_s, ended_s or None, index in functions, outcome, count, task_id]]}]}; a row a worker
+    lanes: dict[str, Any]
+    waits: list[Wait]
+    failures: list[FailureRow]  # up to 20, newest first
+    functions: list[FunctionRow]  # up to 50, by total run time, longest first
+    silent: list[str]  # messages about members or programs that did not respond
+
+
+class Family(TypedDict):
+    """A Prometheus metric family. Each sample is (name suffix, labels, value)."""
+
+    name: str
+    kind: Literal["counter", "gauge", "histogram"]
+    help: str
+    samples: list[tuple[str, dict[str, str], float]]
+
+
+class Source(Protocol):
+    """A source of monitoring data: a `Watch`, or a simulation.
+
+    Methods can be called from any thread. A call may take 2 s if a process is busy.
+    """
+
+    def now(self, cursor: str = "") -> Now:
+        """Return the overview. Given the previous result's cursor, the lanes contain only newer runs."""
+
+    def tasks(
+        self, *, state: str = "", function: str = "", job: str = "", node: str = "", limit: int = 100, cursor: str = ""
+    ) -> dict[str, Any]:
+        """Return {"rows": [TaskRow], "more": int, "cursor": str, "silent": [str]}.
+
+        Failed tasks come first, then running and waiting ones, then the most recent. "more" is the number of rows
+        omitted because of `limit`.
+        """
+
+    def task(self, task_id: str) -> dict[str, Any]:
+        """Return a TaskRow plus "attempts" ([TaskRow]), "why" ([str]) and "logs" ([LogLine]), or {} if unknown."""
+
+    def failures(self, *, limit: int = 100) -> dict[str, Any]:
+        """Return {"rows": [FailureRow], "more": int}, newest first."""
+
+    def hosts(self) -> dict[str, Any]:
+        """Return {"rows": [HostRow], "more": int}."""
+
+    def objects(self, *, limit: int = 100) -> dict[str, Any]:
+        """Return {"rows": as zmesh.util.state.list_objects, "more": int}."""
+
+    def logs(
+        self,
+        *,
+        job: str = "",
+        task: str = "",
+        actor: str = "",
+        function: str = "",
+        node: str = "",
+        grep: str = "",
+        since_s: float | None = None,
+        tail: int = 200,
+        cursor: str = "",
+    ) -> dict[str, Any]:
+        """Return {"rows": [LogLine], "cursor": str}, oldest first."""
+
+    def jobs(self) -> dict[str, Any]:
+        """Return {"rows": [JobRow], "pools": [PoolRow], "searches": [SearchRow], "served": [ServedRow]}.
+
+        Programs and jobs are listed newest first.
+        """
+
+    def timeline(self, *, last_s: float = 60.0) -> dict[str, Any]:
+        """Return a Chrome trace: {"traceEvents": [...], "displayTimeUnit": "ms"}."""
+
+    def stack(self, *, node: str, pid: int) -> dict[str, Any]:
+        """Return {"text": the Python stacks of that process}."""
+
+    def profile(self, *, function: str = "", seconds: float = 5.0) -> dict[str, Any]:
+        """Sample the stacks of busy workers for `seconds`, and return a speedscope profile."""
+
+    def metrics(self, *, node: str = "") -> list[Family]:
+        """Return all metrics of the mesh, or of one node."""
