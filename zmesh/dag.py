@@ -1,0 +1,208 @@
+"""Graphs of tasks and actor calls that are built with `.bind()` and run with `.execute()`, as in Ray.
+
+Executing a graph submits ordinary tasks and calls. Graphs cannot be compiled.
+
+Example:
+    >>> add = zmesh.remote(lambda a, b: a + b)
+    >>> with zmesh.dag.InputNode() as number:
+    ...     graph = add.bind(add.bind(number, 1), number)
+    >>> zmesh.get(graph.execute(10))
+    21
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NoReturn, Self
+
+from zmesh.exceptions import ConfigError
+
+__all__ = [
+    "ClassMethodNode",
+    "ClassNode",
+    "DAGNode",
+    "FunctionNode",
+    "InputAttributeNode",
+    "InputNode",
+    "MultiOutputNode",
+]
+
+
+class DAGNode:
+    """A step of a graph. Other nodes among its arguments, also in lists, tuples and dicts, stand for their results."""
+
+    def __init__(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> None:
+        self._args, self._kwargs = tuple(args), dict(kwargs or {})
+
+    def get_args(self) -> tuple[Any, ...]:
+        """Return the positional arguments that were bound."""
+        return self._args
+
+    def get_kwargs(self) -> dict[str, Any]:
+        """Return the keyword arguments that were bound."""
+        return dict(self._kwargs)
+
+    def execute(self, *args: Any, **kwargs: Any) -> Any:
+        """Submit this node and all that it depends on, each once, and return its ref or handle. Does not block.
+
+        The arguments are the value of the graph's `InputNode`.
+        """
+        results: dict[DAGNode, Any] = {}
+        given = _Input(args, kwargs)
+        stack: list[DAGNode] = [self]
+        while stack:  # not recursive, since a chain may be longer than Python's stack
+            node = stack[-1]
+            if node in results:
+                stack.pop()
+            elif waiting := [other for other in node._dependencies() if other not in results]:
+                stack += reversed(waiting)
+            else:
+                results[node] = node._run(given, lambda value: _replaced(value, results))
+        return results[self]
+
+    def experimental_compile(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Raise ConfigError: zmesh does not compile graphs."""
+        raise ConfigError("zmesh does not compile graphs: call execute() on the graph itself")
+
+    def _dependencies(self) -> list["DAGNode"]:
+        return list(_nodes((self._args, self._kwargs)))
+
+    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
+        raise NotImplementedError
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a graph node cannot be pickled: pass it to bind() directly, or in a list, tuple or dict")
+
+
+def _nodes(value: Any) -> Iterator[DAGNode]:
+    if isinstance(value, DAGNode):
+        yield value
+    elif type(value) in (list, tuple, dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _nodes(item)
+
+
+def _replaced(value: Any, results: Mapping[DAGNode, Any]) -> Any:
+    if isinstance(value, DAGNode):
+        return results[value]
+    if type(value) is dict:
+        return {key: _replaced(item, results) for key, item in value.items()}
+    return type(value)(_replaced(item, results) for item in value) if type(value) in (list, tuple) else value
+
+
+class FunctionNode(DAGNode):
+    """A call of a remote function, as returned by its `bind`."""
+
+    def __init__(self, target: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        super().__init__(args, kwargs)
+        self._target = target
+
+    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
+        return self._target.remote(*resolve(self._args), **resolve(self._kwargs))
+
+
+class ClassNode(DAGNode):
+    """An actor, as returned by `bind` of its class. Each execution creates a new one.
+
+    Bind its methods with `node.method.bind(...)`. Their calls run in the order in which they were bound.
+    """
+
+    def __init__(self, actor_class: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        super().__init__(args, kwargs)
+        self._actor_class = actor_class
+        self._last_call: DAGNode = self
+
+    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
+        return self._actor_class.remote(*resolve(self._args), **resolve(self._kwargs))
+
+    def __getattr__(self, name: str) -> "_UnboundMethod":
+        if name.startswith("__") or not callable(getattr(self._actor_class.__wrapped__, name, None)):
+            raise AttributeError(f"actor class {self._actor_class.__name__} has no method {name!r}")
+        return _UnboundMethod(self, name, {})
+
+
+class _UnboundMethod:
+    def __init__(self, actor: ClassNode, name: str, options: Mapping[str, Any]) -> None:
+        self._actor, self._name, self._options = actor, name, options
+
+    def options(self, **given: Any) -> "_UnboundMethod":
+        return _UnboundMethod(self._actor, self._name, {**self._options, **given})
+
+    def bind(self, *args: Any, **kwargs: Any) -> "ClassMethodNode":
+        def method_of(resolve: Callable[[Any], Any]) -> Any:
+            return getattr(resolve(self._actor), self._name).options(**self._options)
+
+        self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call])
+        return call
+
+
+class ClassMethodNode(DAGNode):
+    """A call of an actor method, as returned by its `bind`."""
+
+    def __init__(
+        self,
+        method_of: Callable[[Callable[[Any], Any]], Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        after: Sequence[DAGNode] = (),
+    ) -> None:
+        super().__init__(args, kwargs)
+        self._method_of, self._after = method_of, after
+
+    def _dependencies(self) -> list[DAGNode]:
+        return [*self._after, *super()._dependencies()]
+
+    def _run(self, given: "_Input", resolve: Callable[[Any], Any]) -> Any:
+        return self._method_of(resolve).remote(*resolve(self._args), **resolve(self._kwargs))
+
+
+class _Input:
+    """The arguments of `execute`."""
+
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.args, self.kwargs = args, kwargs
+        self.is_single = len(args) == 1 and not kwargs
+
+
+class InputNode(DAGNode):
+    """The argument of `execute`. `node[key]` and `node.name` select a part of it, or one of several arguments."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    def __getitem__(self, key: int | str) -> "InputAttributeNode":
+        return InputAttributeNode(key, is_attribute=False)
+
+    def __getattr__(self, name: str) -> "InputAttributeNode":
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return InputAttributeNode(name, is_attribute=True)
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError("an InputNode cannot be unpacked: select its parts with node[0], node[1] and so on")
+
+    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
+        if not given.is_single:
+            raise TypeError("execute() takes one positional argument, because the graph uses its input as a whole")
+        return given.args[0]
+
+
+class InputAttributeNode(DAGNode):
+    """A part of the input of a graph."""
+
+    def __init__(self, key: Any, *, is_attribute: bool) -> None:
+        super().__init__()
+        self._key, self._is_attribute = key, is_attribute
+
+    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
+        if given.is_single:
+            return getattr(given.args[0], self._key) if self._is_attribute else given.args[0][self._key]
+        return given.args[self._key] if isinstance(self._key, int) else given.kwargs[self._key]
+
+
+class MultiOutputNode(DAGNode):
+    """The end of a graph with several results: `MultiOutputNode([a, b]).execute()` returns a list of refs."""
+
+    def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
+        return list(resolve(self._args))

@@ -1,0 +1,136 @@
+"""`Datasink`, the extension point for writing a dataset to a destination of your own, as in Ray Data."""
+
+import inspect
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+import pyarrow as pa
+
+from zmesh import cloudpickle
+from zmesh.data._engine import exchange
+from zmesh.data._engine.pieces import Block, Piece
+from zmesh.data._engine.plan import Exchange
+from zmesh.data._engine.settings import RunSettings
+from zmesh.data._engine.task_context import TaskContext
+from zmesh.runtime_context import get_runtime_context
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+if TYPE_CHECKING:
+    from zmesh.data.dataset import Dataset
+
+__all__ = ["Datasink", "WriteContext", "WriteResult"]
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class WriteContext:
+    """Identifies a call of `Datasink.write`.
+
+    Attributes:
+        task_idx: A number that is unique within the write, and the same if the call is retried.
+        kwargs: Empty; a sink may use it for its own values.
+    """
+
+    task_idx: int
+    kwargs: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class WriteResult(Generic[T]):
+    """The number of rows and bytes that were written, and the value returned by each `write`, in dataset order."""
+
+    num_rows: int
+    size_bytes: int
+    write_returns: list[T]
+
+
+class Datasink(Generic[T]):
+    """Base class of destinations for `Dataset.write_datasink`. A subclass implements `write`.
+
+    `write` runs in tasks, on a copy of the sink, while the dataset is still being computed. It is called again if its
+    worker dies, unless `max_retries` is 0. The other methods run in the driver.
+    """
+
+    def on_write_start(self, schema: pa.Schema | None = None) -> None:
+        """Prepare the destination, before the first `write`. `schema` is that of the first block, or None."""
+
+    def write(self, blocks: Iterable[pa.Table], ctx: WriteContext) -> T:
+        """Write Arrow tables, and return a value for `on_write_complete`."""
+        raise NotImplementedError(f"{type(self).__name__} must implement write(blocks, ctx)")
+
+    def on_write_complete(self, write_result: WriteResult[T]) -> None:
+        """Commit the write, after all tasks have succeeded."""
+
+    def on_write_failed(self, error: Exception) -> None:
+        """Clean up after a failure. The error is raised afterwards."""
+
+    def get_name(self) -> str:
+        """Return the name that `stats()` shows."""
+        return type(self).__name__.removeprefix("_").removesuffix("Datasink")
+
+    @property
+    def supports_distributed_writes(self) -> bool:
+        """Whether `write` may run on other hosts than the driver's."""
+        return True
+
+    @property
+    def min_rows_per_write(self) -> int | None:
+        """The number of rows that each `write` gets at least, if the dataset has that many; or None."""
+        return None
+
+
+def write(dataset: "Dataset", sink: Datasink[Any], options: Mapping[str, Any]) -> None:
+    """Execute a dataset into a sink. See `Dataset.write_datasink`."""
+    if not isinstance(sink, Datasink):
+        raise TypeError(f"write_datasink() requires an instance of a Datasink subclass; got {sink!r}")
+    options = dict(options)
+    options |= options.pop("ray_remote_args", None) or {}
+    if not sink.supports_distributed_writes:
+        options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), False)
+    source, least = dataset, sink.min_rows_per_write
+    if least:
+        source = dataset._add_exchange(f"at least {least:,} rows", partial(exchange.coalesce, least))
+    writer = _Writer(sink)
+    source = source._derive(Exchange("start the write", (source._node,), writer.pieces, needs_rows=False))
+    # The pieces do the writing. The step gives their tasks a name and options.
+    written = source._add_step(f"write {sink.get_name()}", _unchanged, options, whole=True)
+    try:
+        calls = [call for block in written._run_for(dataset) for call in block.table().to_pylist()]
+        writer.start(None)
+        returns = [cloudpickle.loads(call["returned"]) for call in calls]
+        rows, size = (sum(call[key] for call in calls) for key in ("rows", "bytes"))
+        sink.on_write_complete(WriteResult(rows, size, returns))
+    except Exception as error:
+        sink.on_write_failed(error)
+        raise
+
+
+class _Writer:
+    """Starts a sink when the first rows arrive, and sends it to the tasks in the state that this has left it in."""
+
+    def __init__(self, sink: Datasink[Any]) -> None:
+        self._sink = sink
+        self._is_started = False
+
+    def start(self, schema: pa.Schema | None) -> None:
+        if not self._is_started:
+            self._is_started = True
+            takes_schema = bool(inspect.signature(self._sink.on_write_start).parameters)  # not in older Ray versions
+            self._sink.on_write_start(*([schema] if takes_schema else []))
+
+    def pieces(self, source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
+        for number, block in enumerate(block for block in source if block.rows):
+            self.start(block.schema)
+            yield Piece(partial(_write_block, self._sink, number), (block,), 1, block.bytes, is_single_task=True)
+
+
+def _write_block(sink: Datasink[Any], number: int, table: pa.Table) -> Iterator[pa.Table]:
+    returned = cloudpickle.dumps(sink.write(iter([table]), WriteContext(number)))
+    yield pa.table({"rows": [table.num_rows], "bytes": [table.nbytes], "returned": [returned]})
+
+
+def _unchanged(table: pa.Table, task: TaskContext) -> pa.Table:
+    return table

@@ -1,0 +1,105 @@
+"""What the built-in preprocessors share: transforming column by column, and computing statistics of columns."""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+
+from zmesh import cloudpickle
+from zmesh.data.aggregate import Aggregate
+from zmesh.data.dataset import Dataset
+from zmesh.data.preprocessor import Preprocessor
+
+
+class ColumnPreprocessor(Preprocessor):
+    """A preprocessor that computes each output column from one input column.
+
+    Args:
+        columns: The columns to transform.
+        output_columns: A name for the result of each. Default: the results replace the columns.
+    """
+
+    def __init__(self, columns: Sequence[str], output_columns: Sequence[str] | None = None) -> None:
+        self.columns = column_names("columns", columns)
+        self.output_columns = self.columns if output_columns is None else column_names("output_columns", output_columns)
+        if len(self.output_columns) != len(self.columns):
+            raise ValueError(f"output_columns must have one name for each of {self.columns}; got {output_columns!r}")
+
+    def _transform_column(self, name: str, values: pd.Series) -> Any:
+        raise NotImplementedError
+
+    def _transform_pandas(self, df: pd.DataFrame) -> pd.DataFrame:
+        results = [self._transform_column(name, df[name]) for name in self.columns]
+        for name, result in zip(self.output_columns, results, strict=True):
+            df[name] = result
+        return df
+
+
+def column_names(argument: str, names: Sequence[str]) -> list[str]:
+    """Validate a list of column names."""
+    if isinstance(names, str) or not len(names) or not all(isinstance(name, str) for name in names):
+        raise ValueError(f'{argument} must be a non-empty list of names, such as ["price"]; got {names!r}')
+    return list(names)
+
+
+def floats(values: pd.Series) -> np.ndarray[Any, Any]:
+    """Return a column as 64-bit floats, with NaN for missing values."""
+    if values.dtype.kind in "mM":  # a missing one would become the smallest integer
+        raise TypeError(f"the column {values.name!r} holds times: convert it to numbers first")
+    return np.asarray(values.to_numpy(dtype=np.float64, na_value=np.nan))
+
+
+def to_array(values: pd.Series) -> np.ndarray[Any, Any]:
+    """Return a column as an array, which holds floats if numbers or booleans are missing."""
+    kind = pd.api.types.infer_dtype(values)
+    has_gaps = kind in ("boolean", "empty", "integer") and values.isna().any()
+    return floats(values) if has_gaps else np.asarray(values.to_numpy(getattr(values.dtype, "numpy_dtype", None)))
+
+
+def is_list(value: object) -> bool:
+    """Return whether a cell holds several values."""
+    return isinstance(value, list | tuple | np.ndarray)
+
+
+def items(cell: Any) -> tuple[Any, ...]:
+    """Return the values in a cell that holds several, as Python objects."""
+    return tuple(cell.tolist() if isinstance(cell, np.ndarray) else cell)
+
+
+def numeric_statistics(ds: Dataset, columns: list[str], *aggregates: Callable[[str], Aggregate]) -> dict[str, float]:
+    """Compute aggregates of each column in one execution. They are NaN for a column without values."""
+
+    def as_floats(df: pd.DataFrame) -> pa.Table:
+        return pa.table({name: pa.array(floats(df[name]), from_pandas=True) for name in columns})
+
+    wanted = [aggregate(name) for name in columns for aggregate in aggregates]
+    found = ds.select_columns(columns).map_batches(as_floats, batch_format="pandas").aggregate(*wanted) or {}
+    return {one.name: np.nan if found.get(one.name) is None else found[one.name] for one in wanted}
+
+
+def value_counts(ds: Dataset, columns: list[str], *, split_lists: bool = False) -> dict[str, Counter[Any]]:
+    """Count the values of each column in one execution. None stands for missing values, and tuples for lists."""
+
+    def count(df: pd.DataFrame) -> dict[str, list[bytes]]:  # the values must be those that the transformation sees
+        counts = {name: Counter(_keys(df[name].tolist(), split_lists)) for name in columns}
+        return {"counts": [cloudpickle.dumps(counts)]}
+
+    totals: dict[str, Counter[Any]] = {name: Counter() for name in columns}
+    for row in ds.select_columns(columns).map_batches(count, batch_format="pandas").iter_rows():
+        for name, counts in cloudpickle.loads(row["counts"]).items():
+            totals[name].update(counts)
+    return totals
+
+
+def _keys(values: list[Any], split_lists: bool) -> list[Any]:
+    if split_lists:
+        values = [item for value in values for item in (items(value) if is_list(value) else [value])]
+    return [items(value) if is_list(value) else None if pd.isna(value) else value for value in values]
+
+
+def most_frequent(counts: Counter[Any], limit: int) -> list[Any]:
+    """Return the most frequent values. Of equally frequent values the smaller comes first, whatever the row order."""
+    return sorted(sorted(value for value in counts if value is not None), key=lambda value: -counts[value])[:limit]
