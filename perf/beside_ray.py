@@ -1,0 +1,216 @@
+"""zmesh, Ray and Dask on eight nodes of four declared CPUs, and two rows of Ray's microbenchmark on one node.
+
+    python -m perf.beside_ray --peers PYTHON      PYTHON has Ray and Dask installed. Needs root
+
+Each system runs in a network namespace that has only a loopback interface. Tasks sleep, so the cores of this machine
+limit only the rates of no-op tasks and of transfers.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+NODES, CPUS = 8, 4
+SLOTS = NODES * CPUS
+ARRAY_BYTES = 200_000
+ROWS = {
+    "start": "start of the cluster, s",
+    "first_wave": "first wave of 1 s tasks, s",
+    "busy_1s": "busy with tasks of 1 s, %",
+    "busy_50ms": "busy with tasks of 50 ms, %",
+    "noops": "no-op tasks a second",
+    "stage": "a stage of 1 s after one with another `num_cpus`, s",
+    "get_100": "`get` of 100 arrays of 200 kB from one node, s",
+    "get_300": "the same for 300 arrays, s",
+    "refs": "one node: `get`s a second of an object with 10,000 refs",
+    "threaded": "one node: calls a second to an actor with 16 threads",
+}
+
+
+def seconds(function: Callable[[], object]) -> float:
+    """Return how long a call takes."""
+    started = time.perf_counter()
+    function()
+    return time.perf_counter() - started
+
+
+def median_seconds(function: Callable[[], object], rounds: int = 3) -> float:
+    """Return the median time of several calls."""
+    return statistics.median(seconds(function) for _ in range(rounds))
+
+
+class RayApi:
+    """A cluster of zmesh or Ray. The last node has the resource `far`."""
+
+    def __init__(self, module: Any) -> None:
+        import numpy as np
+
+        self._module = module
+        self._sleep = module.remote(lambda duration: time.sleep(duration) if duration else None)
+        self._array = module.remote(resources={"far": 1})(lambda: np.frombuffer(os.urandom(ARRAY_BYTES), np.uint8))
+
+    def wave(self, count: int, duration: float, cpus: int = 1) -> None:
+        """Run sleeping tasks."""
+        function = self._sleep.options(num_cpus=cpus)
+        self._module.get([function.remote(duration) for _ in range(count)])
+
+    def fetch_seconds(self, count: int) -> float:
+        """Return how long it takes to get arrays that another node stores."""
+        refs = [self._array.remote() for _ in range(count)]
+        self._module.wait(refs, num_returns=count, fetch_local=False)
+        return seconds(lambda: self._module.get(refs))
+
+
+class DaskApi:
+    """A cluster of Dask, with a thread for each CPU."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    def wave(self, count: int, duration: float, cpus: int = 1) -> None:
+        """Run sleeping tasks."""
+        needs = {"resources": {"CPU": cpus}} if cpus > 1 else {}
+        self._client.gather(self._client.map(lambda _: time.sleep(duration), range(count), pure=False, **needs))
+
+    def fetch_seconds(self, count: int) -> float:
+        """Return how long it takes to get arrays that one worker stores."""
+        import distributed
+        import numpy as np
+
+        worker = next(iter(self._client.scheduler_info()["workers"]))
+        futures = self._client.map(
+            lambda _: np.frombuffer(os.urandom(ARRAY_BYTES), np.uint8), range(count), pure=False, workers=[worker]
+        )
+        distributed.wait(futures)
+        return seconds(lambda: self._client.gather(futures))
+
+
+@contextlib.contextmanager
+def zmesh_cluster() -> Iterator[RayApi]:
+    """Start the nodes of zmesh."""
+    import zmesh
+
+    command = os.path.join(os.path.dirname(sys.executable), "zmesh")
+
+    def up(node: int) -> "subprocess.Popen[bytes]":
+        options = ["--name", f"n{node}", "--host", "127.0.0.1", "--port", str(27700 + 10 * node)]
+        options += ["--num-cpus", str(CPUS), "--store-memory", "500M"]
+        options += ["--join", "127.0.0.1:27700"] if node else []
+        options += ["--resources", '{"far": 4}'] if node == NODES - 1 else []
+        return subprocess.Popen([command, "up", *options], stdout=subprocess.DEVNULL)
+
+    try:
+        assert up(0).wait() == 0
+        assert not any([process.wait() for process in [up(node) for node in range(1, NODES)]])  # noqa: C419
+        with zmesh.init("n0"):
+            while len(zmesh.nodes()) < NODES:
+                time.sleep(0.02)
+            yield RayApi(zmesh)
+    finally:
+        for node in range(NODES):
+            subprocess.run([command, "down", "--name", f"n{node}"], capture_output=True, check=False)
+
+
+@contextlib.contextmanager
+def ray_cluster() -> Iterator[RayApi]:
+    """Start the nodes of Ray."""
+    import ray
+    from ray.cluster_utils import Cluster
+
+    options = {"num_cpus": CPUS, "object_store_memory": 500 << 20}
+    cluster = Cluster(initialize_head=True, head_node_args=options | {"include_dashboard": False})
+    try:
+        for node in range(1, NODES):
+            cluster.add_node(wait=False, resources={"far": 4} if node == NODES - 1 else {}, **options)
+        cluster.wait_for_nodes(120)
+        ray.init(cluster.address, logging_level="ERROR")
+        yield RayApi(ray)
+    finally:
+        ray.shutdown()
+        cluster.shutdown()
+
+
+@contextlib.contextmanager
+def dask_cluster() -> Iterator[DaskApi]:
+    """Start the workers of Dask."""
+    from distributed import Client
+
+    options = {"resources": {"CPU": CPUS}, "dashboard_address": None, "host": "127.0.0.1"}
+    with Client(n_workers=NODES, threads_per_worker=CPUS, **options) as client:
+        yield DaskApi(client)
+
+
+def cluster_figures(system: str) -> Iterator[tuple[str, float]]:
+    """Yield the figures of eight nodes."""
+    started = time.perf_counter()
+    with {"zmesh": zmesh_cluster, "ray": ray_cluster, "dask": dask_cluster}[system]() as cluster:
+        yield "start", time.perf_counter() - started
+        yield "first_wave", seconds(lambda: cluster.wave(SLOTS, 1.0))
+        cluster.wave(2 * SLOTS, 1.0)
+        yield "busy_1s", 100 * 5 / seconds(lambda: cluster.wave(5 * SLOTS, 1.0))
+        yield "busy_50ms", 100 * 2 / median_seconds(lambda: cluster.wave(40 * SLOTS, 0.05))
+        yield "noops", 3000 / median_seconds(lambda: cluster.wave(3000, 0))
+        stages = []
+        for _ in range(3):
+            cluster.wave(SLOTS, 1.0)
+            stages.append(seconds(lambda: cluster.wave(SLOTS // 2, 1.0, cpus=2)))
+        yield "stage", statistics.median(stages)
+        for count in (100, 300):
+            yield f"get_{count}", statistics.median(cluster.fetch_seconds(count) for _ in range(3))
+
+
+def node_figures(system: str) -> Iterator[tuple[str, float]]:
+    """Yield the figures of one node."""
+    module = __import__(system)
+    module.init("local", num_cpus=2, **({"include_dashboard": False} if system == "ray" else {}))
+
+    class Threaded:
+        def call(self) -> bytes:
+            return b"ok"
+
+    holder = module.remote(lambda: [module.put(1) for _ in range(10_000)]).remote()
+    module.get(holder)
+    yield "refs", 1 / median_seconds(lambda: module.get(holder), 21)
+    actor = module.remote(num_cpus=0, max_concurrency=16)(Threaded).remote()
+    yield "threaded", 1000 / median_seconds(lambda: module.get([actor.call.remote() for _ in range(1000)]), 21)
+    module.shutdown()
+
+
+def run_isolated(python: str, system: str) -> dict[str, float]:
+    """Measure one system in a network namespace and a runtime directory of its own."""
+    with tempfile.TemporaryDirectory(prefix="zp-") as folder:
+        variables = dict.fromkeys(("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME", "RAY_TMPDIR"), folder)
+        isolate = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+        command = [*isolate, python, "-P", __file__, "--system", system]
+        output = subprocess.check_output(command, env=os.environ | variables | {"RAY_USAGE_STATS_ENABLED": "0"})
+    return json.loads(output.splitlines()[-1])
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--peers", default=sys.executable, metavar="PYTHON")
+    parser.add_argument("--system", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.system:
+        figures = dict(cluster_figures(options.system))
+        print(json.dumps(figures if options.system == "dask" else figures | dict(node_figures(options.system))))
+        return
+    columns = [run_isolated(sys.executable, "zmesh"), *(run_isolated(options.peers, one) for one in ("ray", "dask"))]
+    print("| | zmesh | Ray | Dask |\n|---|---:|---:|---:|")
+    for key, title in ROWS.items():
+        values = [column.get(key) for column in columns]
+        cells = ["" if one is None else f"{one:,.0f}" if one >= 100 else f"{one:.3g}" for one in values]
+        print(f"| {title} | {' | '.join(cells)} |")
+
+
+if __name__ == "__main__":
+    main()
