@@ -12,4 +12,5 @@ INDIRECT = (
 setup = configparser.ConfigParser()
 setup.read("setup.cfg")
 lists = [setup["options"]["install_requires"], *(setup["options.extras_require"][extra] for extra in EXTRAS)]
-print(*sorted({line.replace(">=", "==") for text in lists for line in text.split()}), *INDIRECT, sep="\n")
+lines = [line for text in lists for line in text.splitlines() if line]
+print(*sorted({line.replace(">=", "==") for line in lines}), *INDIRECT, sep="\n")

@@ -1,0 +1,36 @@
+name: test
+
+on:
+  push:
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest]
+        python: ["3.11", "3.13"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    env:
+      TMPDIR: /tmp  # the default of macOS leaves too little of a socket path's 103 bytes
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install -e '.[test,libraries]'
+      - name: Tasks, actors, objects and the shell
+        run: python -m pytest -v -n 2 --suite=posix
+      - name: Something of every library
+        if: ${{ !cancelled() }}
+        run: python -m pytest -v -n 2 --suite=smoke
+      - name: The portable side, in the emulation
+        if: ${{ !cancelled() && runner.os == 'Linux' }}
+        run: |
+          python -m pytest -v -n 2 --suite=portable
+          python -m tests.portable.emulation python -m pytest -v -n 2 --suite=posix

@@ -1,0 +1,20 @@
+"""The tests that are left out on other systems and in the emulation: {why: how their IDs begin}."""
+
+LINUX_ONLY = {
+    "they test the Linux side, or start the emulation themselves": (
+        "tests/test_linux.py",
+        "tests/portable/test_mixed.py",
+        "tests/portable/test_seam.py",
+        "tests/cli/test_doctor.py::test_old_versions_are_problems",
+        "tests/cli/test_doctor.py::test_a_named_node_is_mentioned_and_its_own_limit_is_checked",
+    ),
+    "they need the listener to hold a duplicate of each connection; see docs/platforms.md": (
+        "tests/serve/test_http.py::test_connections_outlive_their_replica",
+        "tests/serve/test_http.py::test_a_request_that_may_have_run_is_not_repeated",
+        "tests/serve/test_http.py::test_connections_wait_while_the_only_replica_makes_room_for_the_next",
+    ),
+    "they expect modules to be imported before the fork": ("tests/runtime/worker/test_templates.py",),
+    "it checks seals, reused mappings and other Linux details; test_laptop.py checks the results": (
+        "tests/runtime/store/test_client.py",
+    ),
+}
