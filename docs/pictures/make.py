@@ -113,7 +113,7 @@ def main() -> None:
         with mesh() as address:
             refs = wait()
             tab.open(address)
-            picture(tab, "waits.png", "idle though work waits", 35, 960)
+            picture(tab, "waits.png", "idle with work queued", 35, 960)
             del refs
 
 
