@@ -241,3 +241,12 @@ def test_a_plain_constructor_may_wait_for_answers_and_still_has_the_event_loop()
         model = serve.deployment(lambda number, step=step: number + step).bind()
         found = serve.run(serve.deployment(Warm).bind(model), route_prefix=None).remote().result()
         assert found == [1 + 2 * step, 10 + step, 20 + step, 30 + step, 40 + step]
+
+
+def test_a_request_has_its_arguments_as_they_were_when_it_was_made():
+    handle = serve.run(serve.deployment(Back).bind(), route_prefix=None)
+    request, responses = {}, []
+    for number in range(20):
+        request["number"] = number
+        responses.append(handle.remote(value=request))
+    assert [one.result()["number"] for one in responses] == list(range(20))

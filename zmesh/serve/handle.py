@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, SerializationError
 from zmesh.serve import context
 from zmesh.serve._routing import event_loop, inline, router
 from zmesh.serve._routing.replica_pool import (
@@ -145,7 +145,7 @@ class DeploymentHandle:
             if inline_replica is not None:
                 items = _stream_inline(inline_replica, options.method_name, args, kwargs, request_context)
             else:
-                items = self._stream(args, kwargs, request_context)
+                items = self._stream(*_snapshot(args, kwargs), request_context)
             return DeploymentResponseGenerator(items)  # type: ignore[return-value]  # see StreamingHandle
         if inline_replica is not None:
             return DeploymentResponse(_call_inline(inline_replica, options.method_name, args, kwargs, request_context))
@@ -155,7 +155,7 @@ class DeploymentHandle:
             sent = self._cached_pool.call_nowait(send, self._sticky, idempotent=request_context.repeatable or None)
             if sent is not None:
                 return DeploymentResponse(sent)
-        return DeploymentResponse(self._call(args, kwargs, request_context))
+        return DeploymentResponse(self._call(*_snapshot(args, kwargs), request_context))
 
     async def _pool(self) -> ReplicaPool:
         """Return the replica pool, which the handle caches while the deployment exists."""
@@ -206,6 +206,20 @@ if TYPE_CHECKING:
         def remote(self, *args: Any, **kwargs: Any) -> "DeploymentResponseGenerator":  # type: ignore[override]
             """Send a request, and return an iterator over its results."""
             raise NotImplementedError
+
+
+def _snapshot(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Store the mutable arguments of a request that is sent later, because the caller may change them meanwhile."""
+
+    def stored(value: Any) -> Any:
+        if value is None or isinstance(value, str | bytes | int | float | ObjectRef | DeploymentResponse):
+            return value
+        try:
+            return api.put(value)
+        except SerializationError:
+            return value  # the response raises this error
+
+    return [stored(one) for one in args], {name: stored(one) for name, one in kwargs.items()}
 
 
 def _call_inline(
