@@ -152,6 +152,10 @@ class TaskError(MeshError):
     traceback_text: str = ""
     pid: int = 0
 
+    def as_instanceof_cause(self) -> "TaskError":
+        """Return this error, which is already an instance of its cause's class. Provided for Ray compatibility."""
+        return self
+
 
 class RemoteTraceback(MeshError):
     """A task's traceback as a string. It is the `__cause__` of a TaskError."""

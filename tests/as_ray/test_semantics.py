@@ -13,6 +13,7 @@ from tests.until import HANGS_S, until
 from zmesh import lifecycle, train
 from zmesh.exceptions import TaskCancelledError, TaskUnschedulableError, WorkerDiedError
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
+from zmesh.util.state import list_objects
 
 pytestmark = pytest.mark.slow
 
@@ -157,3 +158,114 @@ def test_the_stand_in_only_sets_the_default(tmp_path):
             print(str(error).split()[0])
     """
     assert run_as_ray(tmp_path, program).stdout.split() == ["ObjectRef", "bool", "ObjectRef", "ray_semantics"]
+
+
+MODULE = """
+import ray
+from ray import serve
+
+CONFIG, MODEL = {"rate": 1}, None
+
+@ray.remote
+class Counter:
+    count = 0
+
+    def add(self):
+        self.count += 1
+        return self.count, CONFIG["rate"], MODEL
+
+counter = Counter.remote()
+
+@ray.remote
+def work():
+    return ray.get(counter.add.remote())[0], CONFIG["rate"], MODEL
+
+@serve.deployment
+def rate():
+    return CONFIG["rate"]
+"""
+
+
+def test_remote_definitions_of_a_module_get_the_drivers_globals(tmp_path):
+    (tmp_path / "library.py").write_text(MODULE)
+    source = """
+        import library, ray
+        library.CONFIG["rate"], library.MODEL = 5, [7]
+        assert [ray.get(library.work.remote()) for _ in range(2)] == [(1, 5, [7]), (2, 5, [7])]
+        assert ray.get(library.counter.add.remote())[0] == 3
+        assert ray.get(library.Counter.remote().add.remote()) == (1, 5, [7])
+        ray.serve.start(http_options={"port": 0})
+        assert ray.serve.run(library.rate.bind()).remote().result() == 5
+    """
+    run_as_ray(tmp_path, source)
+
+
+def test_a_generator_runs_to_its_end_without_a_reader(tmp_path):
+    class Counter:
+        count = 0
+
+        def items(self):
+            for self.count in range(1, 21):
+                time.sleep(0.005)
+                yield bytes(300_000)
+
+        def get(self):
+            return self.count
+
+    for use in (lambda stream: None, next, lambda stream: zmesh.get(stream.completed())):
+        counter = zmesh.remote(num_cpus=0)(Counter).remote()
+        use(counter.items.remote())
+        assert zmesh.get(counter.get.remote()) == 20
+    assert until(lambda: not [one for one in list_objects() if one["size"] >= 300_000])
+
+
+def test_synchronous_methods_of_a_replica_run_one_at_a_time(tmp_path):
+    source = """
+        import time
+        from ray import serve
+
+        @serve.deployment
+        class Counter:
+            count = 0
+
+            def __call__(self):
+                count = self.count
+                time.sleep(0.02)
+                self.count = count + 1
+                return self.count
+
+        serve.start(http_options={"port": 0})
+        handle = serve.run(Counter.bind())
+        assert sorted(one.result() for one in [handle.remote() for _ in range(10)]) == list(range(1, 11))
+    """
+    run_as_ray(tmp_path, source)
+
+
+def test_ray_address_selects_the_node_and_a_job_keeps_the_stand_in(tmp_path, first_node):
+    source = f"""
+        import sys, time, ray
+        from ray.job_submission import JobSubmissionClient
+        ray.init()
+        assert {zmesh.get_runtime_context().get_node_id()!r} == ray.get_runtime_context().get_node_id()
+        client = JobSubmissionClient()
+        environment = {{"env_vars": {{"PYTHONPATH": "."}}}}
+        job = client.submit_job(entrypoint=sys.executable + " -c 'import ray; ray.put'", runtime_env=environment)
+        while not client.get_job_status(job).is_terminal():
+            time.sleep(0.05)
+        assert client.get_job_status(job) == "SUCCEEDED", client.get_job_logs(job)
+    """
+    run_as_ray(tmp_path, source, env=os.environ | {"RAY_ADDRESS": "semantics"})
+
+
+def test_star_imports_a_float_store_size_and_the_cause_of_an_error(tmp_path):
+    source = """
+        import pytest, ray
+        from ray.exceptions import *
+        from ray.util.scheduling_strategies import *
+        ray.init("local", object_store_memory=2e8)
+        with pytest.raises(RayTaskError) as caught:
+            ray.get(ray.remote(lambda: 1 / 0).remote())
+        assert isinstance(caught.value.as_instanceof_cause(), ZeroDivisionError)
+        assert NodeAffinitySchedulingStrategy
+    """
+    run_as_ray(tmp_path, source)

@@ -230,8 +230,10 @@ def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str |
 
         return LocalSession(namespace, settings["num_cpus"] or os.cpu_count() or 1)
     from zmesh._runtime.connect import connect
+    from zmesh._runtime.program import ray_mode
 
-    name = address if address not in (None, "auto") else os.environ.get("ZMESH_NODE") or address
+    default = os.environ.get("ZMESH_NODE") or (ray_mode.is_standing_in() and os.environ.get("RAY_ADDRESS"))
+    name = address if address not in (None, "auto") else default or address
     log_to_driver = given.get("log_to_driver", True)
     return connect.connect(
         name, settings, key_file=key_file, log_to_driver=log_to_driver, namespace=namespace, parent_node=parent_node

@@ -100,6 +100,11 @@ def has_ray_semantics() -> bool:
     return ray_mode.has_semantics()
 
 
+def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
+    """Return the environment of a command with a PYTHONPATH that keeps `zmesh as-ray` in effect, if it is."""
+    return ray_mode.keep_stand_in(variables)
+
+
 def python_path_here(python_path: str) -> str:
     """Adapt the PYTHONPATH of a command from another host, which may have been run by `zmesh as-ray`, to this host."""
     return ray_mode.python_path_here(python_path)

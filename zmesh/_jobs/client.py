@@ -103,7 +103,7 @@ class Jobs:
             num_cpus,
             os.getcwd(),
             package,
-            dict(os.environ) | dict(environment),
+            internal.keep_stand_in(dict(os.environ) | dict(environment)),
             own,
             dict(metadata),
             time.time(),

@@ -1,5 +1,6 @@
 """Validates the settings of `init`, including those of Ray that zmesh does not support."""
 
+import math
 import os
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -136,7 +137,8 @@ def node_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """
     settings = check_resources_and_labels(given.get("resources"), given.get("labels"))
     settings["preload"] = check_modules(given.get("preload", ()))
-    settings["store_bytes"] = given.get("object_store_memory")
+    size = given.get("object_store_memory")
+    settings["store_bytes"] = int(size) if isinstance(size, float) and math.isfinite(size) else size
     settings["spill_compression"] = given.get("spill_compression", "none")
     for name in ("num_cpus", "num_gpus", "memory", "spill_directory", "spill_bytes_max"):
         settings[name] = given.get(name)

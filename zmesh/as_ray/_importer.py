@@ -60,6 +60,8 @@ class View(ModuleType):
             value = getattr(importlib.import_module(home), name, _MISSING)
             if value is not _MISSING and not (isinstance(value, ModuleType) and _exists(path)):
                 return value
+        if name == "__all__":  # `import *` would otherwise take only the names that have been looked up so far
+            return [one for one in dir(self) if not one.startswith("_")]
         return importlib.import_module(path) if name.isidentifier() and _exists(path) else _MISSING
 
     def __setattr__(self, name: str, value: Any) -> None:

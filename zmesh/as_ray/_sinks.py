@@ -12,6 +12,7 @@ from zmesh.data._engine.formats.paths import resolve_path
 from zmesh.data._write import _absolute_path
 from zmesh.data.datasink import Datasink, WriteContext
 from zmesh.data.datasource import BlockMetadata, FilenameProvider
+from zmesh.exceptions import ConfigError
 
 
 class BlockAccessor:
@@ -87,7 +88,10 @@ class _FileDatasink(Datasink[None]):
         open_stream_args: Mapping[str, Any] | None = None,
         dataset_uuid: str | None = None,
         file_format: str | None = None,
+        mode: str = "append",
     ) -> None:
+        if mode != "append":
+            raise ConfigError(f"a file datasink of zmesh can only append; for mode={mode!s}, prepare {path} yourself")
         self.filesystem, self.path = resolve_path(_absolute_path(path, filesystem), filesystem)
         self.try_create_dir, self.open_stream_args = try_create_dir, dict(open_stream_args or {})
         self.filename_provider = FilenameProvider(dataset_uuid, file_format)

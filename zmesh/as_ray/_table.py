@@ -252,7 +252,7 @@ _PRIVATE = "it is one of Ray's internals; use the public API"
 
 # {how an absent name begins: what to use instead}. The longest match counts.
 ADVICE = {
-    "ray": "docs/coming-from-ray.md lists what to use instead; or run this program on Ray, without `zmesh as-ray`",
+    "ray": "docs/ray-api.md lists what to use instead; or run this program on Ray, without `zmesh as-ray`",
     "ray._": _PRIVATE,
     "ray.LoggingConfig": "configure the logger named zmesh",
     "ray.air.integrations": "log the results in a tune.Callback, or call the service's own client in the trainable",

@@ -23,6 +23,9 @@ from zmesh.util._private_api import private_api
 with private_api("joblib", "1.6"):
     from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 
+if not hasattr(ParallelBackendBase, "submit"):
+    raise ImportError(f"zmesh needs joblib 1.5 or later, but {joblib.__version__} is installed: pip install -U joblib")
+
 __all__ = ["register", "register_ray"]
 
 SHARED_BYTES = 64 * 1024  # an array or table of this size is put once, for all calls that take it

@@ -235,7 +235,9 @@ def store_bytes(settings: dict[str, Any]) -> int:
     given = settings.get("store_bytes")
     if given is None:
         return int(memory_bytes() * STORE_FRACTION)
-    if not isinstance(given, int) or given < 1 << 20:
+    if not isinstance(given, int):
+        raise ConfigError(f"object_store_memory must be a number of bytes, such as 2 * 10**9; got {given!r}")
+    if given < 1 << 20:
         raise ConfigError(f"the object store must have at least {1 << 20:,} bytes, not {given!r}")
     if given > memory_bytes():
         raise ConfigError(f"the object store cannot have {given:,} bytes: this machine has {memory_bytes():,} in total")

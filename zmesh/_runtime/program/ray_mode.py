@@ -19,8 +19,15 @@ _semantics: bool | None = None  # None: Ray's semantics apply if zmesh stands in
 def stand_in() -> None:
     """Put the stand-in first on the import path of this process and its subprocesses."""
     sys.path[:] = [STAND_IN, *(path for path in sys.path if path != STAND_IN)]
-    others = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path and path != STAND_IN]
-    os.environ["PYTHONPATH"] = os.pathsep.join([STAND_IN, *others])
+    os.environ.update(keep_stand_in({"PYTHONPATH": os.environ.get("PYTHONPATH", "")}))
+
+
+def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
+    """Return environment variables whose PYTHONPATH, if they have one, starts with the stand-in if that is in use."""
+    if "PYTHONPATH" not in variables or not is_standing_in():
+        return variables
+    others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path and path != STAND_IN]
+    return variables | {"PYTHONPATH": os.pathsep.join([STAND_IN, *others])}
 
 
 def python_path_here(python_path: str) -> str:

@@ -162,7 +162,8 @@ class ObjectRefGenerator:
     the task raises an exception, `get` raises it for the next ref, and the stream ends.
 
     When this object is deleted, unconsumed values are freed and GeneratorExit is raised in the task at its next
-    `yield`. It is not thread-safe, and pickling it raises TypeError.
+    `yield`; with `init(ray_semantics=True)`, a task without backpressure runs to its end. It is not thread-safe,
+    and pickling it raises TypeError.
 
     Example:
         >>> @zmesh.remote

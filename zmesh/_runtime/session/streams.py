@@ -120,8 +120,23 @@ class Streams:
         return ObjectRef(entry, self._session)
 
     def abandon(self, task: Task, taken: int) -> None:
-        """Note that the reader of a stream was deleted. Called by a finalizer, so it takes no lock."""
-        self._reactor.unpinned.append(lambda: self._core.tasks.streams.abandon(task, taken))
+        """Note that the reader of a stream was deleted. Called by a finalizer, so it takes no lock.
+
+        This closes the generator. Under Ray's semantics it runs to its end instead, unless it has backpressure.
+        """
+        runs_on = self._session.has_ray_semantics() and not task.spec.options.get("backpressure")
+
+        def discard() -> None:
+            if task.status != PENDING or not runs_on:
+                self._core.tasks.streams.abandon(task, taken)
+                return
+            assert task.outputs is not None
+            for output in task.outputs[taken:]:
+                self._core.references.drop(output)
+            dropped = len(task.outputs)
+            listen(task, Callback(lambda _: self.abandon(task, dropped)))
+
+        self._reactor.unpinned.append(discard)
         self._reactor.nudge()
 
 

@@ -14,6 +14,7 @@ import sys
 import types
 from typing import Any
 
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.values import definitions, main_module
 from zmesh._runtime.values.change_detection import Excerpt
 
@@ -35,6 +36,8 @@ def reduce_wrapped(thing: Any, excerpt: Excerpt | None) -> tuple[Any, ...] | Non
     module = sys.modules.get(thing.__module__)
     if module is None or thing.__module__ == "__main__":
         return None
+    if ray_mode.has_semantics() and thing.__module__.partition(".")[0] != "zmesh":
+        return None  # Ray sends these by value, with the current values of all the globals that they use
     try:
         found = operator.attrgetter(thing.__qualname__)(module)
     except AttributeError:

@@ -20,6 +20,7 @@ _loop: asyncio.AbstractEventLoop | None = None
 _pid = 0
 _of_replica: internal.ActorLoop | None = None  # the runtime's interface to the same loop
 _threads: ThreadPoolExecutor | None = None
+_method_thread: ThreadPoolExecutor | None = None  # set if synchronous methods must run one at a time
 _constructs: asyncio.AbstractEventLoop | None = None  # the loop in which a synchronous constructor is running
 
 
@@ -36,11 +37,13 @@ def loop() -> asyncio.AbstractEventLoop:
 
 def adopt_running_loop(threads: int) -> None:
     """Use the running event loop for this process, with a pool of `threads` threads for synchronous methods."""
-    global _loop, _pid, _threads, _of_replica
+    global _loop, _pid, _threads, _method_thread, _of_replica
     with _lock:
         _of_replica = internal.actor_loop()
         _loop, _pid = asyncio.get_running_loop(), os.getpid()
         _threads = ThreadPoolExecutor(threads, thread_name_prefix="serve")
+        if internal.has_ray_semantics() and os.environ.get("RAY_SERVE_RUN_SYNC_IN_THREADPOOL") != "1":
+            _method_thread = ThreadPoolExecutor(1, thread_name_prefix="serve")
 
 
 def in_replica(used: asyncio.AbstractEventLoop) -> internal.ActorLoop | None:
@@ -107,6 +110,12 @@ async def in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) 
     """Run a synchronous function in the request thread pool, with the caller's context."""
     call = functools.partial(contextvars.copy_context().run, _call, function, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(_threads, call)
+
+
+async def in_method_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Run synchronous code of a deployment like `in_thread`, but under Ray's semantics one call at a time."""
+    call = functools.partial(contextvars.copy_context().run, _call, function, *args, **kwargs)
+    return await asyncio.get_running_loop().run_in_executor(_method_thread or _threads, call)
 
 
 async def in_background_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

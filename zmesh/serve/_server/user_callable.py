@@ -65,7 +65,7 @@ class UserCallable:
             return known
         found: Any = self.object if method == "__call__" else getattr(self.object, method, None)
         if not callable(found):
-            kind = type(self.object).__name__
+            kind = getattr(self.object, "__name__", type(self.object).__name__)
             names = ", ".join(
                 name for name in dir(self.object) if not name.startswith("_") and callable(getattr(self.object, name))
             )
@@ -78,7 +78,7 @@ class UserCallable:
         function, is_async = self.function(method)
         if is_async:
             return await function(*args, **kwargs)
-        value = await event_loop.in_thread(function, *args, **kwargs)
+        value = await event_loop.in_method_thread(function, *args, **kwargs)
         return await value if inspect.isawaitable(value) and not isinstance(value, ObjectRef) else value
 
     async def stream(self, method: str, args: Any, kwargs: Any) -> AsyncIterator[Any]:
@@ -157,7 +157,7 @@ async def iterate(items: Any) -> AsyncIterator[Any]:
         return
     steps = iter(items)
     try:
-        while (item := await event_loop.in_thread(next, steps, _END)) is not _END:
+        while (item := await event_loop.in_method_thread(next, steps, _END)) is not _END:
             yield item
     finally:
         if hasattr(steps, "close"):
