@@ -641,3 +641,12 @@ def test_a_trial_that_ignores_its_checkpoint_is_warned() -> None:
 
     with pytest.warns(UserWarning, match="without calling tune.get_checkpoint"):
         Tuner(train, run_config=RunConfig(failure_config=tune.FailureConfig(max_failures=1))).fit()
+
+
+def test_resuming_with_another_constant_warns(caplog):
+    space = {"x": tune.grid_search([1, 2]), "model": {"scale": 1, "layers": (2, 3)}}
+    path = Tuner(squares, param_space=space).fit().experiment_path
+    Tuner.restore(path, squares, param_space=space).fit()
+    assert "differs" not in caplog.text
+    Tuner.restore(path, squares, param_space=space | {"model": {"scale": 100, "layers": (2, 3)}}).fit()
+    assert "param_space differs in model/scale from" in caplog.text

@@ -358,6 +358,7 @@ class Tuner:
         """Create the study, restoring its state from the database if the experiment has run before."""
         facts = db.metadata()
         drawn = {"/".join(map(str, path)): outline(part) for path, part in parts(self._space)}
+        values = {key: outline(value) for key, value in flat(self._space).items()}
         prefix = facts.get("prefix") or uuid.uuid4().hex[:8]
         study = Study(self._rules, prefix, name)
         searcher = self._rules.searcher
@@ -374,6 +375,14 @@ class Tuner:
                     f"the experiment in {db.folder} has a search space that differs in {changed}. Pass the same "
                     "space or choose a different name"
                 )
+            earlier = facts.get("values", values)
+            if changed := ", ".join(sorted(key for key in earlier if earlier[key] != values.get(key))):
+                _log.warning(
+                    "param_space differs in %s from the experiment in %s. Its existing trials keep the earlier values, "
+                    "so the results will be a mix of both. To start afresh, choose a different name",
+                    changed,
+                    db.folder,
+                )
             trials = db.load()
             for trial in trials:
                 trial.config = merged(self._space, trial.config)  # refs and actor handles are not stored
@@ -388,7 +397,7 @@ class Tuner:
                     db.persist_checkpoints(trial, last=True)
             _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
             return study
-        db.set_metadata(prefix=prefix, drawn=drawn, trainable=name, seed=getattr(searcher, "seed", None))
+        db.set_metadata(prefix=prefix, drawn=drawn, values=values, trainable=name, seed=getattr(searcher, "seed", None))
         db.save_search_space(self._space)
         for space in (self._space, None):  # `restore` can be given a space that holds refs or actors
             try:
