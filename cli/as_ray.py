@@ -30,5 +30,7 @@ def as_ray_command(command: tuple[str, ...]) -> None:
         os.execvp(command[0], command)
     except (OSError, ValueError) as error:
         advice = f". Try `zmesh as-ray python {command[0]}`" if command[0].endswith(".py") else ""
+        if command[0] in ("ray", "serve"):
+            advice = ". Ray's commands are absent; docs/coming-from-ray.md lists those of zmesh"
         click.echo(f"zmesh: cannot run {command[0]!r}: {getattr(error, 'strerror', error)}{advice}", err=True)
         sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)

@@ -12,6 +12,7 @@ from tests.ports import free_ports
 from tests.until import HANGS_S, until
 from zmesh import lifecycle, train
 from zmesh.exceptions import TaskCancelledError, TaskUnschedulableError, WorkerDiedError
+from zmesh.util.multiprocessing import Pool
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 from zmesh.util.state import list_objects
 
@@ -269,3 +270,18 @@ def test_star_imports_a_float_store_size_and_the_cause_of_an_error(tmp_path):
         assert NodeAffinitySchedulingStrategy
     """
     run_as_ray(tmp_path, source)
+
+
+def test_a_pool_copies_its_arguments_at_once():
+    with Pool(1) as pool:
+        argument, results = {}, []
+        for number in range(8):
+            argument["number"] = number
+            results.append(pool.apply_async(lambda given: given["number"], (argument,)))
+        assert [one.get() for one in results] == list(range(8))
+
+
+def test_variables_are_expanded_in_env_vars():
+    variables = {"PATH": "/opt/tool:${PATH}", "OTHER": "${ZMESH_NOT_SET}$HOME"}
+    read = zmesh.remote(runtime_env={"env_vars": variables})(lambda: [os.environ[name] for name in variables])
+    assert zmesh.get(read.remote()) == [f"/opt/tool:{os.environ['PATH']}", "$HOME"]

@@ -9,6 +9,8 @@ from functools import partial
 from multiprocessing import TimeoutError as PoolTimeoutError
 from typing import Any
 
+from zmesh._api import functions as api
+from zmesh._api import internal
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
@@ -251,6 +253,8 @@ class Pool:
     ) -> AsyncResult:
         """Like `apply`, but return an AsyncResult without blocking."""
         self._check_running()
+        if internal.has_ray_semantics():  # Ray pickles the arguments now, and the standard library later
+            args, kwds = api.get(api.put((tuple(args), kwds)))
         future = self._executor.submit(func, *args, **(kwds or {}))
         return AsyncResult([future], lambda values: values[0], callback, error_callback)
 

@@ -4,6 +4,8 @@ A directory is packed again only if its files have changed. The same content is 
 program holds until its end, as workers that start later need it too.
 """
 
+import os
+import re
 import sys
 import threading
 from collections.abc import Mapping, Sequence
@@ -11,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._options import archives
 from zmesh._options import environments as envs
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_place, program_root
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -77,6 +80,8 @@ class Environments:
         """Return `given` with packages instead of paths, so that it can be used on other hosts."""
         packed = dict(given)
         excludes = packed.pop("excludes", ())
+        if "env_vars" in packed and ray_mode.has_semantics():
+            packed["env_vars"] = {name: _expanded(value) for name, value in packed["env_vars"].items()}
         if "working_dir" in packed:
             packed["working_dir"] = self._package(packed["working_dir"], excludes, module=False)
         if "py_modules" in packed:
@@ -138,3 +143,8 @@ class Environments:
                 self._shared[digest] = (package, ref)
             self._packages[key] = (files, package)
         return package
+
+
+def _expanded(value: str) -> str:
+    """Replace each `${NAME}` with that environment variable, or with nothing if it is not set."""
+    return re.sub(r"\$\{(\w+)\}", lambda match: os.environ.get(match[1], ""), value)
