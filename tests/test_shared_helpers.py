@@ -3,7 +3,7 @@
 import pytest
 
 from zmesh._base.status_line import StatusLine
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer, check_integer
 from zmesh.exceptions import ConfigError
 from zmesh_cli.units import parse_duration, parse_size
 
@@ -55,3 +55,12 @@ def test_sizes():
     for text in ("", "G", "1X", "-1", "inf"):
         with pytest.raises(ValueError, match="not a valid size"):
             parse_size(text)
+
+
+def test_numpy_integers_are_converted():
+    np = pytest.importorskip("numpy")
+    assert type(as_integer("n", np.int64(2))) is int
+    with pytest.raises(ConfigError, match="n must be a positive integer"):
+        as_integer("n", np.float64(2))
+    with pytest.raises(ConfigError, match=r"Convert it with int\(\)"):
+        check_integer("n", np.int64(2))

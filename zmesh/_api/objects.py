@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from zmesh._api.connection import auto_init
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._options.limits import check_seconds
 from zmesh._runtime.session.object_ref import ObjectRef, ObjectRefGenerator
 from zmesh.exceptions import ArgumentError, ConfigError
@@ -126,7 +126,7 @@ def put(value: T, *, replicas: int = 1) -> "ObjectRef[T]":
         >>> zmesh.get(ref)
         {'rate': 0.1}
     """
-    check_integer("replicas", replicas, 1, INT32_MAX)
+    replicas = as_integer("replicas", replicas, 1, INT32_MAX)
     return auto_init().values.put(value, replicas)
 
 

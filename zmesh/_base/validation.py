@@ -1,7 +1,9 @@
 """Validation of integer arguments, with one wording for all errors."""
 
+import operator
 from collections.abc import Mapping
-from typing import TypeGuard
+from contextlib import suppress
+from typing import Any, TypeGuard
 
 from zmesh.exceptions import ConfigError
 
@@ -48,4 +50,22 @@ def check_integer(
     if is_integer(value, minimum):
         expected = f"at most {maximum}"
     others = "".join(f", or {other!r}{f' for {meaning}' if meaning else ''}" for other, meaning in special.items())
-    raise error(f"{name} must be {expected}{others}; got {value!r}")
+    advice = ". Convert it with int()" if is_integer(_as_int(value), minimum, maximum) else ""
+    raise error(f"{name} must be {expected}{others}; got {value!r}{advice}")
+
+
+def as_integer(name: str, value: object, minimum: int | None = 1, maximum: int | None = None, **options: Any) -> int:
+    """Return an integer of any type, such as NumPy's, as an int. The arguments are those of `check_integer`.
+
+    Use the result in place of the argument: messages can carry only ints, and NumPy's integers overflow.
+    """
+    number: int = _as_int(value)
+    check_integer(name, number, minimum, maximum, **options)
+    return number
+
+
+def _as_int(value: Any) -> Any:
+    """Return the value as an int if it is an integer of another type, and otherwise unchanged."""
+    with suppress(TypeError):
+        return value if isinstance(value, int) else operator.index(value)
+    return value

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from zmesh._api import functions as api
 from zmesh._api.cluster import cluster_resources
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.callables import Capturer
 from zmesh._parallel.chunks import AnyFuture, ItemFuture, call_each, chunks_of, flatten, iter_results
 from zmesh._parallel.worker import Worker, WorkerExit
@@ -77,7 +77,7 @@ class Executor(futures.Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if max_tasks_per_child is not None:
-            check_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
+            max_tasks_per_child = as_integer("max_tasks_per_child", max_tasks_per_child, 1, INT32_MAX)
         if str(getattr(getattr(initializer, "__self__", None), "__module__", "")).startswith("tqdm."):
             initializer, initargs = None, ()  # `tqdm.contrib` shares a lock, which no other process can open
         self._max_workers = max_workers  # dask reads this name
@@ -151,9 +151,9 @@ class Executor(futures.Executor):
             TimeoutError: Raised by the iterator if a result is not ready in time.
             ValueError: `chunksize` or `buffersize` is less than 1.
         """
-        check_integer("chunksize", chunksize, 1, INT32_MAX)
+        chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
         if buffersize is not None:
-            check_integer("buffersize", buffersize, 1, INT32_MAX)
+            buffersize = as_integer("buffersize", buffersize, 1, INT32_MAX)
         deadline = None if timeout is None else monotonic() + timeout
         items = zip(*iterables, strict=False)
         if chunksize == 1:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from zmesh._api import functions as api
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.progress_bar import with_progress
 from zmesh.exceptions import MeshError, SerializationError, WorkerDiedError
 from zmesh.remote_function import RemoteFunction, remote
@@ -94,7 +94,7 @@ def _prepare(
     function: Any, iterables: tuple[Iterable[Any], ...], chunksize: int | None
 ) -> tuple[Any, Any, Iterator[Any]]:
     if chunksize is not None:
-        check_integer("chunksize", chunksize, 1, INT32_MAX)
+        chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
     if not iterables:
         raise TypeError("map() requires at least one iterable, for example zmesh.map(function, items)")
     runner, plain = remote(_run_chunk), function
@@ -202,7 +202,7 @@ def map_unordered(
 
 def _window(buffersize: int | None) -> int:
     if buffersize is not None:
-        check_integer("buffersize", buffersize, 1, INT32_MAX)
+        buffersize = as_integer("buffersize", buffersize, 1, INT32_MAX)
         return buffersize
     return max(8, int(4 * api.auto_init().total_cpus()))
 

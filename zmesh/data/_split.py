@@ -11,6 +11,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.dependencies import PANDAS_MODULES
 from zmesh.data._engine.executor import execute
 from zmesh.data._engine.pieces import Block, split_blocks
@@ -202,8 +203,7 @@ class SplitCoordinator:
 
 def streaming_split(dataset: Dataset, count: int, equal: bool) -> list[DataIterator]:
     """Return an iterator for each reader."""
-    if count < 1:
-        raise ValueError(f"n must be a positive integer; got {count!r}")
+    count = parse_count("n", count)
     actor: Any = remote(SplitCoordinator)
     coordinator = actor.options(num_cpus=0).remote(dataset, count, equal, DataContext.get_current())
     return [DataIterator(_SplitSource(coordinator, number)) for number in range(count)]

@@ -5,6 +5,8 @@ tasks that write single blocks are in `_engine/formats/sinks.py`.
 """
 
 import contextlib
+import difflib
+import inspect
 import io
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -18,15 +20,17 @@ from zmesh._base.urls import redacted_errors
 from zmesh.data._engine import exchange
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import reorder
+from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
 from zmesh.data._engine.formats.paths import check_url, resolve_path
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
-from zmesh.data._engine.lazy_modules import fs
+from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.plan import Exchange
 from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
+    ParquetWriteOptions,
     Path,
 )
 
@@ -43,6 +47,15 @@ def _encode_with_options(
 ) -> None:
     """Write with the options that `make` returns, too: some, as pyarrow.csv.WriteOptions, cannot be pickled."""
     write({**options, **make()}, table, stream)
+
+
+def _check_spelling(options: Iterable[str]) -> None:
+    """Raise a TypeError for a misspelled option of `write_parquet`. pyarrow decides about other unknown ones."""
+    signatures = map(inspect.signature, (pq.write_table, pq.ParquetWriter))
+    known = {*ParquetWriteOptions.__annotations__, *(name for one in signatures for name in one.parameters)}
+    for name in options:
+        if name not in known and (near := difflib.get_close_matches(name, known, 1, cutoff=0.8)):
+            raise TypeError(f"write_parquet has no option {name!r}: did you mean {near[0]!r}?")
 
 
 def _align_columns(source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
@@ -104,13 +117,18 @@ def write_files(
     """
     options = dict(options)
     mode, may_make = options.pop("mode", "append"), options.pop("try_create_dir", True)
-    least, most = options.pop("min_rows_per_file", None), options.pop("max_rows_per_file", None)
+    least = options.pop("min_rows_per_file", None)
+    if least is not None:
+        check_number("min_rows_per_file", least)
+    most = parse_optional_count("max_rows_per_file", options.pop("max_rows_per_file", None), 0)  # 0 is no limit
     resources = {"concurrency": options.pop("concurrency", None), **(options.pop("ray_remote_args", None) or {})}
     filesystem, names = options.pop("filesystem", None), options.pop("filename_provider", None)
     if mode not in MODES:
         raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
     if least is not None and most is not None and least > most:
         raise ValueError(f"min_rows_per_file={least} is greater than max_rows_per_file={most}")
+    if function is encode_parquet:
+        _check_spelling(options)
     if function in (encode_parquet, encode_csv):
         function = partial(_encode_with_options, function, options.pop(f"arrow_{ending}_args_fn", dict), options)
         function(pa.table({}), io.BytesIO())  # a wrong option is said here, not by the first task

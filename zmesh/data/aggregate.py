@@ -3,7 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer
+from zmesh.data._engine.counts import check_number
 
 
 class Aggregate:
@@ -85,6 +86,7 @@ class Std(Aggregate):
         self, on: str | None = None, ddof: int = 1, ignore_nulls: bool = True, alias_name: str | None = None
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
+        check_number("ddof", ddof)
         self.ddof = ddof
 
 
@@ -191,7 +193,7 @@ class TopKUnique(Aggregate):
         self, on: str, k: int, ignore_nulls: bool = False, alias_name: str | None = None, encode_lists: bool = False
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
-        check_integer("k", k, 1)
+        k = as_integer("k", k, 1)
         self.k, self.encode_lists = k, encode_lists
 
 

@@ -6,6 +6,8 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from zmesh.data._engine.counts import check_number, parse_optional_count
+
 _SETTINGS = ("execution_options", "target_max_block_size", "enable_progress_bars", "max_errored_blocks")
 
 _log = logging.getLogger("zmesh.data")
@@ -81,6 +83,8 @@ class DataContext:
     def __setattr__(self, name: str, value: Any) -> None:
         if value and name not in _SETTINGS and name not in self.__dict__:  # what is switched off is off
             _log.warning("DataContext.%s has no effect in zmesh", name)
+        if name in ("target_max_block_size", "max_errored_blocks") and value is not None:
+            check_number(name, value)
         super().__setattr__(name, value)
 
 
@@ -123,6 +127,9 @@ class TaskPoolStrategy:
 
     size: int | None = None
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "size", parse_optional_count("size", self.size))
+
 
 class ActorPoolStrategy:
     """The `compute=` strategy for a class: run it in a pool of actors, which grows while blocks are queued.
@@ -150,14 +157,19 @@ class ActorPoolStrategy:
         max_tasks_in_flight_per_actor: int | None = None,
         enable_true_multi_threading: bool = False,
     ) -> None:
+        size, initial_size = parse_optional_count("size", size), parse_optional_count("initial_size", initial_size)
+        min_size, max_size = parse_optional_count("min_size", min_size), parse_optional_count("max_size", max_size)
         if size is not None and (min_size is not None or max_size is not None or initial_size is not None):
             raise ValueError("ActorPoolStrategy accepts either size= or min_size=, max_size= and initial_size=")
         least = size if size is not None else min_size if min_size is not None else 1
         most = size if size is not None else max_size
-        if least < 1 or (most is not None and most < least):
+        if most is not None and most < least:
             raise ValueError(f"ActorPoolStrategy requires 1 <= min_size <= max_size; got {least} and {most}")
         if initial_size is not None and not least <= initial_size <= (most or initial_size):
             raise ValueError(f"initial_size={initial_size} is not between min_size={least} and max_size={most}")
+        max_tasks_in_flight_per_actor = parse_optional_count(
+            "max_tasks_in_flight_per_actor", max_tasks_in_flight_per_actor, None
+        )
         if max_tasks_in_flight_per_actor is not None and max_tasks_in_flight_per_actor < 1:
             raise ValueError(f"max_tasks_in_flight_per_actor must be at least 1; got {max_tasks_in_flight_per_actor}")
         self.max_tasks_in_flight_per_actor = max_tasks_in_flight_per_actor

@@ -7,6 +7,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
 
 from zmesh._api import functions as api
+from zmesh._base.extras import require
 from zmesh._base.tracebacks import shortened
 from zmesh._base.validation import check_integer
 from zmesh.data import _write
@@ -15,6 +16,7 @@ from zmesh.data import datasink as datasinks
 from zmesh.data._engine import blocks, columns, exchange, plan
 from zmesh.data._engine.batch_formats import check_batch_format, to_arrays, to_batch
 from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
 from zmesh.data._engine.executor import execute
 from zmesh.data._engine.expression_parser import parse_expression
 from zmesh.data._engine.formats import sinks
@@ -286,6 +288,8 @@ class Dataset:
     ) -> "Dataset":
         """Add the column `col`, which `fn` computes from each batch. See `map_batches` for the options."""
         check_batch_format(batch_format)
+        if batch_format == "pandas":
+            require("add_column", "pandas", alternative='pass batch_format="numpy"')
         return self.map_batches(partial(columns.add, col, fn, batch_format), batch_format="pyarrow", **options)
 
     def select_columns(self, cols: str | Sequence[str]) -> "Dataset":
@@ -331,6 +335,7 @@ class Dataset:
 
     def random_sample(self, fraction: float, *, seed: Seed = None) -> "Dataset":
         """Keep each row with probability `fraction`. With an integer seed, every execution keeps the same rows."""
+        check_number("fraction", fraction)
         if not 0 <= fraction <= 1:
             raise ValueError(f"fraction must be between 0 and 1; got {fraction}")
         draw, there = partial(exchange.sample, fraction, seed), plan.known_columns(self._node)
@@ -338,6 +343,7 @@ class Dataset:
 
     def random_shuffle(self, *, seed: Seed = None, num_blocks: int | None = None) -> "Dataset":
         """Shuffle all rows, optionally into `num_blocks` blocks. The same seed and blocks give the same order."""
+        num_blocks = parse_optional_count("num_blocks", num_blocks)
         return self._add_exchange("random_shuffle", partial(exchange.shuffle, seed, num_blocks))
 
     def randomize_block_order(self, *, seed: Seed = None) -> "Dataset":
@@ -366,8 +372,10 @@ class Dataset:
         Raises:
             ValueError: Both or neither of the sizes are given, or the size is less than 1.
         """
+        num_blocks = parse_optional_count("num_blocks", num_blocks)
+        target_num_rows_per_block = parse_optional_count("target_num_rows_per_block", target_num_rows_per_block)
         sizes = [size for size in (num_blocks, target_num_rows_per_block) if size is not None]
-        if len(sizes) != 1 or sizes[0] < 1:
+        if len(sizes) != 1:
             raise ValueError("pass exactly one of num_blocks and target_num_rows_per_block, as a positive integer")
         name = f"repartition({sizes[0]})"
         if keys is not None:
@@ -402,6 +410,7 @@ class Dataset:
 
     def groupby(self, key: str | Sequence[str] | None, num_partitions: int | None = None) -> GroupedData:
         """Group the rows by one or more columns. With `key=None`, all rows form one group."""
+        num_partitions = parse_optional_count("num_partitions", num_partitions)
         return GroupedData(self, [] if key is None else plan.checked_names(self._node, key), num_partitions)
 
     def join(
@@ -436,6 +445,7 @@ class Dataset:
         others = plan.checked_names(plan.nodes_of([ds])[0], on if right_on is None else right_on)
         if len(names) != len(others):
             raise ValueError(f"on has {len(names)} columns, but right_on has {len(others)}")
+        num_partitions = parse_optional_count("num_partitions", num_partitions, None)  # only a lower bound
         function = partial(exchange.join, join_type, names, others, (left_suffix, right_suffix), num_partitions)
         return self._derive(Exchange(f"join({join_type})", (self._node, ds._node), function, keys=(names, others)))
 
@@ -513,6 +523,8 @@ class Dataset:
         Raises:
             ValueError: There are more than `limit` rows.
         """
+        if limit is not None:
+            check_number("limit", limit)
         rows = collect_rows(self._run(retains_blocks=True))
         if limit is not None and len(rows) > limit:
             raise ValueError(f"the dataset has more than {limit} rows; raise limit=, or use take()")
@@ -539,6 +551,7 @@ class Dataset:
             ValueError: The dataset is empty.
         """
         check_batch_format(batch_format)
+        batch_size = parse_count("batch_size", batch_size)
         found = concat_tables([block.table() for block in self.limit(batch_size)._run_for(self)])
         if not len(found):
             raise ValueError("cannot take a batch from an empty dataset")
@@ -717,15 +730,14 @@ class Dataset:
             equal: Give each exactly the same number of rows, and drop the remainder.
             locality_hints: Ignored.
         """
-        if n < 1:
-            raise ValueError(f"n must be a positive integer; got {n}")
+        n = parse_count("n", n)
         found = self._materialized_blocks()
         rows = sum(block.rows for block in found)
         return _split_at_sizes(found, [rows // n + (not equal and part < rows % n) for part in range(n)])
 
     def split_at_indices(self, indices: Sequence[int]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it at these sorted row indices, into `len(indices) + 1` parts."""
-        indices = [_as_int(one) for one in indices]
+        indices = [parse_count("each of indices", one, None) for one in indices]
         if not indices or indices != sorted(indices) or indices[0] < 0:
             raise ValueError(f"indices must be a non-empty, sorted list of non-negative integers; got {indices}")
         found = self._materialized_blocks()
@@ -734,6 +746,8 @@ class Dataset:
 
     def split_proportionately(self, proportions: Sequence[float]) -> list["MaterializedDataset"]:
         """Execute the dataset and split it into parts with these fractions of the rows, and one with the rest."""
+        for one in proportions:
+            check_number("each of proportions", one)
         if not proportions or min(proportions) <= 0 or sum(proportions) >= 1:
             raise ValueError(f"proportions must be positive and sum to less than 1; got {list(proportions)}")
         done = self.materialize()
@@ -750,6 +764,7 @@ class Dataset:
             seed: The seed of the shuffle.
             stratify: A column whose values keep their proportions in both parts. Requires a fraction, and no shuffle.
         """
+        check_number("test_size", test_size)
         source = self.random_shuffle(seed=seed) if shuffle else self
         if stratify is not None:
             if isinstance(test_size, Integral) or shuffle:

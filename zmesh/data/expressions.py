@@ -139,8 +139,8 @@ class Expr:
         return self._call(arithmetic.fill_null, "fill_null", fill_value)
 
     def is_in(self, values: Iterable[object]) -> "Expr":
-        """Test whether the value is one of `values`."""
-        return self._call(arithmetic.is_in, "is_in", tuple(values))
+        """Test whether the value is one of `values`. A string or bytes object is a single value."""
+        return self._call(arithmetic.is_in, "is_in", (values,) if isinstance(values, Text | bytes) else tuple(values))
 
     def not_in(self, values: Iterable[object]) -> "Expr":
         """Test whether the value is none of `values`."""
@@ -587,3 +587,8 @@ def _evaluate(table: Table, expression: Expr, step: int | None) -> Any:
         return value
     value = value if isinstance(value, pa.Scalar) else arithmetic.operand(value)
     return pa.repeat(value, len(table))
+
+
+# The names of these functions in pickles of earlier releases.
+_same, _called, _is_in = _identity, _call_udf, arithmetic.is_in
+_floor_divide, _modulo = partial(arithmetic.calculate, "//"), partial(arithmetic.calculate, "%")

@@ -12,6 +12,7 @@ from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import check_batch_format, stack_arrays, to_batch, to_rows
 from zmesh.data._engine.columns import Schema
+from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.pieces import Block
 from zmesh.data._engine.schemas import concat_tables, rebatch
 from zmesh.data._types import (
@@ -133,8 +134,9 @@ class DataIterator:
             local_shuffle_seed: The seed of that shuffle.
         """
         check_batch_format(batch_format)
-        if batch_size is not None and batch_size < 1:
-            raise ValueError(f"batch_size must be a positive integer, or None; got {batch_size!r}")
+        batch_size = parse_optional_count("batch_size", batch_size)
+        local_shuffle_buffer_size = parse_optional_count("local_shuffle_buffer_size", local_shuffle_buffer_size, None)
+        check_number("prefetch_batches", prefetch_batches)
         if local_shuffle_buffer_size is not None and batch_size is None:
             raise ValueError("local_shuffle_buffer_size requires a batch_size")
         mixing = local_shuffle_buffer_size, local_shuffle_seed

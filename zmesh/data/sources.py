@@ -21,6 +21,7 @@ from zmesh._api import functions as api
 from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import from_batch, from_rows
+from zmesh.data._engine.counts import parse_count, parse_num_blocks
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference
@@ -98,7 +99,11 @@ def _accepts_parallelism(function: Callable[Arguments, Dataset]) -> Callable[Arg
     @functools.wraps(function)
     def call(*args: Any, **options: Any) -> Dataset:
         wanted = options.pop("parallelism", -1)
-        return function(*args, **options if wanted == -1 else {**options, "override_num_blocks": wanted})
+        if wanted != -1:
+            options["override_num_blocks"] = wanted
+        if "override_num_blocks" in options:
+            options["override_num_blocks"] = parse_num_blocks(options["override_num_blocks"])
+        return function(*args, **options)
 
     return call
 
@@ -207,18 +212,21 @@ def range(n: int, *, override_num_blocks: int | None = None) -> Dataset:  # noqa
 @_accepts_parallelism
 def range_tensor(n: int, *, shape: tuple[int, ...] = (1,), override_num_blocks: int | None = None) -> Dataset:
     """Create a dataset of n arrays of this shape, in the column `data`. Each is filled with its row index."""
+    shape = tuple(parse_count("each of shape", one, 0) for one in shape)
     size = 8 * int(np.prod(shape))
-    return _from_range("range_tensor", "data", n, size, partial(_full, tuple(shape)), override_num_blocks)
+    return _from_range("range_tensor", "data", n, size, partial(_full, shape), override_num_blocks)
 
 
 def _from_range(name: str, column: str, n: int, size: int, make: Callable[..., Any], wanted: int | None) -> Dataset:
+    n = max(0, parse_count("n", n, None))  # empty if negative, like the built-in range
+
     def pieces(sizes: SizeHints) -> Iterator[Piece]:
         start = 0
         for count in _piece_rows(n, n * size, wanted, sizes):
             yield Piece(partial(make, start, start + count), (), count, count * size)
             start += count
 
-    return Dataset(Read(name, pieces, lambda: int(n), names=[column], converts_objects=name == "from_torch"))
+    return Dataset(Read(name, pieces, lambda: n, names=[column], converts_objects=name == "from_torch"))
 
 
 def _numbers(start: int, end: int) -> Iterator[Any]:
@@ -235,7 +243,7 @@ def from_arrow(
 ) -> Dataset:
     """Create a dataset from a `pyarrow.Table` or a list of them."""
     tables = [from_batch(one, "from_arrow") for one in _as_list(tables)]
-    return _from_tables(tables, "from_arrow", override_num_blocks, are_blocks=True)
+    return _from_tables(tables, "from_arrow", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
 def from_pandas(
@@ -248,7 +256,7 @@ def from_pandas(
     `override_num_blocks`.
     """
     tables = [from_batch(copy.deepcopy(one), "from_pandas") for one in _as_list(dfs)]
-    return _from_tables(tables, "from_pandas", override_num_blocks, are_blocks=True)
+    return _from_tables(tables, "from_pandas", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
 def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_blocks: int | None = None) -> Dataset:
@@ -258,7 +266,7 @@ def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_bloc
     """
     arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _as_list(ndarrays))]
     tables = [from_batch({"data": one}, "from_numpy") for one in arrays]
-    return _from_tables(tables, "from_numpy", override_num_blocks, are_blocks=True)
+    return _from_tables(tables, "from_numpy", parse_num_blocks(override_num_blocks), are_blocks=True)
 
 
 def from_arrow_refs(tables: "ObjectRef[pa.Table] | Sequence[ObjectRef[pa.Table]]") -> MaterializedDataset:
@@ -659,6 +667,10 @@ def read_images(
         exif_transpose: Whether to apply the EXIF orientation. By default images are read as stored, with a warning.
         options: See `read_parquet`.
     """
+    if size:
+        if np.ndim(size) != 1 or len(size) < 2:
+            raise ValueError(f"size must be (height, width); got {size!r}")
+        size = parse_count("the height in size", size[0]), parse_count("the width in size", size[1])
     endings = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".gif", ".webp")
     return _read_files(
         "read_images",

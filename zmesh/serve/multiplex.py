@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer
 from zmesh.exceptions import ConfigError
 from zmesh.serve._routing import event_loop
 from zmesh.serve.batching import PerInstance
@@ -87,6 +87,6 @@ def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_pe
         >>> asyncio.run(Translator().load("de"))
         'model for de'
     """
-    check_integer("max_num_models_per_replica", max_num_models_per_replica)
+    max_num_models_per_replica = as_integer("max_num_models_per_replica", max_num_models_per_replica)
     factory = _Factory(max_num_models_per_replica)
     return PerInstance(function, factory) if function is not None else lambda given: PerInstance(given, factory)

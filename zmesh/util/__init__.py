@@ -2,11 +2,12 @@
 
 import itertools
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.lazy import lazy_exports
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import RemoteFunction
 
@@ -22,6 +23,19 @@ from zmesh.util.placement_group import (
     remove_placement_group,
 )
 from zmesh.util.serialization import deregister_serializer, inspect_serializability, register_serializer
+
+if TYPE_CHECKING:  # at run time each module is imported when it is first used
+    from zmesh.util import barrier as barrier
+    from zmesh.util import checkpoint as checkpoint
+    from zmesh.util import dask as dask
+    from zmesh.util import joblib as joblib
+    from zmesh.util import metrics as metrics
+    from zmesh.util import multiprocessing as multiprocessing
+    from zmesh.util import queue as queue
+    from zmesh.util import semaphore as semaphore
+    from zmesh.util import state as state
+
+_MODULES = ("barrier", "checkpoint", "dask", "joblib", "metrics", "multiprocessing", "queue", "semaphore", "state")
 
 __all__ = [
     "ActorPool",
@@ -40,6 +54,9 @@ __all__ = [
     "remove_placement_group",
     "scheduling_strategies",
 ]
+
+if not TYPE_CHECKING:  # with a __getattr__, type checkers would accept any name
+    __getattr__, _ = lazy_exports(__name__, {}, _MODULES)
 
 
 def get_node_ip_address() -> str:
@@ -93,7 +110,7 @@ def as_completed(
         >>> list(zmesh.util.as_completed([zmesh.put(1)]))
         [1]
     """
-    check_integer("chunk_size", chunk_size, 1, INT32_MAX)
+    as_integer("chunk_size", chunk_size, 1, INT32_MAX)
     for ref in api.as_completed(refs, timeout):
         yield ref if yield_obj_refs else api.get(ref)
 
@@ -124,9 +141,9 @@ def map_unordered(
         >>> sorted(zmesh.util.map_unordered(zmesh.remote(abs), [-1, -2]))
         [1, 2]
     """
-    check_integer("chunk_size", chunk_size, 1, INT32_MAX)
+    as_integer("chunk_size", chunk_size, 1, INT32_MAX)
     if backpressure_size is not None:
-        check_integer("backpressure_size", backpressure_size, 1, INT32_MAX)
+        backpressure_size = as_integer("backpressure_size", backpressure_size, 1, INT32_MAX)
     if not isinstance(fn, RemoteFunction):
         raise ConfigError(
             f"map_unordered() takes a remote function; got {fn!r}. Decorate it with @zmesh.remote, or use "

@@ -5,7 +5,7 @@ import os
 import urllib.parse
 from typing import Any
 
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._memo.folder import Folder
 from zmesh._options.limits import is_text
 from zmesh.exceptions import ConfigError
@@ -37,7 +37,7 @@ class Store:
     """
 
     def __init__(self, path: str | os.PathLike[str], keep: int = 2) -> None:
-        check_integer("keep", keep, 1, INT32_MAX)
+        keep = as_integer("keep", keep, 1, INT32_MAX)
         self._folder = Folder(path)
         self._keep = keep
 
@@ -60,7 +60,7 @@ class Store:
             self._folder.check_format(self._file(name, before[-1]))
         if step is None:
             step = before[-1] + 1 if before else 0
-        check_integer("step", step, 0, INT32_MAX)
+        step = as_integer("step", step, 0, INT32_MAX)
         self._folder.write(self._file(name, step), value)
         earlier = [one for one in before if one < step]
         for one in (*earlier[: max(0, len(earlier) + 1 - self._keep)], *(one for one in before if one > step)):

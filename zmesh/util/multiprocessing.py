@@ -11,7 +11,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._api import internal
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._parallel.chunks import call_each, chunks_of
 from zmesh._parallel.executor import Executor
 
@@ -319,7 +319,7 @@ class Pool:
         self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int, *, ordered: bool
     ) -> Iterator[Any]:
         self._check_running()
-        check_integer("chunksize", chunksize, 1, INT32_MAX)
+        chunksize = as_integer("chunksize", chunksize, 1, INT32_MAX)
         captured: Any = self._executor._capturer.capture(func if chunksize == 1 else partial(_each, func))
         items = iterable if chunksize == 1 else chunks_of(iterable, chunksize)
         feeder = _Feeder(partial(self._executor.submit, captured), items, ordered=ordered)

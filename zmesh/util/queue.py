@@ -5,7 +5,7 @@ import queue
 from typing import Any, Generic, TypeVar
 
 from zmesh._api import functions as api
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer
 from zmesh.actor import ActorHandle, kill
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import remote
@@ -100,7 +100,7 @@ class Queue(Generic[T]):
     """
 
     def __init__(self, maxsize: int = 0, actor_options: dict[str, Any] | None = None) -> None:
-        check_integer("maxsize", maxsize, None)
+        maxsize = as_integer("maxsize", maxsize, None)
         self.maxsize = maxsize
         factory: Any = remote(_QueueActor)
         self.actor: ActorHandle = factory.options(**({"num_cpus": 0} | (actor_options or {}))).remote(maxsize)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from zmesh._api import cluster
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh.watch._filters import check_filters, passes
 from zmesh.watch.schema import ActorRow, FailureRow, JobRow, TaskRow, WorkerRow
 from zmesh.watch.watch import ROWS_MAX, Watch, check_state
@@ -100,21 +100,21 @@ def list_failures(limit: int = 100) -> list[FailureRow]:
 
 def list_actors(filters: Filters = None, limit: int = 100) -> list[ActorRow]:
     """Return a dict for each actor of the running programs, starting with those that are not alive."""
-    check_integer("limit", limit, 1, INT32_MAX)
+    limit = as_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, ActorRow.__annotations__)
     return [row for row in Watch().actors(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
 
 
 def list_workers(filters: Filters = None, limit: int = 100) -> list[WorkerRow]:
     """Return a dict for each worker process, starting with the busy ones."""
-    check_integer("limit", limit, 1, INT32_MAX)
+    limit = as_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, WorkerRow.__annotations__)
     return [row for row in Watch().workers(limit=ROWS_MAX)["rows"] if passes(row, wanted)][:limit]
 
 
 def list_nodes(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each member of the mesh, as `zmesh.status()["members"]`."""
-    check_integer("limit", limit, 1, INT32_MAX)
+    limit = as_integer("limit", limit, 1, INT32_MAX)
     rows = Watch().members()
     wanted = check_filters(filters, rows[0])
     return [row for row in rows if passes(row, wanted)][:limit]
@@ -122,14 +122,14 @@ def list_nodes(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]
 
 def list_jobs(filters: Filters = None, limit: int = 100) -> list[JobRow]:
     """Return a dict for each program that is connected to the mesh."""
-    check_integer("limit", limit, 1, INT32_MAX)
+    limit = as_integer("limit", limit, 1, INT32_MAX)
     wanted = check_filters(filters, JobRow.__annotations__)
     return [row for row in Watch().jobs()["rows"] if passes(row, wanted)][:limit]
 
 
 def list_placement_groups(filters: Filters = None, limit: int = 100) -> list[dict[str, Any]]:
     """Return a dict for each placement group, as `zmesh.util.placement_group_table()`."""
-    check_integer("limit", limit, 1, INT32_MAX)
+    limit = as_integer("limit", limit, 1, INT32_MAX)
     keys = ("placement_group_id", "name", "strategy", "state", "why", "bundles", "bundles_to_node_id")
     wanted = check_filters(filters, keys)
     return [row for row in Watch().groups() if passes(row, wanted)][:limit]

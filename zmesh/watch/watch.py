@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from zmesh._api import cluster
 from zmesh._api.observer import Observer
-from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._version import __version__
 from zmesh._wire.runs import RUN, is_of
 from zmesh.exceptions import ConfigError, GetTimeoutError
@@ -176,7 +176,7 @@ class Watch:
         Returns:
             {"rows": [TaskRow], "more", "cursor", "silent"}.
         """
-        check_integer("limit", limit, maximum=INT32_MAX)
+        limit = as_integer("limit", limit, maximum=INT32_MAX)
         state = check_state(state)
         filters: dict[str, Any] = {"state": state} if state else {}
         if function:
@@ -331,7 +331,7 @@ class Watch:
         Returns:
             {"rows": [ActorRow], "more", "silent"}.
         """
-        check_integer("limit", limit, maximum=INT32_MAX)
+        limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
         seen = self._observer.look(self._live_nodes(), ["actor", "worker", "task"], limit=TRACE_MAX)
         rows = [
@@ -345,7 +345,7 @@ class Watch:
 
     def workers(self, *, state: str = "", function: str = "", job: str = "", limit: int = 100) -> dict[str, Any]:
         """Return {"rows": [WorkerRow], "more", "silent"}, busy workers first."""
-        check_integer("limit", limit, maximum=INT32_MAX)
+        limit = as_integer("limit", limit, maximum=INT32_MAX)
         job = self._expand_id(job)
         seen = self._observer.look(self._live_nodes(), ["worker"], limit=TRACE_MAX)
         rows = [
@@ -357,7 +357,7 @@ class Watch:
 
     def failures(self, *, limit: int = 100) -> dict[str, Any]:
         """Return {"rows": [FailureRow], "more", "silent"}, newest first."""
-        check_integer("limit", limit, maximum=INT32_MAX)
+        limit = as_integer("limit", limit, maximum=INT32_MAX)
         seen = self._observer.look(self._live_nodes(), ["failure"], limit=limit)
         rows = _overview.failure_rows(seen.rows, self.names())
         return {"rows": rows, "more": seen.more, "silent": self._with_names(seen.silent)}
@@ -391,7 +391,7 @@ class Watch:
         Returns:
             {"rows": [LogLine], "cursor", "silent"}.
         """
-        check_integer("tail", tail, maximum=INT32_MAX)
+        tail = as_integer("tail", tail, maximum=INT32_MAX)
         try:
             pattern = re.compile(grep)
         except re.error as error:
@@ -432,7 +432,7 @@ class Watch:
 
     def objects(self, *, limit: int = 100) -> dict[str, Any]:
         """Return {"rows": as `zmesh.util.state.list_objects`, "more"}."""
-        check_integer("limit", limit, maximum=INT32_MAX)
+        limit = as_integer("limit", limit, maximum=INT32_MAX)
         rows = self._observer.objects()
         return {"rows": rows[:limit], "more": max(0, len(rows) - limit)}
 

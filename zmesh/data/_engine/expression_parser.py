@@ -1,7 +1,7 @@
 """Parses the string form of an expression, which `Dataset.filter(expr=...)` accepts."""
 
 import ast
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from zmesh.data.expressions import Expr, col, lit
@@ -53,7 +53,8 @@ def _parse_node(node: ast.expr) -> Any:
         case ast.BinOp(left=left, op=sign, right=right) if type(sign) in _OPERATORS:
             return _OPERATORS[type(sign)](_parse_node(left), _parse_node(right))
         case ast.Compare(left=left, ops=[ast.In() | ast.NotIn() as sign], comparators=[values]):
-            found = _parse_node(left).is_in(ast.literal_eval(values))
+            given = ast.literal_eval(values)  # as in SQL, `c in (1)` has one value
+            found = _parse_node(left).is_in(given if isinstance(given, Iterable) else [given])
             return found if isinstance(sign, ast.In) else ~found
         case ast.Compare(left=left, ops=[sign], comparators=[right]) if type(sign) in _OPERATORS:
             return _OPERATORS[type(sign)](_parse_node(left), _parse_node(right))

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from zmesh._base.validation import is_integer
 from zmesh._options import actors, tasks
+from zmesh.data._engine.counts import parse_count
 from zmesh.data._engine.steps import is_callable_class
 from zmesh.data.context import ActorPoolStrategy, TaskPoolStrategy
 
@@ -82,14 +82,10 @@ def parse_resources(function: Any, given: dict[str, Any]) -> Resources:
         sizes = ActorPoolStrategy(**dict(zip(("min_size", "max_size", "initial_size"), concurrency, strict=False)))
         pool = (sizes.initial_size, sizes.max_size)
     elif concurrency is not None:
-        pool, limit = ((concurrency, concurrency), None) if is_pool else (None, concurrency)
+        count = parse_count("concurrency", concurrency)
+        pool, limit = ((count, count), None) if is_pool else (None, count)
     elif is_pool:
         pool = (1, None)
-    for count in (*(pool or ()), limit):
-        if count is not None and not is_integer(count, 1, allow_bool=True):
-            raise ValueError(
-                f"concurrency must be a positive integer, or a pair of them for a class; got {concurrency!r}"
-            )
     options = {key: value for key, value in given.items() if value is not None}
     if options:
         (tasks.parse if pool is None else actors.parse)(options)  # a wrong one is said here, not when it runs

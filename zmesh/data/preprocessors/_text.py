@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer
 from zmesh.data.dataset import Dataset
 from zmesh.data.preprocessor import Preprocessor
 from zmesh.data.preprocessors._columns import ColumnPreprocessor, column_names, most_frequent, to_array, value_counts
@@ -63,7 +63,7 @@ class HashingVectorizer(Tokenizer):
         output_columns: Sequence[str] | None = None,
     ) -> None:
         super().__init__(columns, tokenization_fn, output_columns)
-        check_integer("num_features", num_features, error=ValueError)
+        num_features = as_integer("num_features", num_features, error=ValueError)
         self.num_features = num_features
 
     def _encode(self, name: str, tokens: list[str]) -> Any:
@@ -88,7 +88,7 @@ class CountVectorizer(Tokenizer):
         output_columns: Sequence[str] | None = None,
     ) -> None:
         super().__init__(columns, tokenization_fn, output_columns)
-        check_integer("max_features", max_features, special={None: "all"}, error=ValueError)
+        max_features = as_integer("max_features", max_features, special={None: "all"}, error=ValueError)
         self.max_features = max_features
 
     def _fit(self, ds: Dataset) -> None:
@@ -114,7 +114,7 @@ class FeatureHasher(Preprocessor):
     _is_fittable = False
 
     def __init__(self, columns: Sequence[str], num_features: int, output_column: str) -> None:
-        check_integer("num_features", num_features, error=ValueError)
+        num_features = as_integer("num_features", num_features, error=ValueError)
         self.columns = column_names("columns", columns)
         self.num_features, self.output_column = num_features, output_column
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh._base.validation import check_integer
+from zmesh._base.validation import as_integer
 from zmesh.data._engine import blocks
 from zmesh.data._engine.formats import csv_dialect, files, streams
 from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
@@ -53,7 +53,7 @@ def build_options(
     if decimal not in (None, ".", ","):
         raise ValueError(f"decimal must be '.' or ','; got {decimal!r}")
     if skip_rows is not None:
-        check_integer("skip_rows", skip_rows, 0, error=ValueError)
+        skip_rows = as_integer("skip_rows", skip_rows, 0, error=ValueError)
     reading, parsing = read_options or csv.ReadOptions(), parse_options or csv.ParseOptions()
     converting = convert_options or csv.ConvertOptions()
     delimiters: tuple[str, ...] = DELIMITERS
