@@ -64,6 +64,7 @@ SECTIONS = {
     },
 }
 _SUBCOMMANDS = {name: command for section in SECTIONS.values() for name, command in section.items()}
+_SYNONYMS = {"start": "up", "stop": "down"}  # {command of Ray: the one to suggest}
 
 
 class LazyGroup(Program):
@@ -88,7 +89,7 @@ class LazyGroup(Program):
         except click.UsageError as error:
             import difflib
 
-            similar = difflib.get_close_matches(args[0], self.list_commands(ctx), n=1)
+            similar = difflib.get_close_matches(_SYNONYMS.get(args[0], args[0]), self.list_commands(ctx), n=1)
             if not similar:
                 raise
             raise click.UsageError(f"{error.message} Did you mean {similar[0]}?", ctx) from None

@@ -67,6 +67,7 @@ MOVED = {
     "zmesh.runtime.growing": "zmesh._runtime.autoscaling",
     "zmesh.runtime.growing.notice": "zmesh._runtime.autoscaling.termination_notice",
     "zmesh.runtime.output.unseen_errors": "zmesh._runtime.output.unhandled_errors",
+    "zmesh.runtime.serialization": "zmesh._runtime.values.task_errors",
     "zmesh.runtime.store.patience": "zmesh._runtime.store.wait_for_space",
     "zmesh.runtime.values.edits": "zmesh._runtime.values.change_detection",
     "zmesh.runtime.watching": "zmesh._runtime.monitoring",

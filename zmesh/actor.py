@@ -8,6 +8,7 @@ import functools
 import inspect
 import os
 from dataclasses import replace
+from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar, overload
 
 from zmesh._api.actor_description import BUILT_IN_METHODS, OPTIONS_ATTRIBUTE, Description, check_group, describe
@@ -331,6 +332,8 @@ class ActorHandle(_HandleBase):  # type: ignore[misc]  # on purpose
         0.1
     """
 
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
+
     def __init__(self, entry: "Entry", session: "Session", description: Description) -> None:
         # The caller has counted this handle already.
         self._entry = entry
@@ -410,6 +413,8 @@ def _borrow(oid: bytes, description: Description) -> ActorHandle:
 
 class ActorMethod:
     """A method of an actor, which is called with `.remote()`. Thread-safe."""
+
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
 
     def __init__(
         self, handle: ActorHandle, name: str, options: MethodOptions, streams: bool, takes: CallSignature

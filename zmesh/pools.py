@@ -27,6 +27,7 @@ _KEYS = {
     "where": dict,
     "hosts": list,
 }
+_TYPE_NAMES = {str: "a string", int: "an integer", (int, float): "a number", dict: "a dict", list: "a list"}
 _NEEDED = ("name", "start", "stop", "resources")
 _HOSTS_MAX = 100_000
 _SECONDS_MAX = 10**9
@@ -117,7 +118,7 @@ def _checked(given: dict[str, Any]) -> dict[str, Any]:
         if key not in _KEYS:
             raise ConfigError(f"unknown pool setting {key!r}: the settings are {', '.join(_KEYS)}")
         if not isinstance(value, _KEYS[key]) or isinstance(value, bool):  # type: ignore[arg-type]
-            raise ConfigError(f"the pool setting {key} has the wrong type; got {value!r}")
+            raise ConfigError(f"the pool setting {key} must be {_TYPE_NAMES[_KEYS[key]]}; got {value!r}")
     given = _with_commands(given)
     missing = [key for key in _NEEDED if not given.get(key)]
     if missing:

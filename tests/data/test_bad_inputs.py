@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.exceptions import SchemaError
+from zmesh.exceptions import ConfigError, SchemaError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("two_cpus")]  # CI installs pyarrow and polars for slow tests
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
@@ -235,3 +235,28 @@ def test_a_key_that_only_some_rows_have_is_explained() -> None:
             with pytest.raises(KeyError, match=r"only some rows have this key.*repartition\(1\)"):
                 use(source)
             assert use(source.repartition(1))
+
+
+def test_flat_map_says_that_it_got_a_single_row():
+    with pytest.raises(TypeError, match="returned a dict"):
+        data.range(1).flat_map(lambda row: row).take_all()
+
+
+@pytest.mark.parametrize("content", [b"", b"text"])
+@pytest.mark.parametrize(("reader", "name"), [("read_numpy", "a.npy"), ("read_images", "a.png")])
+def test_the_message_names_an_unreadable_file(reader, name, content, save):
+    with pytest.raises((ValueError, OSError)) as error:
+        getattr(data, reader)(save(content, name)).take_all()
+    assert name in str(error.value)
+
+
+def test_a_misspelled_parquet_option_gets_a_suggestion(tmp_path):
+    with pytest.raises(TypeError, match="did you mean 'compression'"):
+        data.range(1).write_parquet(tmp_path, compresion="zstd")
+
+
+def test_add_column_says_how_to_do_without_pandas(monkeypatch):
+    source = data.range(1)
+    monkeypatch.setitem(sys.modules, "pandas", None)
+    with pytest.raises(ConfigError, match="add_column needs pandas: pip install pandas, or"):
+        source.add_column("a", len)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._api import functions as api
 from zmesh._base.tracebacks import shortened
+from zmesh._base.validation import as_integer
 from zmesh.exceptions import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
@@ -63,13 +64,16 @@ def dashboard(port: int | None = None) -> Dashboard:
         The running dashboard. Its `url` is the address, and `close()` stops it.
 
     Raises:
-        ConfigError: The port is in use, the packages of the `watch` extra are missing, or zmesh is in local mode.
+        ConfigError: The port is invalid or in use, the packages of the `watch` extra are missing, or zmesh is in
+            local mode.
         NotRunningError: The dashboard did not start.
 
     Example:
         >>> zmesh.dashboard().url  # doctest: +SKIP
         'http://127.0.0.1:27703/?token=...'
     """
+    if port is not None:
+        port = as_integer("port", port, 0, 65535)
     run_dir = _run_dir()
     with _lock:
         found = _running.get(run_dir)

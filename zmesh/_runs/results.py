@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from zmesh._base.extras import require
 from zmesh._base.urls import redacted_repr
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import flat, lookup, score
@@ -60,6 +61,7 @@ class Result:
 
 def table(results: list[dict[str, Any]]) -> "pandas.DataFrame":
     """Return results as a DataFrame with flattened columns such as "config/lr"."""
+    require("A DataFrame of results", "pandas")
     import pandas
 
     return pandas.DataFrame([flat(result) for result in results])

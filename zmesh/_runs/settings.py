@@ -6,7 +6,7 @@ These classes are pickled into `study.db`, so their names and attribute names ar
 import os
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, count
@@ -125,7 +125,7 @@ class RunConfig:
     storage_path: str | os.PathLike[str] | None = None
     failure_config: FailureConfig = field(default_factory=FailureConfig)
     checkpoint_config: CheckpointConfig = field(default_factory=CheckpointConfig)
-    stop: dict[str, float] | Callable[[str, dict[str, Any]], bool] | None = None
+    stop: Mapping[str, float] | Callable[[str, dict[str, Any]], bool] | None = None
     callbacks: Sequence[RunCallback] = ()
     verbose: int = 1
     storage_filesystem: "FileSystem | None" = None
@@ -140,6 +140,8 @@ class RunConfig:
             raise ConfigError(
                 f"name must be a directory name that contains no '/' and does not start with '.'; got {self.name!r}"
             )
+        if isinstance(self.stop, Mapping):
+            self.stop = dict(self.stop)
         self.failure_config = self.failure_config or FailureConfig()
         self.checkpoint_config = self.checkpoint_config or CheckpointConfig()
         for name, cls in (("failure_config", FailureConfig), ("checkpoint_config", CheckpointConfig)):

@@ -23,7 +23,7 @@ class AlgorithmTrainable(Trainable):
         booked = [{kind: number for kind, number in one.items() if number} for one in actors if any(one.values())]
         return PlacementGroupFactory([{"CPU": 1}, *booked]) if booked else {"cpu": 1}
 
-    def setup(self, config: dict[str, Any], **_: Any) -> None:
+    def setup(self, config: dict[str, Any], *_: Any, **parameters: Any) -> None:
         """Build the algorithm."""
         from zmesh.rl.config import config_of
 

@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from dataclasses import dataclass, fields, replace
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, Unpack, overload
 
 from zmesh._api import functions as api
@@ -72,6 +73,8 @@ class DeploymentHandle:
         >>> handle.add.remote(1, 2).result()
         3
     """
+
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
 
     def __init__(
         self, deployment_name: str, app_name: str, options: HandleOptions | None = None, host: str = ""
@@ -275,6 +278,8 @@ async def resolve_arguments(args: Any, kwargs: Any) -> tuple[tuple[Any, ...], di
 class DeploymentResponse:
     """The future result of a request. Await it in an event loop, or call `result()` elsewhere. Thread-safe."""
 
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
+
     def __init__(self, steps: Coroutine[Any, Any, Any] | PendingRequest) -> None:
         self._task: Any
         if isinstance(steps, PendingRequest):
@@ -372,6 +377,8 @@ def _public_error(error: BaseException) -> BaseException:
 
 class DeploymentResponseGenerator:
     """The results of a streaming request. Iterate with `for`, or with `async for` in an event loop."""
+
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
 
     def __init__(self, items: AsyncIterator[Any]) -> None:
         self._items = items

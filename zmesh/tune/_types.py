@@ -43,7 +43,7 @@ class _CommonOptions(TypedDict, total=False):
     storage_filesystem: "FileSystem | None"
     failure_config: FailureConfig
     checkpoint_config: CheckpointConfig
-    stop: dict[str, float] | Callable[[str, dict[str, Any]], bool] | None
+    stop: Mapping[str, float] | Callable[[str, dict[str, Any]], bool] | None
     callbacks: Sequence[TuneCallback]
     verbose: int
     progress_reporter: ProgressReporter | None

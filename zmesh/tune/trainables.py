@@ -197,7 +197,8 @@ class Trainable:
         """The trial directory."""
         return get_context().get_trial_dir()
 
-    def setup(self, config: dict[str, Any], **parameters: Any) -> None:
+    # With `*_`, type checkers accept an override that takes any parameters after `config`, or none.
+    def setup(self, config: dict[str, Any], *_: Any, **parameters: Any) -> None:
         """Initialize the trainable before the first step. `parameters` come from `with_parameters`."""
 
     def step(self) -> dict[str, Any]:

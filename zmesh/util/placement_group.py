@@ -1,6 +1,6 @@
 """Placement groups: resources for several tasks or actors, reserved atomically on one or more nodes."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from zmesh import runtime_context
@@ -84,7 +84,7 @@ class PlacementGroup:
 
 
 def placement_group(
-    bundles: Sequence[dict[str, float]], strategy: str = "PACK", name: str = "", lifetime: str | None = None
+    bundles: Sequence[Mapping[str, float]], strategy: str = "PACK", name: str = "", lifetime: str | None = None
 ) -> PlacementGroup:
     """Reserve a set of resource bundles atomically: all of them or none. Does not wait for the reservation.
 
@@ -117,7 +117,9 @@ def placement_group(
     return PlacementGroup(group_id, specs)
 
 
-def create_owned_group(bundles: Sequence[dict[str, float]], strategy: str, *, is_here: bool = False) -> PlacementGroup:
+def create_owned_group(
+    bundles: Sequence[Mapping[str, float]], strategy: str, *, is_here: bool = False
+) -> PlacementGroup:
     """Create a group that is removed when this process exits, if not before. For libraries; see `placement_group`.
 
     Args:
@@ -149,7 +151,7 @@ def _shapes(specs: list[dict[str, float]]) -> list[dict[str, int]]:
 
 def _bundle(index: int, bundle: Any) -> dict[str, float]:
     """Validate a bundle and return it without zero amounts."""
-    if not isinstance(bundle, dict) or not bundle:
+    if not isinstance(bundle, Mapping) or not bundle:
         raise ConfigError(f'bundle {index} must be a dict such as {{"CPU": 1}}; got {bundle!r}')
     for name, amount in bundle.items():
         if not is_text(name) or not is_amount(amount):

@@ -109,7 +109,9 @@ class Resources:
         for name, amount in shape.items():
             if amount > amount_of(name, self.total) and not in_group(name):
                 if label := label_text(name):
-                    return f"it needs a node with {label}, and the node lacks it: use `zmesh up --label KEY=VALUE`"
+                    return (
+                        f"it needs a node with {label}, and the node does not match: use `zmesh up --label KEY=VALUE`"
+                    )
                 needs, has = amount_text(name, amount), amount_text(name, self.total.get(name, 0))
                 return f"it needs {needs}, and the node has {has} in total: {_more(name, amount)}"
         return ""

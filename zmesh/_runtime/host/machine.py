@@ -25,6 +25,7 @@ DEFAULT_PORT = (
 )
 PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10)  # tried in turn if no port was given
 REACH_S = 2.0  # a host that has not answered within this time counts as unreachable
+_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}  # {resource: the option that sets it}
 _claims: "list[socket.socket]" = []  # claim on the base port that this process chose, open as long as it lives
 WILDCARDS = ("0.0.0" + ".0", "::", "*")
 _NAME = r"[A-Za-z0-9._-]{1,255}"
@@ -90,8 +91,7 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     }
     for name in settings.get("resources") or {}:
         if name in given:
-            option = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}[name]
-            raise ConfigError(f"resources must not contain {name!r}: use the option {option}")
+            raise ConfigError(f"resources must not contain {name!r}: use the option {_OPTIONS[name]}")
         if is_constraint(name):
             raise ConfigError(f"{name!r} cannot be the name of a resource: to label a node, use --label KEY=VALUE")
         if "@" in name:
@@ -103,7 +103,7 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
         raise ConfigError(f"num_gpus of a node must be an integer; got {given['GPU']!r}")
     for name, amount in given.items():
         if not is_amount(amount):
-            raise ConfigError(f"{name} must be a number from 0 to {AMOUNT_MAX:.0e}, not {amount!r}")
+            raise ConfigError(f"{_OPTIONS.get(name, name)} must be a number from 0 to {AMOUNT_MAX:.0e}, not {amount!r}")
     variable = gpus.variable()
     if variable and 0 < len(gpus.visible()) < given["GPU"]:
         raise ConfigError(
@@ -132,7 +132,7 @@ def listen_address(settings: dict[str, Any]) -> tuple[str, int]:
         if port is None:  # other users may hold all claims without using the ports
             port = next((port for port in PORTS if is_free(host, port)), DEFAULT_PORT)
     if not isinstance(port, int) or not 1 <= port <= 65533:
-        raise ConfigError(f"--port must be from 1 to 65533, as the node uses P, P + 1 and P + 2, not {port!r}")
+        raise ConfigError(f"--port must be from 1 to 65533, as the node also uses the next two ports, not {port!r}")
     if not isinstance(host, str) or not (host in WILDCARDS or _is_host(host)):
         raise ConfigError(f"--host must be an address of this machine, or auto, not {host!r}")
     if host in WILDCARDS and not settings.get("advertise"):

@@ -57,7 +57,7 @@ def endpoint(host: str, port: int) -> str:
 def cannot_listen(host: str, port: int, error: zmq.ZMQError) -> ConfigError:
     """Return the error for a port that could not be bound."""
     if error.errno == errno.EADDRINUSE:
-        why = f"port {port} is in use, and P, P + 1 and P + 2 must be free. Pass another --port, or omit it"
+        why = f"port {port} is in use, and a node needs its --port and the next two. Pass another --port, or omit it"
     elif error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
         why = "this machine does not have this address. Pass one of its addresses with --host"
     else:

@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import AsyncIterator, Generator, Iterator
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from zmesh._base.tracebacks import USER_FACING_ERRORS, shorten, shortened
@@ -172,6 +173,8 @@ class ObjectRefGenerator:
         >>> [zmesh.get(ref) for ref in count.remote(3)]
         [0, 1, 2]
     """
+
+    __class_getitem__: Any = classmethod(GenericAlias)  # Ray programs subscript it in annotations
 
     __module__ = "zmesh"
 

@@ -55,7 +55,7 @@ def unpack_error(blob: bytes) -> BaseException:
         of the task.
     """
     try:
-        name, text, function, pid, traceback_text, _, pickled = msgpack.unpackb(blob)
+        name, text, function, pid, traceback_text, *_, pickled = msgpack.unpackb(blob)  # older pickles lack a field
         traceback_text = re.sub(_FRAME, _with_source, traceback_text)
         cause = _loaded_error(pickled)
         if isinstance(cause, TaskError):

@@ -7,6 +7,7 @@ import cloudpickle
 import numpy as np
 import pyarrow as pa
 
+from zmesh._base.extras import require
 from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import (
@@ -31,6 +32,7 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
     if batch_format in ("pyarrow", None):
         return table
     if batch_format == "pandas":
+        require("Conversion to a DataFrame", "pandas")
         import pandas
 
         columns = {name: table[name] for name in table.column_names}

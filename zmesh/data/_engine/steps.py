@@ -266,13 +266,20 @@ class RowStep(UdfStep):
         for row, (item, call) in enumerate(self.invocations(to_rows(table)), first):
             try:
                 if self.kind == FLAT_MAP:
-                    yield from map(_copied, call())
+                    yield from map(_copied, _checked_rows(call()))
                 else:
                     yield _copied(call())
             except Exception as error:
                 self.fail(error, task, row, item)
                 if self.kind == FILTER:
                     yield False
+
+
+def _checked_rows(rows: Any) -> Any:
+    """Return the result of a `flat_map` function, unless it is a single row, whose keys would be taken for rows."""
+    if isinstance(rows, dict) and rows:
+        raise TypeError("the function of flat_map must return a list of rows, but returned a dict; use [row], or map")
+    return rows
 
 
 def _copied(row: Any) -> Any:

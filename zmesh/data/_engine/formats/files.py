@@ -220,4 +220,8 @@ def read_bytes(file: File) -> Iterator[Any]:
 def read_array(file: File) -> Iterator[Any]:
     """Read a file of numpy: a row for each entry of its first dimension."""
     with file.open() as stream:
-        yield pa.table({"data": build_column(np.load(io.BytesIO(stream.read())), "data", file.path)})
+        try:
+            array = np.load(io.BytesIO(stream.read()))
+        except (ValueError, EOFError) as error:
+            raise ValueError(f"{file.path} cannot be read as a NumPy array: {error}") from None
+    yield pa.table({"data": build_column(array, "data", file.path)})

@@ -26,6 +26,8 @@ def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | 
         opened = Image.open(io.BytesIO(data))
     except Image.DecompressionBombError as error:
         raise ValueError(f"{file.path}: {error}") from None
+    except Image.UnidentifiedImageError:
+        raise Image.UnidentifiedImageError(f"{file.path} is not an image in a format that Pillow can read") from None
     with opened:
         if mode is None or mode.startswith(("I", "F")):
             _check_depth(opened, file)
