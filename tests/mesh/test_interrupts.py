@@ -1,5 +1,6 @@
 """Ctrl-C at any moment: it is raised once, outside of zmesh's own business, and leaves nothing half made."""
 
+import functools
 import gc
 import os
 import pty
@@ -11,9 +12,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zmesh
+from tests.until import until
 from zmesh.exceptions import GetTimeoutError
 
 INTERRUPTS = 150
@@ -134,3 +137,42 @@ def test_ctrl_c_at_an_idle_prompt_says_one_word() -> None:
         os.waitpid(pid, 0)
     assert b"KeyboardInterrupt" in told
     assert b"Traceback" not in told
+
+
+@pytest.mark.parametrize("call", ["get", "put", "put into a new segment"])
+def test_ctrl_c_during_put_or_get_of_an_array_leaves_the_store_usable_and_empty(
+    call: str, alarm: Callable[[float], Any]
+) -> None:
+    array = np.ones(20_000)
+    session = zmesh.put(array)._session
+
+    def prepare() -> Callable[[], Any]:
+        if call == "get":
+            return functools.partial(zmesh.get, zmesh.put(array))
+        if call != "put":
+            session.store.trim()
+        return functools.partial(zmesh.put, array)
+
+    def is_empty() -> bool:
+        gc.collect()
+        session.store.trim()
+        return not zmesh.status()["store"]["used"]
+
+    rng = random.Random(3)
+    for _ in range(4 * INTERRUPTS):
+        run = prepare()
+        began = time.monotonic()
+        run()
+        seconds = time.monotonic() - began
+        run = prepare()
+        try:
+            alarm(rng.uniform(1e-6, min(seconds, 0.002)))
+            kept = run()
+            for _ in range(1000):  # in steps: a signal just before a sleep is handled only after it
+                time.sleep(0.01)
+        except KeyboardInterrupt:
+            pass
+        kept = run = None  # noqa: F841  # not before: Python loses what is raised in a finalizer
+        zmesh.status()  # frees the object
+    until(is_empty)
+    assert zmesh.get(zmesh.put(array)).sum() == array.size

@@ -69,10 +69,23 @@ class Values:
             )
         self._reactor.check_usable()
         status, packed, inside, _ = self.pack(value, "value of put()", inline=replicas == 1)
-        site = calls.call_site() if status == STORED else ""
-        with self._reactor.lock:
-            entry = self._core.references.put(status, packed, inside, site)
-        ref: ObjectRef[Any] = ObjectRef(entry, self._session)
+        reactor, owned = self._reactor, False
+        try:
+            site = calls.call_site() if status == STORED else ""
+            with reactor.lock:
+                try:
+                    reactor.holder = threading.get_ident()  # defers Ctrl-C until there is a ref that frees the entry
+                    owned = True
+                    entry = self._core.references.put(status, packed, inside, site)
+                    ref: ObjectRef[Any] = ObjectRef(entry, self._session)
+                finally:
+                    reactor.holder = 0
+        except BaseException:
+            if status == STORED and not owned:
+                self._store.recycle(packed[0])
+            raise
+        if reactor.signalled is not None:
+            reactor.raise_signal()
         if replicas > 1:
             self._replicate(entry, replicas)
         return ref
@@ -155,8 +168,12 @@ class Values:
         """Copy a packed value into shared memory, and return (segment, bytes, producer)."""
         nbytes = serialization.segment_bytes(packed)
         slab = self._store.allocate(nbytes)
-        serialization.write_segment(packed, slab.view)
-        self._store.commit(slab, nbytes)
+        try:
+            serialization.write_segment(packed, slab.view)
+            self._store.commit(slab, nbytes)
+        except BaseException:  # such as KeyboardInterrupt
+            self._store.recycle(slab.segment)
+            raise
         return (slab.segment, nbytes, self._core.me)
 
     def note(self, ref: ObjectRef[Any]) -> bytes:
@@ -196,26 +213,33 @@ class Values:
             return serialization.unpack_inline(entry.value, read_only=read_only)
         references, unpinned, nudge = self._core.references, self._reactor.unpinned, self._reactor.nudge
         self.localize([entry])
-        with self._reactor.lock:
-            status, place = self._core.places.location(entry)
+        pinned = False
+
+        def unpin() -> None:  # after an interrupt, both the handler below and the view's finalizer may ask for it
+            nonlocal pinned
+            if pinned:
+                pinned = False
+                references.unpin(entry)
+
+        def on_unpin() -> None:
+            unpinned.append(unpin)
+            nudge()
+
+        try:
+            with self._reactor.lock:
+                status, place = self._core.places.location(entry)
+                if status == STORED:
+                    references.pin(entry)
+                    pinned = True
             if status == STORED:
-                references.pin(entry)
+                view = self._store.view(place[0], place[1], on_unpin)
+        except BaseException:
+            on_unpin()
+            raise
         if status == INLINE:  # it was lost and made again, and is small this time
             return serialization.unpack_inline(place, read_only=read_only)
         if status != STORED:
             raise build_error(place)
-        segment, nbytes, _ = place
-
-        def on_unpin() -> None:
-            unpinned.append(lambda: references.unpin(entry))
-            nudge()
-
-        try:
-            view = self._store.view(segment, nbytes, on_unpin)
-        except BaseException:
-            with self._reactor.lock:
-                references.unpin(entry)
-            raise
         return serialization.unpack_segment(view.toreadonly() if read_only else view)
 
     def localize(self, entries: list[Entry], deadline: float | None = None) -> None:

@@ -33,10 +33,11 @@ class Channel:
     def __init__(self, path: str, peer: PeerID) -> None:
         self._path = path
         self._peer = peer
-        self._condition = threading.Condition()
+        self._lock = threading.RLock()  # entered directly: an interrupt in `Condition.__enter__` would leak it
+        self._condition = threading.Condition(self._lock)
         self._opening = threading.Lock()
         self._closed = False
-        self._reading = False  # a thread waits on the socket for all
+        self._reader = 0  # number of the request whose thread waits on the socket for all; 0: none
         self._numbers = itertools.count(1)
         self._answers: dict[int, Any] = {}  # {number of an open request: (facts, descriptors); None until answered}
         self.socket: Any = None  # None before `open`
@@ -96,23 +97,25 @@ class Channel:
             ) from error
         finally:
             self._answers.pop(number, None)
+            self._stop_reading(number)  # if `_wait` was interrupted
 
     def _wait(self, number: int) -> None:
         """Read one answer, for any request, or wait while another thread reads."""
-        reads = False
-        try:
-            with self._condition:
-                while self._reading and self._answers[number] is None:
-                    self._condition.wait()
-                if self._answers[number] is None:
-                    self._reading = reads = True  # one statement: a signal handler could run between two
-            if reads:
-                self._take(*receive(self.socket)[:2])
-        finally:
-            if reads:
-                with self._condition:
-                    self._reading = False
-                    self._condition.notify_all()
+        with self._lock:
+            while self._reader and self._answers[number] is None:
+                self._condition.wait()
+            if self._answers[number] is not None:
+                return
+            self._reader = number
+        self._take(*receive(self.socket)[:2])
+        self._stop_reading(number)
+
+    def _stop_reading(self, number: int) -> None:
+        """Let another thread read, if that of this request is the reader. Can be repeated after an interrupt."""
+        if self._reader == number:
+            with self._lock:
+                self._condition.notify_all()
+                self._reader = 0
 
     def _take(self, data: bytes, fds: list[int]) -> None:
         if not data:

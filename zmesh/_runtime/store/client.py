@@ -92,7 +92,7 @@ class Store:
         self._mappings: weakref.WeakSet[Mapping] = weakref.WeakSet()  # views keep their mapping alive
         self._recent: OrderedDict[int, Mapping] = OrderedDict()  # {segment: its last mapping}, last used last
         self._recent_bytes = 0
-        self._opening: dict[int, int] = {}  # {segment: number of threads that ask the node for it}
+        self._opening: dict[int, int] = {}  # {number of a call: the segment for which it asks the node}
         self._yielded: dict[int, None] = {}  # segments made by this process that hold an object, but are unmapped here
         # Views that were deleted here, but may live in a forked child: a heap of (-forks before it, number, on_unpin).
         self._inherited: list[tuple[int, int, Callable[[], None]]] = []
@@ -126,22 +126,32 @@ class Store:
                 self._check()
             self._channel.open()
         size = segment_size(nbytes, self._channel.capacity_bytes)
-        with self._lock:
-            self._check()
-            slab = self._free.take(size)
-            if slab is not None:
-                return slab
-            surplus = self._forgotten(self._free.surplus(size))
-            segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
-            self._begin(segment)
+        slab, segment, call = None, 0, -1
         try:
+            with self._lock:
+                self._check()
+                slab = self._free.take(size)
+                if slab is not None:
+                    return slab
+                surplus = self._forgotten(self._free.surplus(size))
+                segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
+                call = next(self._numbers)
+                self._opening[call] = segment
             self._give_back(surplus)
             slab = self._create(segment, size, nbytes, wait_s)
             with self._lock:
                 self._check()
                 self._slabs[segment] = slab
-        finally:
-            self._end(segment)
+                del self._opening[call]
+        except BaseException:  # also KeyboardInterrupt
+            if segment:  # the node may have registered it
+                with self._lock:
+                    self._opening.pop(call, None)
+                    self._slabs.pop(segment, None)
+                self._channel.tell("unregister", [segment])
+            elif slab is not None:
+                self.recycle(slab.segment)
+            raise
         return slab
 
     def commit(self, slab: Slab, nbytes: int) -> None:
@@ -179,8 +189,8 @@ class Store:
             if self._trouble is not None:
                 return 0
             slabs = self._forgotten(self._free.take_all())
-            self._recent.clear()
             self._recent_bytes = 0
+            self._recent.clear()
         self._give_back(slabs)
         return sum([slab.size for slab in slabs])
 
@@ -201,9 +211,10 @@ class Store:
             if self._trouble is not None:
                 return
             used = {mapping.segment for mapping in list(self._mappings) if mapping.used}
+            used.update(list(self._opening.values()))
             for segment in segments:
                 slab = self._slabs.get(segment)
-                if segment in used or segment in self._opening or (slab and not slab.free and not slab.written):
+                if segment in used or (slab and not slab.free and not slab.written):
                     busy.append(segment)
                     continue
                 mapping = self._recent.pop(segment, None)
@@ -235,9 +246,8 @@ class Store:
                 _system.allocate(fd, start, min(_ALLOCATE_STEP_BYTES, size - start))
             memory = _system.map_shared(fd, size)
             return Slab(segment, size, memory, memoryview(memory))
-        except BaseException as error:  # also KeyboardInterrupt, as the node may have registered it
-            self._channel.tell("unregister", [segment])
-            if isinstance(error, OSError) and error.errno in _EXHAUSTED:
+        except OSError as error:
+            if error.errno in _EXHAUSTED:
                 raise self._exhausted(error, nbytes) from None
             raise
         finally:
@@ -296,6 +306,7 @@ class Store:
             nbytes: length of the view.
             on_unpin: called exactly once, when the last slice of the view is deleted, in any thread and even during a
                 garbage collection: it may append to a deque, and must take no lock. Not called at exit or in a fork.
+                If a signal handler raises during this call, it may or may not be called.
 
         Returns:
             Writable bytes, copy-on-write; read-only if the host limits private memory (vm.overcommit_memory=2, ulimit
@@ -332,8 +343,10 @@ class Store:
                 mapping.lend()
                 self._recent.move_to_end(segment)
                 return mapping
-            self._begin(segment)
+        call = next(self._numbers)
         try:
+            with self._lock:
+                self._opening[call] = segment
             size, memory, copied = self._fetch(segment, nbytes)
             mapping = Mapping(segment, size, memory)
             mapping.lend()
@@ -343,25 +356,19 @@ class Store:
                 self._mappings.add(mapping)
                 if not _system.CAN_RESET_MAPPINGS:  # the next reader would see this one's changes
                     return mapping
-                before = self._recent.pop(segment, None)
+                # Signal handlers run after calls, so none separates a change of the table from that of its size.
+                before = self._recent.get(segment)
                 self._recent_bytes += mapping.size - (0 if before is None else before.size)
                 self._recent[segment] = mapping
+                self._recent.move_to_end(segment)
                 limit = self._channel.capacity_bytes // MAPPINGS_SHARE
                 while len(self._recent) > MAPPINGS_MAX or self._recent_bytes > limit:
-                    self._recent_bytes -= self._recent.popitem(last=False)[1].size
+                    oldest = next(iter(self._recent))
+                    self._recent_bytes -= self._recent[oldest].size
+                    del self._recent[oldest]
         finally:
-            self._end(segment)
+            self._opening.pop(call, None)  # without the lock, so that an interrupt cannot skip it
         return mapping
-
-    def _begin(self, segment: int) -> None:
-        """Note that a thread asks the node for this segment: it counts as in use until `_end`. Lock held."""
-        self._opening[segment] = self._opening.get(segment, 0) + 1
-
-    def _end(self, segment: int) -> None:
-        with self._lock:
-            self._opening[segment] -= 1
-            if not self._opening[segment]:
-                del self._opening[segment]
 
     def _fetch(self, segment: int, nbytes: int) -> tuple[int, Any, bool]:
         """Ask the node for a segment, map it, and return (size, mapping, whether it is a copy for this process)."""

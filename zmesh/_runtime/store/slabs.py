@@ -72,15 +72,17 @@ class FreeSlabs:
         free = self._by_size.get(size)
         if not free:
             return None
-        slab = free.pop()
+        slab = free[-1]
+        del free[-1]  # not `pop`: a signal handler can run after a call, and the slab would be lost
         slab.free = False
         self._count -= 1
         return slab
 
     def remove(self, slab: Slab) -> None:
         """Keep a slab no longer."""
-        self._by_size[slab.size].remove(slab)
-        self._count -= 1
+        if slab in self._by_size.get(slab.size, ()):  # else an interrupt came after `take_all` or `surplus`
+            self._by_size[slab.size].remove(slab)
+            self._count -= 1
 
     def take_all(self) -> list[Slab]:
         """Return all slabs, and keep none."""

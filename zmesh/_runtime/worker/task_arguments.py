@@ -73,15 +73,23 @@ class TaskArguments:
         with self._reactor.lock:
             full = borrowed.view_opened(running.victim, key)
 
+        is_open = True
+
+        def close() -> None:  # after an interrupt, both the handler below and the view's finalizer may ask for it
+            nonlocal is_open
+            if is_open:
+                is_open = False
+                borrowed.view_closed(full)
+
         def on_unpin() -> None:
-            unpinned.append(lambda: borrowed.view_closed(full))
+            unpinned.append(close)
             nudge()
 
         try:
             return self._store.view(segment, nbytes, on_unpin)
         except BaseException as error:
             with self._reactor.lock:
-                borrowed.view_closed(full)
+                close()
             if isinstance(error, ObjectLostError) and not isinstance(
                 key, Copy
             ):  # copies are here as long as they are used
