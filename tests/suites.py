@@ -43,6 +43,7 @@ LIBRARIES = {
 SUITES = LIBRARIES | {
     "logic": ("tests/core/", "tests/wire/", "tests/sim/"),  # no processes
     "hosts": ("tests/hosts/",),  # network namespaces, ssh and SLURM
+    "cases": ("tests/case_studies/",),  # Debian's aligner, and a model from Hugging Face
     "portable": ("tests/portable/",),  # the layer over the operating system
     "runtime": ("tests/",),  # everything else
 }
