@@ -650,3 +650,15 @@ def test_resuming_with_another_constant_warns(caplog):
     assert "differs" not in caplog.text
     Tuner.restore(path, squares, param_space=space | {"model": {"scale": 100, "layers": (2, 3)}}).fit()
     assert "param_space differs in model/scale from" in caplog.text
+
+
+def test_a_trial_that_resumes_at_its_last_iteration_does_not_pass_it():
+    def train(config):
+        tune.get_checkpoint()
+        while True:
+            tune.report({"loss": 1}, checkpoint=tune.Checkpoint.from_dict({}))
+
+    settings = {"name": "last", "stop": {"training_iteration": 3}}
+    tune.run(train, **settings)
+    (trial,) = tune.run(train, resume_config=tune.ResumeConfig(finished="resume"), **settings).trials
+    assert trial.last_result["training_iteration"] == 3

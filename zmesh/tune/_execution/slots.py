@@ -238,6 +238,8 @@ class Slot:
             function = self.function if self._original is None else api.get(self._original)
             return function, {name: api.get(ref) for name, ref in self._parameters.items()}
 
+        if trial.iteration and trial.iteration >= self._stop.get("training_iteration", inf):
+            return  # it resumes from the last checkpoint of a trial that was about to end, which PBT may have copied
         if self._original is None:
             run_function(trial, *read())
         else:
