@@ -53,6 +53,7 @@ def main() -> None:
     given = parser.parse_args()
 
     prices = make_prices(seed=1)
+    np.random.seed(0)  # so that every run tries the same configs
     space = {"fast": tune.randint(2, 40), "more": tune.randint(2, 160), "band": tune.uniform(0, 0.02)}
     started = perf_counter()
     results = tune.maximize(
