@@ -18,7 +18,7 @@ BITS_PER_SAMPLE = 0x0102  # the TIFF tag
 
 def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | None, file: File) -> Iterator[Any]:
     """Read an image as one row: an array of shape (height, width) or (height, width, channels)."""
-    from PIL import Image, ImageOps
+    from PIL import Image, ImageOps, UnidentifiedImageError
 
     with file.open() as stream:
         data = stream.read()
@@ -26,8 +26,8 @@ def read(size: tuple[int, int] | None, mode: str | None, exif_transpose: bool | 
         opened = Image.open(io.BytesIO(data))
     except Image.DecompressionBombError as error:
         raise ValueError(f"{file.path}: {error}") from None
-    except Image.UnidentifiedImageError:
-        raise Image.UnidentifiedImageError(f"{file.path} is not an image in a format that Pillow can read") from None
+    except UnidentifiedImageError:
+        raise UnidentifiedImageError(f"{file.path} is not an image in a format that Pillow can read") from None
     with opened:
         if mode is None or mode.startswith(("I", "F")):
             _check_depth(opened, file)
