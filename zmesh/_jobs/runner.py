@@ -116,6 +116,9 @@ class JobRunner:
                 lost_output = True
                 self.stop()
         select.select([self._ended], [], [])
+        if not _system.IS_LINUX:  # where the node cannot find what a worker leaves behind
+            with contextlib.suppress(ProcessLookupError):
+                _system.signal_group(self._pid, signal.SIGKILL)
         code = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1]) or int(lost_output)
         return code if code >= 0 else 128 - code
 

@@ -62,7 +62,7 @@ def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") ->
         needed, free, capacity: bytes; attributes of the error.
         spilling: why no object could be moved to disk; "" if that is not the reason.
     """
-    text = f"{needed:,} bytes of shared memory are needed {why}"
+    text = f"{needed:,} bytes of shared memory are needed{'' if why.startswith(',') else ' '}{why}"
     error = SpillError(f"{text} No object can be moved to disk: {spilling}.") if spilling else StoreFullError(text)
     error.__dict__.update(needed_bytes=needed, free_bytes=free, capacity_bytes=capacity)
     return error
@@ -287,6 +287,8 @@ class Store:
                 f", but files of this process are limited to {resource.getrlimit(resource.RLIMIT_FSIZE)[0]:,} bytes, "
                 "which also applies to shared memory. Raise the limit with ulimit -f, for the program and its node."
             )
+        elif error.errno == errno.ENOSPC and not _system.IS_LINUX:
+            why = ", but the disk of $TMPDIR, which holds it on this system, is full. Free some space, or set TMPDIR."
         else:
             why = (
                 f", but this host has no memory left ({error.strerror}). Delete refs and arrays that you do not need, "
