@@ -21,7 +21,7 @@ import zmesh
 EXAMPLES = Path("/usr/share/doc/bowtie2/examples")
 BASES = "ACGT"
 MIN_MAPPING_QUALITY, MIN_BASE_QUALITY = 20, 13
-MIN_DEPTH, MIN_FRACTION = 5, 0.8  # the genome is haploid, so a real variant is in nearly all reads
+MIN_DEPTH, MIN_FRACTION = 10, 0.8  # the genome is haploid, so a real variant is in nearly all reads
 CHUNKS_IN_FLIGHT_PER_CPU = 2
 
 
