@@ -11,7 +11,8 @@ JOBS, TERMS = size((4, 1000), (100, 3_000_000))
 
 @hydra.main(config_path=None)
 def main(config):
-    Path(config.folder, f"{config.n}.out").write_text(str(sum(term * config.n % 7 for term in range(TERMS))))
+    number = config.n  # each access takes tens of microseconds
+    Path(config.folder, f"{number}.out").write_text(str(sum(term * number % 7 for term in range(TERMS))))
 
 
 launcher = f"hydra/launcher={'ray' if PARALLEL else 'basic'}"
