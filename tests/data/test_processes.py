@@ -128,7 +128,7 @@ def memory() -> int:
         with contextlib.suppress(OSError):
             lines = pathlib.Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]
             told = {line.split()[0]: int(line.split()[1]) << 10 for line in lines}
-            total += told["Pss:"] - told["Pss_Shmem:"]
+            total += told["Pss_Anon:"]  # the share of library files changes as unrelated processes come and go
     return total
 
 
