@@ -8,7 +8,6 @@ minutes for a thousand makes fewer.
 """
 
 import importlib
-import sys
 from collections.abc import Callable
 from time import perf_counter
 from typing import Any
@@ -16,57 +15,37 @@ from typing import Any
 import harness
 import workloads
 from contenders import WORKERS, Contender
-from harness import Column, Question
+from harness import Question
 from processes import total_pss
 
 NO_ACTORS = "it has no actors"
 _NONE = dict.fromkeys(("ppe", "loky", "dask", "ipyparallel"), NO_ACTORS)
 CALLS = Question(
-    name="actors",
-    title="One call of an actor, and {burst:,} at once",
     function="measure_calls",
-    columns=[
-        Column("call p50, µs", "p50_s", 1e6, spread=True),
-        Column("p99, µs", "p99_s", 1e6),
-        Column("p50 to raw", "p50_s", digits=2, against="raw"),
-        Column("to Ray", "p50_s", digits=2, against="ray"),
-        Column("calls/s, at once", "calls_per_s"),
-        Column("to Ray", "calls_per_s", digits=1, against="ray"),
-        Column("async def", "async_calls_per_s"),
-        Column("to Ray", "async_calls_per_s", digits=1, against="ray"),
-        Column("n:n", "crossing_calls_per_s"),
-        Column("to Ray", "crossing_calls_per_s", digits=1, against="ray"),
-    ],
+    rows={
+        "Actor call round trip, µs": ("p50_s", 1e6),
+        "Actor calls/s": ("calls_per_s", 1),
+        "Async actor calls/s": ("async_calls_per_s", 1),
+        "Two tasks and two actors, calls/s": ("crossing_calls_per_s", 1),
+    },
     parameters={"calls": 3000, "seconds_max": 3.0, "warm_up_s": 0.5, "burst": 20_000},
     quick={"calls": 300, "seconds_max": 1.0, "warm_up_s": 0.1, "burst": 2000},
     exclude=_NONE,
 )
 STREAMS = Question(
-    name="streams",
-    title="A stream of {items:,} items from an actor",
     function="measure_streams",
-    columns=[
-        Column("items/s", "items_per_s", spread=True),
-        Column("to Ray", "items_per_s", digits=1, against="ray"),
-        Column("first item, ms", "first_s", 1e3, digits=2),
-        Column("to Ray", "first_s", digits=2, against="ray"),
-        Column("async def: items/s", "async_items_per_s"),
-        Column("to Ray", "async_items_per_s", digits=1, against="ray"),
-    ],
+    rows={
+        "Stream from an actor, items/s": ("items_per_s", 1),
+        "Stream from an async actor, items/s": ("async_items_per_s", 1),
+        "First item of a stream, µs": ("first_s", 1e6),
+    },
     parameters={"items": 5000, "streams": 50},
     quick={"items": 500, "streams": 10},
     exclude=_NONE | {"raw": NO_ACTORS},
 )
 CREATION = Question(
-    name="actor_creation",
-    title="{actors:,} actors made at once",
     function="measure_creation",
-    columns=[
-        Column("actors", "actors"),
-        Column("actors/s", "actors_per_s", spread=True),
-        Column("to Ray", "actors_per_s", digits=1, against="ray"),
-        Column("KiB an actor", "actor_bytes", 1 / 1024),
-    ],
+    rows={"Actors created/s": ("actors_per_s", 1), "Memory of an idle actor, MiB": ("actor_bytes", 2**-20)},
     parameters={"actors": 1000},
     quick={"actors": 20},
     exclude=_NONE | {"raw": NO_ACTORS},
@@ -146,16 +125,14 @@ def _times(call: Callable[[], Any], parameters: dict[str, Any]) -> dict[str, flo
     return {"p50_s": harness.quantile(times, 0.5), "p99_s": harness.quantile(times, 0.99)}
 
 
-def main() -> int:
+def main() -> None:
     """Ask all three, or one."""
     questions = {"calls": CALLS, "streams": STREAMS, "creation": CREATION}
     given = harness.parse(__doc__, only={"choices": list(questions), "help": "ask only this"})
-    failed = 0
     for name, question in questions.items():
         if given.only in (None, name):
-            failed |= harness.ask(question, given)
-    return failed
+            harness.ask(question, given)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

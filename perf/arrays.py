@@ -8,7 +8,6 @@ Peers without a store are handed the array by value, with each task.
 
 import os
 import statistics
-import sys
 import time
 from time import perf_counter
 from typing import Any
@@ -16,7 +15,7 @@ from typing import Any
 import harness
 import workloads
 from contenders import WORKERS, Contender
-from harness import Column, Question
+from harness import Question
 
 MB = 1_000_000
 MIB = 1 << 20
@@ -25,30 +24,19 @@ PRIVATE_ROUNDS = 3  # bytes, not times; and a gigabyte by value takes its time
 PAUSE_S = 0.1  # between repetitions, for references to be counted down and memory to be recycled
 
 READERS = Question(
-    name="arrays",
-    title="Put {megabytes:,} MB and read it in {readers} tasks",
     function="measure_readers",
-    columns=[
-        Column("put + 8 readers, ms", "total_s", 1e3, digits=1, spread=True),
-        Column("to Ray", "total_s", digits=2, against="ray"),
-        Column("put alone, ms", "put_s", 1e3, digits=1),
-        Column("put, % of memcpy", "put_to_memcpy", 100, digits=0),
-        Column("memcpy, ms", "memcpy_s", 1e3, digits=1),
-    ],
+    rows={
+        "Share {megabytes:,} MB with {readers} tasks, ms": ("total_s", 1e3),
+        "`put` of {megabytes:,} MB, relative to memcpy, %": ("put_to_memcpy", 100),
+    },
     parameters={"megabytes": 64, "readers": 8, "repeats": 5},
     quick={"megabytes": 16, "repeats": 2},
     exclude={"raw": "it runs no functions"},
 )
 
 PRIVATE = Question(
-    name="arrays_private",
-    title="Memory a worker gains by a task that is handed {megabytes:,} MB",
     function="measure_private",
-    columns=[
-        Column("anonymous, MiB", "anonymous_bytes", 1 / MIB, digits=1),
-        Column("private dirty, MiB", "private_dirty_bytes", 1 / MIB, digits=1),
-        Column("put + task, s", "total_s", digits=2),
-    ],
+    rows={"Private memory of a task that reads {megabytes:,} MB, MiB": ("private_dirty_bytes", 1 / MIB)},
     parameters={"megabytes": 1000},
     quick={"megabytes": 64},
     exclude={"raw": "it runs no functions"},
@@ -134,14 +122,14 @@ def _look_at_workers(contender: Contender) -> dict[int, tuple[int, int]]:
     raise LookupError(f"{len(before)} of {WORKERS} workers showed themselves")
 
 
-def main() -> int:
+def main() -> None:
     """Ask both."""
     given = harness.parse(__doc__)
-    failed = harness.ask(READERS, given)
+    harness.ask(READERS, given)
     if given.rounds is None and not given.quick:
         given.rounds = PRIVATE_ROUNDS
-    return failed | harness.ask(PRIVATE, given)
+    harness.ask(PRIVATE, given)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

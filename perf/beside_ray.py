@@ -1,6 +1,6 @@
-"""zmesh, Ray and Dask on eight nodes of four declared CPUs, and two rows of Ray's microbenchmark on one node.
+"""zmesh, Ray and Dask on eight nodes of four declared CPUs.
 
-    python -m perf.beside_ray --peers PYTHON      PYTHON has Ray and Dask installed. Needs root
+    python -m perf.beside_ray [--peers PYTHON]      PYTHON has Ray and Dask installed. Needs root
 
 Each system runs in a network namespace that has only a loopback interface. Tasks sleep, so the cores of this machine
 limit only the rates of no-op tasks and of transfers.
@@ -22,16 +22,14 @@ NODES, CPUS = 8, 4
 SLOTS = NODES * CPUS
 ARRAY_BYTES = 200_000
 ROWS = {
-    "start": "start of the cluster, s",
-    "first_wave": "first wave of 1 s tasks, s",
-    "busy_1s": "busy with tasks of 1 s, %",
-    "busy_50ms": "busy with tasks of 50 ms, %",
-    "noops": "no-op tasks a second",
-    "stage": "a stage of 1 s after one with another `num_cpus`, s",
+    "start": "Start of the cluster, s",
+    "first_wave": "First wave of 1 s tasks, s",
+    "busy_1s": "Workers busy with tasks of 1 s, %",
+    "busy_50ms": "Workers busy with tasks of 50 ms, %",
+    "noops": "No-op tasks on all nodes, tasks/s",
+    "stage": "A stage of 1 s after one with another `num_cpus`, s",
     "get_100": "`get` of 100 arrays of 200 kB from one node, s",
-    "get_300": "the same for 300 arrays, s",
-    "refs": "one node: `get`s a second of an object with 10,000 refs",
-    "threaded": "one node: calls a second to an actor with 16 threads",
+    "get_300": "`get` of 300 such arrays, s",
 }
 
 
@@ -167,23 +165,6 @@ def cluster_figures(system: str) -> Iterator[tuple[str, float]]:
             yield f"get_{count}", statistics.median(cluster.fetch_seconds(count) for _ in range(3))
 
 
-def node_figures(system: str) -> Iterator[tuple[str, float]]:
-    """Yield the figures of one node."""
-    module = __import__(system)
-    module.init("local", num_cpus=2, **({"include_dashboard": False} if system == "ray" else {}))
-
-    class Threaded:
-        def call(self) -> bytes:
-            return b"ok"
-
-    holder = module.remote(lambda: [module.put(1) for _ in range(10_000)]).remote()
-    module.get(holder)
-    yield "refs", 1 / median_seconds(lambda: module.get(holder), 21)
-    actor = module.remote(num_cpus=0, max_concurrency=16)(Threaded).remote()
-    yield "threaded", 1000 / median_seconds(lambda: module.get([actor.call.remote() for _ in range(1000)]), 21)
-    module.shutdown()
-
-
 def run_isolated(python: str, system: str) -> dict[str, float]:
     """Measure one system in a network namespace and a runtime directory of its own."""
     with tempfile.TemporaryDirectory(prefix="zp-") as folder:
@@ -201,15 +182,12 @@ def main() -> None:
     parser.add_argument("--system", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.system:
-        figures = dict(cluster_figures(options.system))
-        print(json.dumps(figures if options.system == "dask" else figures | dict(node_figures(options.system))))
+        print(json.dumps({ROWS[key]: value for key, value in cluster_figures(options.system)}))
         return
-    columns = [run_isolated(sys.executable, "zmesh"), *(run_isolated(options.peers, one) for one in ("ray", "dask"))]
-    print("| | zmesh | Ray | Dask |\n|---|---:|---:|---:|")
-    for key, title in ROWS.items():
-        values = [column.get(key) for column in columns]
-        cells = ["" if one is None else f"{one:,.0f}" if one >= 100 else f"{one:.3g}" for one in values]
-        print(f"| {title} | {' | '.join(cells)} |")
+    from perf.table import print_table  # not at the top: the Python of the peers runs this file as a script
+
+    pythons = {"zmesh": sys.executable, "Ray": options.peers, "Dask": options.peers}
+    print_table([{name: run_isolated(python, name.lower()) for name, python in pythons.items()}])
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """How fast is zmesh behind interfaces that others have: executors, joblib and dask, beside what usually stands there?
 
 Each turn is a fresh interpreter with two workers, which warms up first. All take turns in each round; a ratio is taken
-within a round, and the median over the rounds is shown. `ideal` is the time that the work alone needs on two cores.
+within a round, and the median over the rounds is shown.
 
     pip install -e '.[libraries,perf]'
     python perf/bridges.py [--rounds 7] [--only joblib]
@@ -9,13 +9,14 @@ within a round, and the median over the rounds is shown. `ideal` is the time tha
 
 import argparse
 import os
-import statistics
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from time import perf_counter
 from typing import Any
+
+from table import Round, print_table, rotated
 
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 
@@ -125,14 +126,12 @@ def small_tasks(name: str) -> float:
         return timed(lambda: level[0].compute(scheduler=scheduler))
 
 
-MEASURES: dict[
-    str, tuple[Callable[[str], float], tuple[str, ...], float]
-] = {  # {title: (function, who, ideal seconds)}
-    f"Executor.map, {NO_OPS:,} no-ops": (executor, ("zmesh", "ProcessPoolExecutor"), 0.0),
-    f"joblib, {TASKS:,} calls of 0.1 ms": (short_calls, ("zmesh", "loky"), TASKS * TASK_S / 2),
-    f"joblib, 100 MB to {READERS} calls": (large_array, ("zmesh", "loky"), 0.0),
-    "dask.array, deviation of 800 MB": (reduction, ("zmesh", "distributed"), 0.0),
-    "dask.delayed, 5,333 small tasks": (small_tasks, ("zmesh", "distributed"), 0.0),
+MEASURES: dict[str, tuple[Callable[[str], float], str]] = {  # {title: (function, peer)}
+    f"`Executor.map`, {NO_OPS:,} no-ops": (executor, "ProcessPoolExecutor"),
+    f"joblib, {TASKS:,} calls of 0.1 ms": (short_calls, "loky"),
+    f"joblib, 100 MB to {READERS} calls": (large_array, "loky"),
+    "`dask.array`, standard deviation of 800 MB": (reduction, "Dask"),
+    "`dask.delayed`, 5,333 small tasks": (small_tasks, "Dask"),
 }
 
 
@@ -157,15 +156,12 @@ def main() -> None:
         title, name = given.turn
         print(MEASURES[title][0](name))
         return
-    print("| | | median | ideal | zmesh is so many times as fast |\n|---|---|---:|---:|---:|")
-    for title, (_, names, ideal) in MEASURES.items():
-        if given.only not in title:
-            continue
-        rounds = [{name: turn(title, name) for name in names} for _ in range(given.rounds)]
-        for name in names:
-            took = statistics.median(one[name] for one in rounds)
-            ratio = statistics.median(one[name] / one["zmesh"] for one in rounds)
-            print(f"| {title} | {name} | {took * 1e3:,.0f} ms | {ideal * 1e3:,.0f} ms | {ratio:.2f} |", flush=True)
+    rounds: list[Round] = [{} for _ in range(given.rounds)]
+    for title, (_, peer) in MEASURES.items():
+        for number, figures in enumerate(rounds if given.only in title else []):
+            for name in rotated(["zmesh", peer], number):
+                figures.setdefault(name, {})[f"{title}, ms"] = 1e3 * turn(title, name)
+    print_table(rounds)
 
 
 if __name__ == "__main__":

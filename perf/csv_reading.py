@@ -1,8 +1,8 @@
 """What does reading a clean CSV file cost, beside an earlier zmesh, polars and DuckDB? Prints a table.
 
 Each engine takes turns in a fresh interpreter, in rotated order, and warms up on a small file. Every measurement opens
-the file anew, so detection is included. The table has the medians of seconds, of CPU seconds of all processes, and of
-the highest peak of resident memory of one process. DuckDB runs if it is installed.
+the file anew, so detection is included. The table has the medians of seconds, or with --show of CPU seconds of all
+processes or of the highest peak of resident memory of one process. DuckDB runs if it is installed.
 
 polars and DuckDB take their types from a sample, and pyarrow, which only writes Parquet here, from its first block.
 With the suffix `-exact` in `--others` they read all rows for the types first, as zmesh does before it writes.
@@ -18,7 +18,6 @@ import json
 import os
 import pathlib
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,10 +25,17 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from data_engines import cpu_seconds
 from processes import descendants_of
+from table import Round, print_table, rotated
 
-WORK = ("count", "sum", "load", "batches", "parquet")
+WORK = {
+    "count": "count rows",
+    "sum": "sum a column",
+    "load": "load",
+    "batches": "iterate",
+    "parquet": "convert to Parquet",
+}
+MEASURES = {"time": "s", "cpu": "CPU s", "memory": "peak MB"}
 Work = dict[str, Callable[[str], object]]
 
 
@@ -115,6 +121,18 @@ def work_of(engine: str, out: str) -> Work:
     }
 
 
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and all that it has started."""
+    ticks = 0
+    for pid in (os.getpid(), *descendants_of(os.getpid())):
+        try:
+            fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        except OSError:  # it has ended: its parent has its time
+            continue
+        ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
 def peak_megabytes() -> float:
     """Return the highest peak of resident memory among this process and those it has started."""
     statuses = (pathlib.Path(f"/proc/{pid}/status").read_text() for pid in (os.getpid(), *descendants_of(os.getpid())))
@@ -141,6 +159,7 @@ def main() -> None:
     parser.add_argument("--baseline", help="a directory with an earlier zmesh package")
     parser.add_argument("--others", default="polars,duckdb", help="default: %(default)s")
     parser.add_argument("--only", default=",".join(WORK), help="of %(default)s")
+    parser.add_argument("--show", nargs="+", choices=MEASURES, default=["time"])
     parser.add_argument("--turn", nargs=3, help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.turn:
@@ -150,22 +169,27 @@ def main() -> None:
         name for name in given.others.split(",") if name and importlib.util.find_spec(name.removesuffix("-exact"))
     ]
     engines = ["zmesh", *["baseline"] * bool(given.baseline), *others]
-    print(f"| seconds (CPU seconds), peak MB | {' | '.join(engines)} |\n|---|{'---:|' * len(engines)}")
+    rounds: list[Round] = [{} for _ in range(given.rounds)]
     with tempfile.TemporaryDirectory(prefix="zp") as folder:
         generate(pathlib.Path(folder, "small.csv"), 8, given.quoted)
         generate(pathlib.Path(folder, "large.csv"), given.megabytes, given.quoted)
         for name in given.only.split(","):
-            turns: dict[str, list[list[float]]] = {engine: [] for engine in engines}
-            for number in range(given.rounds):
-                for engine in engines[number % len(engines) :] + engines[: number % len(engines)]:
+            results = set()
+            for number, figures in enumerate(rounds):
+                for engine in rotated(engines, number):
                     path = {"PYTHONPATH": given.baseline} if engine == "baseline" else {}
                     command = [sys.executable, __file__, "--turn", engine, folder, name]
                     output = subprocess.check_output(command, env=os.environ | path | {"XDG_RUNTIME_DIR": folder})
-                    turns[engine].append(json.loads(output.splitlines()[-1]))
-            assert len({turn[3] for each in turns.values() for turn in each}) == 1, f"different results: {turns}"
-            medians = ([statistics.median(turn[n] for turn in each) for n in range(3)] for each in turns.values())
-            cells = (f"{seconds:.2f} ({cpu:.2f}), {peak:.0f}" for seconds, cpu, peak in medians)
-            print(f"| {name} | {' | '.join(cells)} |", flush=True)
+                    *values, result = json.loads(output.splitlines()[-1])
+                    results.add(result)
+                    found, row = (
+                        dict(zip(MEASURES, values, strict=True)),
+                        f"{given.megabytes:,.0f} MB of CSV, {WORK[name]}",
+                    )
+                    column = figures.setdefault(engine.replace("duckdb", "DuckDB"), {})
+                    column |= {f"{row}, {MEASURES[one]}": found[one] for one in given.show}
+            assert len(results) == 1, f"different results: {results}"
+    print_table(rounds)
 
 
 if __name__ == "__main__":

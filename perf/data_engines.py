@@ -1,7 +1,7 @@
 """How fast are datasets beside Ray Data, polars and DuckDB, from ten rows to millions? Prints a table.
 
 Each engine has turns in a fresh interpreter, in rotated order. Each piece of work runs once to warm up, then again,
-which counts: its seconds, and the CPU seconds of all processes. All engines must find the same. Medians over the rounds
+which counts. All engines must find the same. Medians over the rounds
 are shown. DuckDB runs if it is installed. Ray lies in an environment of its own:
 
     python -m venv /tmp/ray && /tmp/ray/bin/pip install 'ray[data]' polars
@@ -15,24 +15,26 @@ import json
 import os
 import pathlib
 import shutil
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from typing import Any
 
+from table import print_table, rotated
+
 WORK = {  # {name of the method: what it does}
     "tiny": "10 rows through a function",
     "small": "100,000 rows, a sum for each of 3 groups",
-    "query": "read, filter, group, 3 aggregates",
-    "columns": "a function of numpy for all batches",
-    "join": "join with a quarter as many rows, group",
-    "sort": "sort",
-    "shuffle": "random shuffle",
-    "model": "a model, loaded once in each of 2 actors",
-    "write": "write parquet",
+    "query": "Read, filter, group, 3 aggregates",
+    "columns": "A NumPy function on all batches",
+    "join": "Join with a quarter as many rows, group",
+    "sort": "Sort",
+    "shuffle": "Random shuffle",
+    "model": "A model, loaded once in each of 2 actors",
+    "write": "Write Parquet",
 }
+TITLES = {"duckdb": "DuckDB", "ray": "Ray Data"}
 LIMIT_S = 3600  # of a turn
 LEAST_S = 0.2  # what takes less is done several times, and the mean counts
 
@@ -279,38 +281,24 @@ class DuckDB:
         """Do nothing."""
 
 
-def cpu_seconds() -> float:
-    """Return the CPU time of this process and all that it has started."""
-    from processes import descendants_of
-
-    ticks = 0
-    for pid in (os.getpid(), *descendants_of(os.getpid())):
-        try:
-            fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:  # it has ended: its parent has its time
-            continue
-        ticks += sum(map(int, fields[11:15]))
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
 def take_turn(engine: str, folder: str, works: list[str]) -> None:
     """Do all work, and print a line of JSON for each piece."""
     one: Any = {"polars": Polars, "duckdb": DuckDB}.get(engine, Datasets)(engine, folder)
     for work in works:
         getattr(one, work)()
         shutil.rmtree(f"{folder}/out", ignore_errors=True)
-        cpu, began, count = cpu_seconds(), time.perf_counter(), 0
+        began, count = time.perf_counter(), 0
         while not count or time.perf_counter() - began < LEAST_S:
             found = getattr(one, work)()
             count += 1
         took = time.perf_counter() - began
-        print(json.dumps([work, took / count, (cpu_seconds() - cpu) / count, float(found)]), flush=True)
+        print(json.dumps([work, took / count, float(found)]), flush=True)
         shutil.rmtree(f"{folder}/out", ignore_errors=True)
     one.end()
 
 
 def measure(python: str, engine: str, folder: str, works: list[str]) -> dict[str, list[float]]:
-    """Return {work: [seconds, CPU seconds, result]} of a turn."""
+    """Return {work: [seconds, result]} of a turn."""
     command = [python, __file__, "--turn", engine, "--folder", folder, "--only", ",".join(works)]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=LIMIT_S)
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('["')]
@@ -335,22 +323,25 @@ def main() -> None:
         return
     pythons = {name: sys.executable for name in ("zmesh", "polars", "duckdb") if importlib.util.find_spec(name)}
     pythons |= {"ray": given.ray} if given.ray else {}
-    rounds = []
     with tempfile.TemporaryDirectory(prefix="zp") as folder:
         os.environ["XDG_RUNTIME_DIR"] = folder
         generate(pathlib.Path(folder), given.rows)
-        for number in range(given.rounds):
-            names = [*pythons][number % len(pythons) :] + [*pythons][: number % len(pythons)]
-            rounds.append({name: measure(pythons[name], name, folder, works) for name in names})
-    print(f"| seconds (CPU seconds) | {' | '.join(pythons)} |\n|---|{'---:|' * len(pythons)}")
+        rounds = [
+            {name: measure(pythons[name], name, folder, works) for name in rotated(pythons, number)}
+            for number in range(given.rounds)
+        ]
     for work in works:
-        found = {round(turn[name][work][2], 1) for turn in rounds for name in pythons}
+        found = {round(turn[name][work][1], 1) for turn in rounds for name in pythons}
         assert max(found) - min(found) <= 1e-6 * max(found), f"{work}: unlike results {found}"
-        cells = []
-        for name in pythons:
-            seconds, cpu = (statistics.median(turn[name][work][place] for turn in rounds) for place in (0, 1))
-            cells.append(f"{seconds:.3g} ({cpu:.2g})")
-        print(f"| {WORK[work]} | {' | '.join(cells)} |", flush=True)
+    print_table(
+        [
+            {
+                TITLES.get(name, name): {f"{WORK[work]}, ms": 1e3 * turn[name][work][0] for work in works}
+                for name in pythons
+            }
+            for turn in rounds
+        ]
+    )
 
 
 if __name__ == "__main__":

@@ -4,26 +4,18 @@ Context switches, voluntary and not, and processor time of all its processes in 
 """
 
 import os
-import sys
 import time
 from typing import Any
 
 import harness
 import workloads
 from contenders import Contender
-from harness import Column, Question
+from harness import Question
 from processes import context_switches, cpu_seconds
 
 QUESTION = Question(
-    name="idle",
-    title="Context switches in {seconds:g} s of idleness",
     function="measure",
-    columns=[
-        Column("switches", "switches", spread=True),
-        Column("of these, driver", "driver_switches"),
-        Column("CPU, ms", "cpu_s", 1e3),
-        Column("processes", "processes"),
-    ],
+    rows={"Context switches in {seconds:g} s": ("switches", 1), "CPU time in {seconds:g} s, ms": ("cpu_s", 1e3)},
     parameters={"tasks": 100, "settle_s": 3.0, "seconds": 10.0},
     quick={"settle_s": 1.0, "seconds": 2.0},
 )
@@ -49,4 +41,4 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
 
 
 if __name__ == "__main__":
-    sys.exit(harness.ask(QUESTION, harness.parse(__doc__)))
+    harness.ask(QUESTION, harness.parse(__doc__))

@@ -5,27 +5,19 @@ driver alone, measured in the same turn. The driver needs some of the two cores 
 zmesh.map finds its own chunks; the executors' own map gets chunks of 1,000; the rest are given tasks of 1,000 items.
 """
 
-import sys
 from time import perf_counter
 from typing import Any
 
 import harness
 import workloads
 from contenders import WORKERS, Contender
-from harness import Column, Question
+from harness import Question
 
 ITEM_S = 10e-6
 
 QUESTION = Question(
-    name="map_efficiency",
-    title="Map over {items:,} items of 10 µs",
     function="measure",
-    columns=[
-        Column("% of ideal", "efficiency", 100, digits=1, spread=True),
-        Column("seconds", "map_s", digits=3),
-        Column("one core, s", "serial_s", digits=3),
-        Column("speed-up", "speed_up", digits=2),
-    ],
+    rows={"Map over {items:,} items of 10 µs, efficiency, %": ("efficiency", 100)},
     parameters={"items": 100_000},
     quick={"items": 20_000},
     exclude={"raw": "it runs no functions"},
@@ -67,4 +59,4 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
 
 if __name__ == "__main__":
     QUESTION.parameters["loops"] = calibrate()
-    sys.exit(harness.ask(QUESTION, harness.parse(__doc__)))
+    harness.ask(QUESTION, harness.parse(__doc__))

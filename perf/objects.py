@@ -6,31 +6,24 @@ and puts of a number and of an array, whose object goes before the next is put.
 """
 
 import importlib
-import sys
 from time import perf_counter
 from typing import Any
 
 import harness
 import workloads
 from contenders import Contender
-from harness import Column, Question
+from harness import Question
 
 _NO_STORE = "its objects live in the driver"
 
 QUESTION = Question(
-    name="objects",
-    title="Many objects: {arguments:,} arguments, {results:,} results, {objects:,} in one get and in a loop of waits",
     function="measure",
-    columns=[
-        Column("arguments, ms", "arguments_s", 1e3, digits=1, spread=True),
-        Column("results, ms", "results_s", 1e3, digits=1, spread=True),
-        Column("get, ms", "get_s", 1e3, digits=1, spread=True),
-        Column("waits, ms", "waits_s", 1e3, digits=1, spread=True),
-        Column("arguments to Ray", "arguments_s", digits=2, against="ray"),
-        Column("results to Ray", "results_s", digits=2, against="ray"),
-        Column("get to Ray", "get_s", digits=2, against="ray"),
-        Column("waits to Ray", "waits_s", digits=2, against="ray"),
-    ],
+    rows={
+        "{arguments:,} refs as arguments of one task, ms": ("arguments_s", 1e3),
+        "{results:,} results of one task, ms": ("results_s", 1e3),
+        "`get` of {objects:,} refs, ms": ("get_s", 1e3),
+        "Loop of `wait` over {objects:,} tasks, ms": ("waits_s", 1e3),
+    },
     parameters={"arguments": 10_000, "results": 3_000, "objects": 10_000},
     quick={"arguments": 500, "results": 200, "objects": 500},
     exclude={
@@ -42,24 +35,13 @@ QUESTION = Question(
 )
 
 WAITS = Question(
-    name="waits",
-    title="One wait for objects that are there, and puts",
     function="measure_waits",
-    columns=[
-        *(
-            column
-            for count in (1_000, 10_000, 100_000)
-            for column in (
-                Column(f"wait for {count:,}, ms", f"wait_{count}_s", 1e3, digits=1),
-                Column("to Ray", f"wait_{count}_s", digits=2, against="ray"),
-            )
-        ),
-        Column("put a number, µs", "put_small_s", 1e6, digits=1),
-        Column("to Ray", "put_small_s", digits=2, against="ray"),
-        Column("put 10 MB, ms", "put_large_s", 1e3, digits=2),
-        Column("to Ray", "put_large_s", digits=2, against="ray"),
-    ],
-    parameters={"counts": [1_000, 10_000, 100_000], "puts": 2000, "large_bytes": 10_000_000, "large_puts": 50},
+    rows={
+        **{f"One `wait` for {count:,} refs, ms": (f"wait_{count}_s", 1e3) for count in (1_000, 100_000)},
+        "`put` of a number, µs": ("put_small_s", 1e6),
+        "`put` of 10 MB, ms": ("put_large_s", 1e3),
+    },
+    parameters={"counts": [1_000, 100_000], "puts": 2000, "large_bytes": 10_000_000, "large_puts": 50},
     quick={"counts": [1_000], "puts": 200, "large_puts": 5},
     exclude=QUESTION.exclude | {"dask": "its wait is another"},
 )
@@ -119,4 +101,5 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
 
 if __name__ == "__main__":
     given = harness.parse(__doc__)
-    sys.exit(harness.ask(QUESTION, given) | harness.ask(WAITS, given))
+    harness.ask(QUESTION, given)
+    harness.ask(WAITS, given)

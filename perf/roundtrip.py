@@ -15,19 +15,11 @@ from typing import Any
 import harness
 import workloads
 from contenders import Contender
-from harness import Column, Question
+from harness import Question
 
 QUESTION = Question(
-    name="roundtrip",
-    title="Round trip of one no-op task",
     function="measure",
-    columns=[
-        Column("p50, µs", "p50_s", 1e6, spread=True),
-        Column("p99, µs", "p99_s", 1e6),
-        Column("p50 to raw", "p50_s", digits=2, against="raw"),
-        Column("p50 to PPE", "p50_s", digits=2, against="ppe"),
-        Column("p99 to PPE", "p99_s", digits=2, against="ppe"),
-    ],
+    rows={"Task round trip, µs": ("p50_s", 1e6), "Task round trip, 99th percentile, µs": ("p99_s", 1e6)},
     parameters={"busy": 0, "together": False, "tasks": 3000, "seconds_max": 3.0, "warm_up_s": 0.5},
     quick={"tasks": 300, "seconds_max": 1.0, "warm_up_s": 0.1},
 )
@@ -53,22 +45,19 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
     for other in others:
         other.kill()
         other.wait()
-    return {"p50_s": harness.quantile(times, 0.5), "p99_s": harness.quantile(times, 0.99), "tasks": len(times)}
+    return {"p50_s": harness.quantile(times, 0.5), "p99_s": harness.quantile(times, 0.99)}
 
 
-def main() -> int:
+def main() -> None:
     """Ask on a machine as it is, or beside busy loops."""
     given = harness.parse(
         __doc__,
         busy={"type": int, "metavar": "N", "default": 0, "help": "loops that run beside it"},
         together={"action": "store_true", "help": "they run in the session of the program"},
     )
-    if not given.busy:
-        return harness.ask(QUESTION, given)
-    title = f"Round trip of one no-op task beside {given.busy} busy loops{' of its session' if given.together else ''}"
     parameters = QUESTION.parameters | {"busy": given.busy, "together": given.together}
-    return harness.ask(dataclasses.replace(QUESTION, name="roundtrip_busy", title=title, parameters=parameters), given)
+    harness.ask(dataclasses.replace(QUESTION, parameters=parameters), given)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

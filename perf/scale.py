@@ -1,6 +1,6 @@
 """What a large mesh does, with real nodes in network namespaces of this machine. Needs root.
 
-    python -m perf.scale [--hosts 64]           membership and scheduling, beside the targets for 64 hosts
+    python -m perf.scale [--hosts 64]           membership and scheduling
     python -m perf.scale --only join --hosts 128
     python -m perf.scale --only driver          no-op tasks on one remote host and on eight
     python -m perf.scale --only delay           two hosts with a round trip of 20 and of 80 ms
@@ -27,6 +27,7 @@ from typing import Any
 
 import psutil
 
+from perf.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.relay import Relay
 
@@ -36,24 +37,23 @@ IDLE_S = 10.0
 WORKER_BYTES = 8_000_000  # of an idle worker, with room to spare
 PORT, RELAY_PORT = 27700, 27800
 
-# {key: (description, target for 64 hosts on two cores)}
 ROWS = {
-    "reach": ("hosts that a later program reaches, %", "100"),
-    "fetch": ("1,000 arrays of 200 kB from one host, s", "3"),
-    "share": ("share of a second program, %", "40"),
-    "stage": ("next stage of 1 s, s", "2.1"),
-    "nested": ("nested fan-out of 4 s, s", "13"),
-    "busy": ("busy with tasks of 1 s, %", "85"),
-    "task_cpu": ("driver CPU for a task of 50 ms, µs", "350"),
-    "noop_cpu": ("driver CPU for a no-op, µs", "250"),
-    "join": ("all join at once, s", "70"),
-    "failed": ("failed joins", "0"),
-    "false_deaths": ("living nodes declared dead", "0"),
-    "idle_bytes": ("idle node, kB/s out", "5"),
-    "idle_cpu": ("idle node, % of a core", "1.2"),
-    "killed": ("a tenth killed, known after, s", "3.5"),
-    "healed": ("a partition healed, s", "25"),
-    "status": ("`zmesh status`, s", "1"),
+    "reach": "Hosts that a later program reaches, %",
+    "fetch": "`get` of 1,000 arrays of 200 kB from one host, s",
+    "share": "Share of a second program, %",
+    "stage": "A stage of 1 s after one with another `num_cpus`, s",
+    "nested": "Nested tasks with 4 s of work for each CPU, s",
+    "busy": "Workers busy with tasks of 1 s, %",
+    "task_cpu": "Driver CPU time for a task of 50 ms, µs",
+    "noop_cpu": "Driver CPU time for a no-op task, µs",
+    "join": "All hosts join at once, s",
+    "failed": "Failed joins",
+    "false_deaths": "Live nodes declared dead",
+    "idle_bytes": "Traffic of an idle node, kB/s",
+    "idle_cpu": "CPU use of an idle node, % of a core",
+    "killed": "Time to detect that a tenth of the nodes were killed, s",
+    "healed": "Time to heal a partition, s",
+    "status": "`zmesh status`, s",
 }
 
 
@@ -183,7 +183,14 @@ def driver() -> None:
         with Mesh(1 + remote, cpus=4) as mesh:
             mesh.join_all("--num-cpus", "0")
             rates[remote] = sorted(mesh.run(0, "remote_noops") for _ in range(3))[1]
-    print(f"no-ops a second: {rates[1]:,.0f} on one remote host, {rates[8]:,.0f} on eight: {rates[8] / rates[1]:.2f}")
+    print(
+        markdown(
+            [
+                ["", "1 remote host", "8 remote hosts"],
+                ["No-op tasks of one driver, tasks/s", *map(format_number, rates.values())],
+            ]
+        )
+    )
 
 
 def tcp_rate(mesh: Mesh, round_trip_s: float, size: int) -> float:
@@ -211,7 +218,7 @@ def tcp_rate(mesh: Mesh, round_trip_s: float, size: int) -> float:
 
 def delay() -> None:
     """Print how busy the workers of a distant host are, and how fast arrays come from it."""
-    print("| round trip, ms | busy with tasks of 50 ms, % | 500 arrays, MB/s | one of 100 MB | plain TCP |")
+    print("| Round trip, ms | Busy with tasks of 50 ms, % | 500 arrays, MB/s | One of 100 MB, MB/s | Plain TCP, MB/s |")
     print("|---:|---:|---:|---:|---:|")
     with Mesh(2, cpus=4) as mesh, contextlib.ExitStack() as stack:
         address = mesh.hosts.address(1)
@@ -229,23 +236,25 @@ def delay() -> None:
 
 
 def growth(programs: dict[str, tuple[Any, ...]]) -> None:
-    """Print what each program costs all hosts together, on 8 and on 32 hosts."""
-    print("| | hosts | s | CPU s | MB sent |\n|---|---:|---:|---:|---:|")
+    """Print what each of {title: (program, arguments...)} costs all hosts together, on 8 and on 32 hosts."""
+    rows: dict[str, list[str]] = {}
     for hosts in (8, 32):
         with Mesh(hosts, cpus=2) as mesh:
             mesh.join_all()
             time.sleep(hosts / 3)
-            for name, arguments in programs.items():
+            for title, program in programs.items():
                 before = mesh.usage()
-                seconds = mesh.run(0, name, *arguments)
+                mesh.run(0, *program)
                 cpu_s, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
-                print(f"| {name} | {hosts} | {seconds:.1f} | {cpu_s:.1f} | {sent / 1e6:.1f} |", flush=True)
+                rows.setdefault(title, []).extend(map(format_number, (cpu_s, sent / 1e6)))
+    header = ["", "8 hosts, CPU s", "8 hosts, MB sent", "32 hosts, CPU s", "32 hosts, MB sent"]
+    print(markdown([header, *([title, *cells] for title, cells in rows.items())]))
 
 
 def envelope() -> None:
     """Print how long large numbers of tasks, actors, placement groups and readers take."""
     processes = min(10_000, psutil.virtual_memory().available // WORKER_BYTES // 500 * 500)
-    print("| | hosts | s |\n|---|---:|---:|")
+    print("| | Hosts | Seconds |\n|---|---:|---:|")
     for hosts, name, amount, title in (
         (8, "queued", 1_000_000, "queued tasks"),
         (8, "groups", 1000, "placement groups"),
@@ -261,8 +270,15 @@ def envelope() -> None:
 OTHERS = {
     "driver": driver,
     "delay": delay,
-    "serve": lambda: growth({"serve_replicas": (8,)}),
-    "libraries": lambda: growth(dict.fromkeys(("dashboard", "jobs", "tune_trials", "shuffle"), ())),
+    "serve": lambda: growth({"Serve: start eight replicas": ("serve_replicas", 8)}),
+    "libraries": lambda: growth(
+        {
+            "Dashboard: ten overviews": ("dashboard",),
+            "Jobs: one for each CPU": ("jobs",),
+            "Tune: two trials for each CPU": ("tune_trials",),
+            "Data: shuffle 1 MB for each host": ("shuffle",),
+        }
+    ),
     "envelope": envelope,
 }
 
@@ -277,9 +293,9 @@ def main() -> None:
     if options.only not in (None, "join"):
         OTHERS[options.only]()
         return
-    print(f"| | {options.hosts} hosts | target for 64 |\n|---|---:|---:|")
+    print(f"| | {options.hosts} hosts |\n|---|---:|")
     for key, figure in measure(options.hosts, join_only=bool(options.only)):
-        print(f"| {ROWS[key][0]} | {figure:.3g} | {ROWS[key][1]} |", flush=True)
+        print(f"| {ROWS[key]} | {format_number(figure)} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,21 +1,20 @@
-"""What does a request cost? `zmesh.serve` and Ray Serve beside plain uvicorn, with the same handlers. Prints tables.
+"""What does a request cost? `zmesh.serve` and Ray Serve beside plain uvicorn, with the same handlers. Prints a table.
 
     python -m perf.serving                              # needs wrk, uvicorn and starlette
     python -m perf.serving --ray /tmp/ray/bin/python    # an environment with ray[serve]
 
 Each round measures all contenders in turn, in another order. A ratio is taken within a round, and the median over the
-rounds is printed. "CPU" is the time of all server processes for a request: it depends less than others on what else the
-machine does. In "two deployments" the one that answers asks another one; "model" is a product with 1024 x 1024 numbers,
-for many requests together where that is possible; "stream" has 100 pieces.
+rounds is printed. In "two deployments" the one that answers asks another one; "model" is a product with 1024 x 1024
+numbers, for many requests together where that is possible; "stream" has 100 pieces.
 """
 
 import argparse
 import contextlib
 import http.client
+import itertools
 import os
 import re
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -23,6 +22,7 @@ import threading
 import time
 
 from perf.serving_apps import PLAIN, RAY, SERVED
+from perf.table import OURS, Round, print_table, rotated
 
 PATHS = {"echo": "/", "two deployments": "/compose", "model": "/model", "stream": "/stream"}
 SCRIPT = (
@@ -31,16 +31,6 @@ SCRIPT = (
 )
 KILLS, KILL_EVERY_S, CLIENTS = 10, 0.5, 16
 Servers = dict[str, tuple[subprocess.Popen[str], int]]  # {contender: (its process, port)}
-
-
-def cpu_seconds(pids: list[int]) -> dict[int, float]:
-    """Return {process: the CPU time that it has used}, without those that have ended."""
-    found = {}
-    for pid in pids:
-        with contextlib.suppress(FileNotFoundError), open(f"/proc/{pid}/stat") as file:
-            fields = file.read().rpartition(")")[2].split()
-            found[pid] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return found
 
 
 def family(pid: int) -> list[int]:
@@ -61,19 +51,12 @@ def memory_mb(pids: list[int]) -> float:
     return total / 1024
 
 
-def measure(pid: int, url: str, connections: int, seconds: int, script: str) -> tuple[float, float, float]:
-    """Return (requests/s, median latency in ms, CPU microseconds a request) of one turn."""
-    pids = family(pid)
-    before = cpu_seconds(pids)
-    command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "30s", "--latency", "-s", script, url]
+def measure(url: str, connections: int, seconds: int, script: str) -> float:
+    """Return the requests per second of one turn."""
+    command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "30s", "-s", script, url]
     told = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    used = sum(after - before[one] for one, after in cpu_seconds(pids).items())
     assert "Non-2xx" not in told, told
-    number = int(re.findall(r"(\d+) requests in", told)[0])
-    value, unit = re.findall(r"50%\s+([\d.]+)(us|ms|s)", told)[0]
-    scale = {"us": 1e-3, "ms": 1.0, "s": 1e3}[unit]
-    rate = float(re.findall(r"Requests/sec:\s+([\d.]+)", told)[0])
-    return max(rate, 0.1), max(float(value) * scale, 1e-3), 1e6 * used / max(1, number)
+    return float(re.findall(r"Requests/sec:\s+([\d.]+)", told)[0])
 
 
 def ask(port: int, path: str) -> bytes:
@@ -106,8 +89,8 @@ def start(name: str, python: str, port: int, workers: int) -> tuple["subprocess.
     raise SystemExit(f"{name} does not start")
 
 
-def killed(port: int, kills: int) -> tuple[int, int]:
-    """Kill one of two replicas again and again. Returns how many requests were answered, and how many not."""
+def killed(port: int, kills: int) -> int:
+    """Kill one of two replicas again and again, and return how many requests failed."""
     counts = [0, 0]
     over = threading.Event()
 
@@ -133,7 +116,8 @@ def killed(port: int, kills: int) -> tuple[int, int]:
     over.set()
     for thread in threads:
         thread.join()
-    return counts[0], counts[1]
+    assert counts[0], "no request succeeded"
+    return counts[1]
 
 
 def grown(port: int) -> float:
@@ -166,6 +150,8 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=18200)
     given = parser.parse_args()
     servers: Servers = {}
+    once: Round = {}
+    rounds: list[Round] = [{} for _ in range(given.rounds)]
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
         script.write(SCRIPT)
         script.flush()
@@ -173,21 +159,20 @@ def main() -> None:
             for number, name in enumerate((PLAIN, SERVED, RAY) if given.ray else (PLAIN, SERVED)):
                 python, port = given.ray if name == RAY else sys.executable, given.port + number
                 process, seconds = start(name, python, port, given.workers)
-                servers[name] = process, port
-                print(
-                    f"{name}: {seconds:.1f} s to the first answer, {memory_mb(family(process.pid)):.0f} MB", flush=True
-                )
+                title = OURS if name == SERVED else name
+                servers[title] = process, port
+                once[title] = {"Start to first response, s": seconds, "Memory, MiB": memory_mb(family(process.pid))}
             deploy_all(servers)
-            for what in given.only:
-                for connections in given.connections:
-                    show(what, connections, servers, given.rounds, given.seconds, script.name)
-            for name in list(servers)[1:]:
-                process, port = servers[name]
-                before = memory_mb(family(process.pid))
-                right, wrong = killed(port, given.kills)
-                after = memory_mb(family(process.pid))
-                print(f"{name}: {given.kills} kills, {right} answers, {wrong} errors; {before:.0f} MB before, "
-                      f"{after:.0f} MB after; three replicas {grown(port):.1f} s after a load", flush=True)  # fmt: skip
+            for what, connections in itertools.product(given.only, given.connections):
+                row = f"{what.capitalize()}, {connections} connection{'s' * (connections > 1)}, requests/s"
+                for number, figures in enumerate(rounds):
+                    for name in rotated(servers, number):
+                        url = f"http://127.0.0.1:{servers[name][1]}{PATHS[what]}"
+                        figures.setdefault(name, {})[row] = measure(url, connections, given.seconds, script.name)
+            for name, (_, port) in list(servers.items())[1:]:
+                once[name][f"Errors while a replica is killed {given.kills} times"] = killed(port, given.kills)
+                once[name]["Autoscaling to three replicas, s"] = grown(port)
+            print_table([*rounds, once])
         finally:
             for process, _ in servers.values():
                 assert process.stdin is not None
@@ -197,7 +182,7 @@ def main() -> None:
 
 
 def deploy_all(servers: Servers) -> None:
-    """Have the other applications started, and print how much CPU time all take when nobody asks."""
+    """Have the other applications started, and let them settle."""
     for process, _ in list(servers.values())[1:]:
         assert process.stdin is not None
         assert process.stdout is not None
@@ -206,30 +191,6 @@ def deploy_all(servers: Servers) -> None:
         while process.stdout.readline() != "all\n":
             assert process.poll() is None, "it has ended"
     time.sleep(2)
-    before = {name: cpu_seconds(family(process.pid)) for name, (process, _) in servers.items()}
-    time.sleep(5)
-    for name, (process, _) in servers.items():
-        used = sum(after - before[name].get(pid, 0.0) for pid, after in cpu_seconds(family(process.pid)).items())
-        print(f"{name}: {used / 5:.1%} of a CPU when nobody asks")
-
-
-def show(what: str, connections: int, servers: Servers, rounds: int, seconds: int, script: str) -> None:
-    """Measure with so many connections, and print a row for each contender."""
-    found: dict[str, list[tuple[float, float, float]]] = {name: [] for name in servers}
-    for number in range(rounds):
-        for name in list(servers)[:: 1 if number % 2 else -1]:
-            process, port = servers[name]
-            url = f"http://127.0.0.1:{port}{PATHS[what]}"
-            found[name].append(measure(process.pid, url, connections, seconds, script))
-    print(f"\n{what}, {connections} connections: requests/s, p50 ms, CPU us a request; the same beside uvicorn")
-    for name, turns in found.items():
-        values = [statistics.median(column) for column in zip(*turns, strict=True)]
-        ratios = [
-            statistics.median(one[at] / plain[at] for one, plain in zip(turns, found[PLAIN], strict=True))
-            for at in range(3)
-        ]
-        cells = " ".join(f"{value:10.2f}" for value in values)
-        print(f"{name:12} {cells}   " + " ".join(f"{ratio:8.2f}" for ratio in ratios), flush=True)
 
 
 if __name__ == "__main__":

@@ -6,42 +6,40 @@ A ratio is taken within a round, and the median over the rounds is shown. The no
 import argparse
 import os
 import shlex
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+from table import Round, print_table, rotated
+
 ZMESH = shlex.quote(str(Path(sys.executable).with_name("zmesh")))
-JOBS = 10_000
+JOBS = 2000
 LINES = 100_000
 PYTHONS = 100  # GNU parallel starts a Python for each line: few are enough
-FIRST = "the first output"
+FIRST = "First output"
 
 
-def measures(text: str, size: int) -> dict[str, dict[str, tuple[str, int]]]:
-    """Return {what is measured: {who does it: (command line, how many jobs, lines or bytes)}}."""
-    others = {
-        "GNU parallel": ("ls | parallel wc -l", 1),
-        "python -c 'import click'": (f"{sys.executable} -uc 'import click; print()'", 1),
-    }
+def measures(text: str, size: int) -> dict[str, dict[str, tuple[str, float]]]:
+    """Return {what is measured: {who does it: (command line, how many jobs, lines or units of 100 MB)}}."""
+    others = {"GNU parallel": ("ls | parallel wc -l", 1)}
     each = f"seq {JOBS} | sed 's/.*/x/' |"
     return {
-        "a job of `true`": {
+        "A job of `true`": {
             "zmesh": (f"{each} {ZMESH} map true", JOBS),
             "GNU parallel": (f"{each} parallel -j2 true", JOBS),
             "xargs": (f"{each} xargs -P2 -n1 true", JOBS),
         },
-        "a byte through `--pipe wc -l`": {
-            "zmesh": (f"{ZMESH} map --pipe wc -l < {text}", size),
-            "GNU parallel": (f"parallel -j2 --pipe wc -l < {text}", size),
+        "100 MB through `--pipe wc -l`": {
+            "zmesh": (f"{ZMESH} map --pipe wc -l < {text}", size / 1e8),
+            "GNU parallel": (f"parallel -j2 --pipe wc -l < {text}", size / 1e8),
         },
-        "a line of Python": {
+        "A line of Python": {
             "zmesh": (f"seq {LINES} | {ZMESH} map --py 'int(x) * 2'", LINES),
             "GNU parallel": (f"seq {PYTHONS} | parallel -j2 \"{sys.executable} -c 'print({{}} * 2)'\"", PYTHONS),
         },
-        FIRST: {"zmesh": (f"ls | {ZMESH} map wc -l", 1), **others},
+        f"{FIRST} with a running node": {"zmesh": (f"ls | {ZMESH} map wc -l", 1), **others},
         f"{FIRST} without a node": {"zmesh": (f"ls | ZMESH_NODE=local {ZMESH} map wc -l", 1), **others},
     }
 
@@ -79,18 +77,14 @@ def main() -> None:
             file.writelines((b"x" * 99 + b"\n") * 10_000 for _ in range(given.megabytes))
         subprocess.run(f"{ZMESH} up --num-cpus 2", shell=True, stdout=subprocess.DEVNULL, check=True)
         try:
-            print("| | | median | zmesh is so many times as fast |\n|---|---|---:|---:|")
+            rounds: list[Round] = [{} for _ in range(given.rounds)]
             for name, peers in measures(text, given.megabytes * 1_000_000).items():
-                if given.only not in name:
-                    continue
                 timed = seconds_to_output if name.startswith(FIRST) else seconds
-                rounds = [
-                    {peer: timed(line) / many for peer, (line, many) in peers.items()} for _ in range(given.rounds)
-                ]
-                for peer in peers:
-                    took = statistics.median(one[peer] for one in rounds)
-                    ratio = statistics.median(one[peer] / one["zmesh"] for one in rounds)
-                    print(f"| {name} | {peer} | {took * 1e3:.3g} ms | {ratio:.2f} |", flush=True)
+                for number, figures in enumerate(rounds if given.only in name else []):
+                    for peer in rotated(peers, number):
+                        line, many = peers[peer]
+                        figures.setdefault(peer, {})[f"{name}, ms"] = 1e3 * timed(line) / many
+            print_table(rounds)
         finally:
             subprocess.run(f"{ZMESH} down", shell=True, stdout=subprocess.DEVNULL, check=True)
 

@@ -15,24 +15,18 @@ from typing import Any
 import harness
 import workloads
 from contenders import WORKERS, Contender
-from harness import Column, Question
+from harness import Question
 from processes import memory_of, total_pss
 
 MIB = 1 << 20
 
 QUESTION = Question(
-    name="startup",
-    title="Start, and memory of two idle workers",
     function="measure",
-    columns=[
-        Column("import, ms", "import_s", 1e3, digits=0, spread=True),
-        Column("first result, s", "first_result_s", digits=3, spread=True),
-        Column("both, s", "both_s", digits=3),
-        Column("PSS, MiB", "pss_bytes", 1 / MIB, spread=True),
-        Column("driver PSS, MiB", "driver_pss_bytes", 1 / MIB),
-        Column("processes", "processes"),
-        Column("stop, s", "stop_s", digits=3),
-    ],
+    rows={
+        "Import, start and first result, ms": ("both_s", 1e3),
+        "Memory with two idle workers, MiB": ("pss_bytes", 1 / MIB),
+        "Shutdown, ms": ("stop_s", 1e3),
+    },
     parameters={"settle_s": 1.0},
     quick={"settle_s": 0.3},
 )
@@ -86,4 +80,4 @@ def _wake_workers(contender: Contender) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(harness.ask(QUESTION, harness.parse(__doc__)))
+    harness.ask(QUESTION, harness.parse(__doc__))

@@ -9,30 +9,20 @@ tasks in both.
 import argparse
 import os
 import pathlib
-import sys
 from time import perf_counter
 from typing import Any
 
 import harness
 import workloads
 from contenders import WORKERS, Contender
-from harness import Column, Question
+from harness import Question
 from processes import forget_peak, peak_resident_bytes, resident_bytes
 
-MIB = 1 << 20
 QUEUED_ROUNDS = 3  # memory hardly varies, and a million tasks take minutes in some
 
 THROUGHPUT = Question(
-    name="throughput",
-    title="No-op tasks of one driver",
     function="measure",
-    columns=[
-        Column("tasks/s", "tasks_per_s", spread=True),
-        Column("to PPE", "tasks_per_s", digits=2, against="ppe"),
-        Column("to raw", "tasks_per_s", digits=2, against="raw"),
-        Column("submit, µs/task", "submit_s", 1e6, digits=1),
-        Column("tasks", "tasks"),
-    ],
+    rows={"No-op tasks/s": ("tasks_per_s", 1)},
     parameters={"share": 1.0},
     quick={"share": 0.1},
 )
@@ -41,16 +31,11 @@ THROUGHPUT = Question(
 def queued_question(tasks: int) -> Question:
     """Return the question after memory, for so many tasks."""
     return Question(
-        name="queued",
-        title="Driver memory with {queued:,} queued tasks",
         function="measure_queued",
-        columns=[
-            Column("queued, MiB more", "queued_bytes", 1 / MIB),
-            Column("peak, MiB more", "peak_bytes", 1 / MIB),
-            Column("bytes/task queued", "queued_task_bytes"),
-            Column("bytes/task at peak", "peak_task_bytes"),
-            Column("tasks", "tasks"),
-        ],
+        rows={
+            "Driver memory for each queued task, bytes": ("queued_task_bytes", 1),
+            "The same while results arrive, bytes": ("peak_task_bytes", 1),
+        },
         parameters={"queued": tasks},
         quick={"queued": min(tasks, 20_000)},
         exclude={"raw": "it runs no functions, so nothing queues"},
@@ -64,12 +49,11 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
         contender.gather([contender.submit(workloads.increment, number) for number in range(tasks // 10)])
         started = perf_counter()
         handles = [contender.submit(workloads.increment, number) for number in range(tasks)]
-        submitted = perf_counter()
         results = contender.gather(handles)
         ended = perf_counter()
     if contender.answers and results != list(range(1, tasks + 1)):
         raise ValueError("wrong results")
-    return {"tasks_per_s": tasks / (ended - started), "submit_s": (submitted - started) / tasks, "tasks": tasks}
+    return {"tasks_per_s": tasks / (ended - started)}
 
 
 def measure_queued(contender: Contender, parameters: dict[str, Any]) -> dict[str, float]:
@@ -89,26 +73,21 @@ def measure_queued(contender: Contender, parameters: dict[str, Any]) -> dict[str
         contender.gather(held_up)
         if results[-1] != tasks or len(results) != tasks:
             raise ValueError("wrong results")
-    return {
-        "queued_bytes": queued,
-        "peak_bytes": peak,
-        "queued_task_bytes": queued / tasks,
-        "peak_task_bytes": peak / tasks,
-        "tasks": tasks,
-    }
+    return {"queued_task_bytes": queued / tasks, "peak_task_bytes": peak / tasks}
 
 
-def main() -> int:
+def main() -> None:
     """Ask one of the two questions."""
     given: argparse.Namespace = harness.parse(
         __doc__, queued={"type": int, "metavar": "N", "help": "ask for memory instead"}
     )
     if given.queued is None:
-        return harness.ask(THROUGHPUT, given)
+        harness.ask(THROUGHPUT, given)
+        return
     if given.rounds is None and not given.quick:
         given.rounds = QUEUED_ROUNDS
-    return harness.ask(queued_question(given.queued), given)
+    harness.ask(queued_question(given.queued), given)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -4,20 +4,21 @@ Each round runs all contenders in turn, each as a program of its own, with the s
 round, and the median over the rounds is shown. Needs torch; Ray is skipped if it is missing.
 
 "first batch": from `fit`, or from the start of the rank under torchrun, whose launcher is not counted, to the end of
-the first batch. "10 epochs": from there to the end, with a report after each unless it says otherwise.
+the first batch. "10 epochs": from there to the end, with a report after each, except under torchrun.
 """
 
 import argparse
 import importlib.util
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable
 from typing import Any
+
+from table import print_table, rotated
 
 EPOCHS = 10
 BATCHES = 60  # of an epoch: with this model some 0.3 s
@@ -28,8 +29,7 @@ CONTENDERS = {
     "torchrun": TORCHRUN,
     "zmesh": PLAIN,
     "zmesh, torch preloaded": PLAIN,
-    "zmesh without reports": PLAIN,
-    "Ray": PLAIN,
+    "Ray Train": PLAIN,
 }
 
 
@@ -74,13 +74,12 @@ def run_zmesh(name: str) -> None:
     from zmesh.train import ScalingConfig, report
     from zmesh.train.torch import TorchTrainer
 
-    is_preloaded, reports = "preloaded" in name, "without" not in name
+    is_preloaded = "preloaded" in name
     zmesh.init("local", num_cpus=2, preload=["torch", "torch._dynamo"] if is_preloaded else ())
     if is_preloaded:
         zmesh.get(zmesh.remote(lambda: __import__("torch").__version__).remote())
     begun = time.time()
-    loop = (lambda: train(report)) if reports else (lambda: train(lambda metrics: None))
-    tell(begun, TorchTrainer(loop, scaling_config=ScalingConfig(num_workers=2)).fit().return_value)
+    tell(begun, TorchTrainer(lambda: train(report), scaling_config=ScalingConfig(num_workers=2)).fit().return_value)
 
 
 def run_ray() -> None:
@@ -107,7 +106,10 @@ def run_ray() -> None:
 
 def tell(begun: float, times: dict[str, float]) -> None:
     """Print the figures of a run for the parent."""
-    figures = {"first batch": times["first"] - begun, f"{EPOCHS} epochs": times["last"] - times["first"]}
+    figures = {
+        "Start to first batch, s": times["first"] - begun,
+        f"{EPOCHS} epochs after that, s": times["last"] - times["first"],
+    }
     print(f"figures {json.dumps(figures)}", flush=True)
 
 
@@ -131,17 +133,12 @@ def main() -> None:
     given = parser.parse_args()
     if CONTENDER in os.environ:
         name = os.environ[CONTENDER]
-        programs: dict[str, Any] = {"torchrun": run_torchrun, "Ray": run_ray}
+        programs: dict[str, Any] = {"torchrun": run_torchrun, "Ray Train": run_ray}
         programs.get(name, lambda: run_zmesh(name))()
         return
-    names = [name for name in CONTENDERS if name != "Ray" or importlib.util.find_spec("ray")]
-    rounds = [{name: measure(name) for name in names} for _ in range(given.rounds)]
-    print("| | | median | so many times that of zmesh |\n|---|---|---:|---:|")
-    for figure in rounds[0]["zmesh"]:
-        for name in names:
-            took = statistics.median(one[name][figure] for one in rounds)
-            ratio = statistics.median(one[name][figure] / one["zmesh"][figure] for one in rounds)
-            print(f"| {figure} | {name} | {took:.2f} s | {ratio:.2f} |")
+    names = [name for name in CONTENDERS if name != "Ray Train" or importlib.util.find_spec("ray")]
+    rounds = [{name: measure(name) for name in rotated(names, number)} for number in range(given.rounds)]
+    print_table(rounds, references=["zmesh, torch preloaded"])
 
 
 if __name__ == "__main__":

@@ -11,10 +11,11 @@ import argparse
 import json
 import os
 import pathlib
-import statistics
 import subprocess
 import sys
 import tempfile
+
+from table import Round, print_table, rotated
 
 PROGRAM = pathlib.Path(__file__).with_name("tune_program.py")
 QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
@@ -24,18 +25,19 @@ QUESTIONS = {  # {name: (what is measured, its figure, trials or reports)}
     "late": ("the 2,000th trial by Optuna's TPE, in times the 200th", "growth", 2_000),
     "optuna": ("200 trials by Optuna's TPE, s", "seconds", 200),
     "asha": ("ASHA: 100 trials of up to 50 reports, s", "seconds", 100),
-    "report": ("a report upon which nobody decides, us", "median_us", 2_000),
-    "decided": ("a report upon which somebody decides, us", "median_us", 1_000),
-    "population": ("PBT: 8 trials of 20 steps, checkpoints of 10 MB, s", "seconds", 8),
+    "report": ("A report without a scheduler's decision, µs", "median_us", 2_000),
+    "decided": ("A report that waits for a decision, µs", "median_us", 1_000),
+    "population": ("PBT: 8 trials of 20 steps, a checkpoint of 10 MB at each, s", "seconds", 8),
     "values": ("the same with the states as values, by Ray as files, s", "seconds", 8),
-    "population5": ("PBT with a checkpoint when trials are compared, at each fifth step, s", "seconds", 8),
-    "values5": ("the same with the states as values, by Ray as files, s", "seconds", 8),
+    "population5": ("PBT: 8 trials of 20 steps, a checkpoint of 10 MB at every fifth, s", "seconds", 8),
+    "values5": ("at every fifth step, with the states as values, by Ray as files, s", "seconds", 8),
     "driver": ("what the driver of that with files reads and writes, MB", "driver_megabytes", 8),
     "restore": ("the driver is killed amid 100 trials of 0.2 s: from restore to the next trial, s", "seconds", 100),
     "again": ("trials that had ended, and run again then", "again", 100),
 }
 SAME_AS = {"many": "random", "driver": "population5", "again": "restore"}  # {question: the search that answers it}
 ALONE = {"optuna": ["optuna"], "population": ["loop", "copy"], "values": ["loop", "copy"]}  # without a search
+TITLES = {"ray": "Ray Tune", "optuna": "Optuna alone", "loop": "no search", "copy": "no search, one copy"}
 ONLY_HERE = ("many", "late", "driver", "restore", "again")  # Ray would take an hour, or the goal is no ratio
 
 
@@ -58,7 +60,7 @@ def main() -> None:
     parser.add_argument("--only", default=",".join(QUESTIONS), help="of %(default)s")
     parser.add_argument("--share", type=float, default=1.0, help="this part of the trials only, to try the script")
     given = parser.parse_args()
-    print("| | | median | MB on disk | so many times zmesh |\n|---|---|---:|---:|---:|")
+    rounds: list[Round] = [{} for _ in range(given.rounds)]
     with tempfile.TemporaryDirectory(prefix="zp") as directory:
         os.environ["XDG_RUNTIME_DIR"] = directory
         for question in given.only.split(","):
@@ -66,14 +68,11 @@ def main() -> None:
             pythons = dict.fromkeys(["zmesh", *ALONE.get(question, ())], sys.executable)
             if given.ray and question not in ONLY_HERE:
                 pythons["ray"] = given.ray
-            rounds = [
-                {one: measure(pythons[one], one, question, given.share) for one in pythons} for _ in range(given.rounds)
-            ]
-            for one in pythons:
-                took = statistics.median(turn[one][figure] for turn in rounds)
-                size = statistics.median(turn[one].get("megabytes", 0) for turn in rounds)
-                ratio = statistics.median(turn[one][figure] / (turn["zmesh"][figure] or 1) for turn in rounds)
-                print(f"| {title} | {one} | {took:.3g} | {size:.1f} | {ratio:.2f} |", flush=True)
+            for number, figures in enumerate(rounds):
+                for one in rotated(pythons, number):
+                    found = measure(pythons[one], one, question, given.share)
+                    figures.setdefault(TITLES.get(one, one), {})[title] = found[figure]
+    print_table(rounds, references=[TITLES["loop"], TITLES["copy"]])
 
 
 if __name__ == "__main__":

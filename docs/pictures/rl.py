@@ -1,7 +1,7 @@
 """Make the pictures of docs/rl.md: `python -m docs.pictures.rl` in the root of the clone, for some examples or for all.
 
 They are what the examples leave; that takes some minutes. Needs the `rl`, `rl-show`, `serve` and `tune` extras,
-box2d and stable-baselines3. The curves of all algorithms are drawn by perf/learning.py.
+and box2d. The curves of all algorithms are drawn by perf/learning.py.
 """
 
 import pathlib
@@ -17,7 +17,6 @@ PICTURES = {  # {example: {what it leaves: its name here}}
     "rl_own_env.py --seed 0": {"orders.png": "orders.png"},
     "rl_pendulum.py --seed 0": {"pendulum.gif": "pendulum.gif"},
     "rl_lunar_lander.py --seeds 3": {"landing.gif": "landing.gif"},
-    "rl_sb3.py --steps 20480 --plot sb3.png": {"sb3.png": "sb3.png"},
     "serve_policy.py --film served.gif": {"served.gif": "served.gif"},
 }
 

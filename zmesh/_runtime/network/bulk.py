@@ -9,7 +9,7 @@ object that arrived. The loop thread and this thread exchange calls through two 
                          S, object, NodeID of another node that serves it
                          E, object, the error
 
-Sources: "copy=False" and recv_into: pyzmq's documentation; figures: docs/performance.md.
+Sources: "copy=False" and recv_into: pyzmq's documentation.
 """
 
 import contextlib

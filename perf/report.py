@@ -1,0 +1,162 @@
+"""Runs the benchmarks of docs/performance.md, and writes their tables, the chart and the README's table. Needs root.
+
+    python -m perf.report [--resume]
+
+The page is the list of benchmarks: the commands in each console block under "Results" fill the table below that block.
+Each runs in a network namespace that has only a loopback interface, because Ray probes outside addresses.
+"""
+
+import argparse
+import datetime
+import hashlib
+import importlib.metadata
+import os
+import platform
+import re
+import subprocess
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+import psutil
+
+from perf.table import LEAD, OURS, markdown
+
+ROOT = Path(__file__).resolve().parent.parent
+PAGE, README, CHART = ROOT / "docs/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"
+OUTPUTS = ROOT / "build/benchmarks"
+BENCHMARK = re.compile(r"^(?P<block>```console\n(?P<commands>(?:\$ .*\n)+)```\n)(?:\n(?:\|.*\n)+)?", re.MULTILINE)
+RESULTS = "\n## Results\n"
+ISOLATED = ["unshare", "--net", "sh", "-c", 'ip link set lo up && eval "$0"']
+PACKAGES = ("zmesh", "ray", "distributed", "joblib", "polars", "duckdb", "optuna", "torch", "uvicorn")
+QUIET_PERCENT, QUIET_WAIT_S = 10, 60
+HEADLINES = (
+    "Task round trip, µs",
+    "No-op tasks/s",
+    "Actor calls/s",
+    "Share 64 MB with 8 tasks, ms",
+    "Import, start and first result, ms",
+    "Memory with two idle workers, MiB",
+)
+HEADLINE_COLUMNS = ("", OURS, "ProcessPoolExecutor", "Ray", "Dask")
+
+Row = dict[str, str]  # {column: cell}; the measure is in the column ""
+
+
+def parse(text: str) -> list[Row]:
+    """Return the rows of all Markdown tables in a text."""
+    rows: list[Row] = []
+    for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
+        header, _, *body = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
+        rows += [dict(zip(header, cells, strict=True)) for cells in body]
+    return rows
+
+
+def merge(rows: list[Row], columns: tuple[str, ...] = ()) -> str:
+    """Return one table with the given columns, or with all that have a value."""
+    used = dict.fromkeys(column for row in rows for column, cell in row.items() if cell)
+    header = list(columns) or sorted(used, key=LEAD.__eq__)
+    return markdown([header, *([row.get(column, "") for column in header] for row in rows)])
+
+
+def wait_until_quiet() -> None:
+    """Return when the machine is idle, or exit if it stays busy."""
+    deadline = time.monotonic() + QUIET_WAIT_S
+    while (percent := psutil.cpu_percent(1)) > QUIET_PERCENT:
+        if time.monotonic() > deadline:
+            sys.exit(f"other programs use {percent:.0f} % of the CPUs. Stop them, and continue with --resume")
+
+
+def output_of(command: str, resume: bool) -> str:
+    """Run a benchmark, unless an interrupted run has done so, and return what it printed."""
+    saved = OUTPUTS / f"{hashlib.sha256(command.encode()).hexdigest()[:16]}.md"
+    if not (resume and saved.exists()):
+        wait_until_quiet()
+        print(f"{time.strftime('%X')} $ {command}", flush=True)
+        env = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "RAY_USAGE_STATS_ENABLED": "0",
+        }
+        env.pop("PYTHONDONTWRITEBYTECODE", None)
+        done = subprocess.run([*ISOLATED, command], cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=False)
+        print(done.stdout, flush=True)
+        if done.returncode or not parse(done.stdout):
+            sys.exit(f"{command} failed. Fix the cause, and continue with --resume")
+        OUTPUTS.mkdir(parents=True, exist_ok=True)
+        saved.write_text(done.stdout)
+    return saved.read_text()
+
+
+def machine() -> str:
+    """Describe the hardware and the software."""
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in PACKAGES)
+    memory = psutil.virtual_memory().total / 2**30
+    return textwrap.fill(
+        f"Measured on {datetime.date.today()} with {len(os.sched_getaffinity(0))} cores of an "
+        f"{model[1] if model else platform.machine()} and {memory:.0f} GiB of memory, under "
+        f"Linux {platform.release().partition('-')[0]} and Python {platform.python_version()}. Packages: {versions}.",
+        120,
+    )
+
+
+def with_section(text: str, name: str, content: str) -> str:
+    """Replace the text between `<!-- name -->` and `<!-- /name -->`."""
+    (before, _), (_, after) = text.split(f"<!-- {name} -->"), text.split(f"<!-- /{name} -->")
+    return f"{before}<!-- {name} -->\n\n{content}\n\n<!-- /{name} -->{after}"
+
+
+def headlines(page: str) -> str:
+    """Return the README's table, whose rows are copied from the page."""
+    rows = {row.get(""): row for row in parse(page)}
+    return merge([rows[measure] for measure in HEADLINES], HEADLINE_COLUMNS)
+
+
+def draw(page: str) -> None:
+    """Plot the lead in each row that has a peer, by section."""
+    from matplotlib.figure import Figure
+
+    leads = {}
+    for title, text in re.findall(r"^### (.*)\n((?:(?!### ).*\n)+)", page, re.MULTILINE):
+        if values := [float(row[LEAD].rstrip("x").replace(",", "")) for row in parse(text) if row.get(LEAD)]:
+            leads[title] = values
+    figure = Figure(figsize=(8, 1 + 0.32 * len(leads)), layout="constrained")
+    axes = figure.subplots()
+    for label, color, wins in (("zmesh is ahead", "C0", True), ("a peer is ahead", "C1", False)):
+        points = [(one, at) for at, values in enumerate(leads.values()) for one in values if (one >= 1) == wins]
+        axes.scatter([x for x, _ in points], [y for _, y in points], color=color, alpha=0.7, linewidth=0, label=label)
+    axes.axvline(1, color="black", linewidth=0.8)
+    axes.set(xscale="log", xlabel="lead of zmesh over the best peer; one dot for each row of the tables")
+    axes.set_yticks(range(len(leads)), list(leads))
+    axes.xaxis.set_major_formatter("{x:g}x")
+    axes.invert_yaxis()
+    axes.grid(axis="y", color="0.92")
+    axes.set_axisbelow(True)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside upper center", ncols=2, frameon=False)
+    figure.savefig(CHART, dpi=110)
+
+
+def main() -> None:
+    """Measure, and rewrite the page, the chart and the README."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--resume", action="store_true", help="keep the results of an interrupted run")
+    resume, description = parser.parse_args().resume, machine()  # a missing package fails now, not after an hour
+
+    def filled(match: re.Match[str]) -> str:
+        commands = [line.removeprefix("$ ") for line in match["commands"].splitlines()]
+        return f"{match['block']}\n{merge([row for one in commands for row in parse(output_of(one, resume))])}\n"
+
+    if not resume:
+        for saved in OUTPUTS.glob("*.md"):
+            saved.unlink()
+    introduction, results = PAGE.read_text().split(RESULTS)
+    page = with_section(introduction, "machine", description) + RESULTS + BENCHMARK.sub(filled, results)
+    PAGE.write_text(page)
+    README.write_text(with_section(README.read_text(), "headlines", headlines(page)))
+    draw(page)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,54 @@
+"""The Markdown table that comparisons print: a row for each measure, and a column for each library."""
+
+import math
+import statistics
+from collections.abc import Collection, Sequence
+
+OURS, LEAD = "zmesh", "Lead"
+Round = dict[str, dict[str, float]]  # {library: {measure: value}}; a library may lack some measures
+
+
+def is_rate(measure: str) -> bool:
+    """Return whether more is better, which the unit at the end of the title shows."""
+    return measure.endswith(("/s", "%"))
+
+
+def format_number(value: float) -> str:
+    """Return a number with three significant digits, and no exponent."""
+    digits = 2 - math.floor(math.log10(abs(value))) if value else 0
+    return f"{round(value, digits):,.{max(0, digits)}f}"
+
+
+def lead(rounds: Sequence[Round], measure: str, peers: Collection[str]) -> float | None:
+    """Return how many times better zmesh is than the best peer, as the median of the ratios within each round."""
+    leads = []
+    for peer in peers:
+        pairs = [(one[OURS].get(measure), one.get(peer, {}).get(measure)) for one in rounds]
+        ratios = [ours / theirs if is_rate(measure) else theirs / ours for ours, theirs in pairs if ours and theirs]
+        leads += [statistics.median(ratios)] if ratios else []
+    return min(leads, default=None)
+
+
+def markdown(rows: Sequence[Sequence[str]]) -> str:
+    """Return a table whose first row is the header, and whose columns after the first hold numbers."""
+    header, *body = (f"| {' | '.join(row)} |" for row in rows)
+    return "\n".join([header, "|---|" + "---:|" * (len(rows[0]) - 1), *body])
+
+
+def print_table(rounds: Sequence[Round], references: Collection[str] = ()) -> None:
+    """Print the medians over the rounds. References, such as a bare socket, are shown but do not count as peers."""
+    names = list(dict.fromkeys([OURS, *(name for one in rounds for name in one)]))
+    peers = [name for name in names[1:] if name not in references]
+    rows = [["", *names, LEAD]]
+    for measure in dict.fromkeys(measure for one in rounds for measure in one[OURS]):
+        columns = [[one[name][measure] for one in rounds if measure in one.get(name, {})] for name in names]
+        ratio = lead(rounds, measure, peers)
+        cells = [format_number(statistics.median(values)) if values else "" for values in columns]
+        rows.append([measure, *cells, "" if ratio is None else f"{format_number(ratio)}x"])
+    print(markdown(rows), flush=True)
+
+
+def rotated(names: Collection[str], round_number: int) -> list[str]:
+    """Return the order of the turns in a round, so that each library is first equally often."""
+    shift = round_number % len(names)
+    return [*names][shift:] + [*names][:shift]

@@ -1,0 +1,29 @@
+"""The benchmark tables compute the lead correctly, and the README repeats figures of the benchmark page."""
+
+from perf import report
+from perf.table import print_table
+
+
+def test_the_lead_is_over_the_best_peer_and_follows_the_unit(capsys):
+    ours, slow, fast = ({"time, s": time, "tasks/s": rate} for time, rate in ((2, 30), (20, 1), (1, 10)))
+    print_table(
+        [{"slow": slow, "zmesh": ours | {"alone, s": 1234.5}, "fast": fast, "wire": {"time, s": 0.1}}], ["wire"]
+    )
+    assert [list(row.values()) for row in report.parse(capsys.readouterr().out)] == [
+        ["time, s", "2.00", "20.0", "1.00", "0.100", "0.500x"],
+        ["tasks/s", "30.0", "1.00", "10.0", "", "3.00x"],
+        ["alone, s", "1,230", "", "", "", ""],
+    ]
+
+
+def test_the_readme_has_the_figures_of_the_page():
+    assert report.headlines(report.PAGE.read_text()) in report.README.read_text()
+
+
+def test_each_command_of_the_page_exists_and_has_a_table():
+    benchmarks = list(report.BENCHMARK.finditer(report.PAGE.read_text().split(report.RESULTS)[1]))
+    assert benchmarks
+    for benchmark in benchmarks:
+        assert report.parse(benchmark[0]), benchmark[0]
+        for _, _, first, second, *_ in (f"{line} -".split() for line in benchmark["commands"].splitlines()):
+            assert (report.ROOT / (f"{second.replace('.', '/')}.py" if first == "-m" else first)).exists()
