@@ -58,11 +58,11 @@ def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") ->
     """Return the error for a store without room.
 
     Args:
-        why: the text after "... bytes of shared memory are needed".
+        why: the text after "... bytes of shared memory are needed", with its leading space or comma.
         needed, free, capacity: bytes; attributes of the error.
         spilling: why no object could be moved to disk; "" if that is not the reason.
     """
-    text = f"{needed:,} bytes of shared memory are needed{'' if why.startswith(',') else ' '}{why}"
+    text = f"{needed:,} bytes of shared memory are needed{why}"
     error = SpillError(f"{text} No object can be moved to disk: {spilling}.") if spilling else StoreFullError(text)
     error.__dict__.update(needed_bytes=needed, free_bytes=free, capacity_bytes=capacity)
     return error
@@ -265,12 +265,12 @@ class Store:
             if size > capacity or (not self.trim() and left <= 0):
                 free = max(capacity - used, 0)
                 if spilling and size <= free:  # the node lacks something else than room, such as file descriptors
-                    raise full(f"and there is space for them, but {spilling}.", nbytes, free, capacity)
+                    raise full(f" and there is space for them, but {spilling}.", nbytes, free, capacity)
                 why = (
-                    f"(a segment of {size:,}), and {free:,} of {capacity:,} are free; {segments:,} segments are in use"
+                    f" (a segment of {size:,}), and {free:,} of {capacity:,} are free; {segments:,} segments are in "
+                    "use. Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init() "
+                    "(in the shell: `zmesh drop`, `zmesh up --store-memory`)."
                 )
-                why += ". Delete refs and arrays that you do not need, or raise object_store_memory= of zmesh.init()"
-                why += " (in the shell: `zmesh drop`, `zmesh up --store-memory`)."
                 raise full(why, nbytes, free, capacity, spilling)
             time.sleep(max(0.0, min(pause, left)))
             pause = min(2 * pause, 0.05)
@@ -381,7 +381,7 @@ class Store:
                 if kind == GONE:
                     raise lost(segment, why)
                 text = why if kind == FULL and why else "all objects in memory are in use. Delete arrays"
-                text = f"to read an object back from disk, but {text}, or raise object_store_memory= of zmesh.init()."
+                text = f" to read an object back from disk, but {text}, or raise object_store_memory= of zmesh.init()."
                 raise full(text, nbytes, 0, self._channel.capacity_bytes, why if kind == SPILL else "")
             size: int = answer[0]
             if size < nbytes:

@@ -108,19 +108,24 @@ def may_wait() -> Iterator[None]:
 
 async def in_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run a synchronous function in the request thread pool, with the caller's context."""
-    call = functools.partial(contextvars.copy_context().run, _call, function, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(_threads, call)
+    return await _run_in(_threads, function, *args, **kwargs)
 
 
 async def in_method_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run synchronous code of a deployment like `in_thread`, but under Ray's semantics one call at a time."""
-    call = functools.partial(contextvars.copy_context().run, _call, function, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(_method_thread or _threads, call)
+    return await _run_in(_method_thread or _threads, function, *args, **kwargs)
 
 
 async def in_background_thread(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run a synchronous function outside the request thread pool, whose threads may all be waiting for it."""
-    return await asyncio.to_thread(_call, function, *args, **kwargs)
+    return await _run_in(None, function, *args, **kwargs)
+
+
+def _run_in(
+    pool: ThreadPoolExecutor | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> asyncio.Future[Any]:
+    call = functools.partial(contextvars.copy_context().run, _call, function, *args, **kwargs)
+    return asyncio.get_running_loop().run_in_executor(pool, call)
 
 
 def _call(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
