@@ -38,6 +38,14 @@ def test_a_name_stands_for_all_its_addresses_but_that_of_this_node(join: str, fo
     assert addresses.seeds([(join, 26990)], "10.1.0.2", 26990) == [(one, 26990) for one in found]
 
 
+@pytest.mark.parametrize(
+    ("host", "join"), [("10.1.0.2", "10.1.0.2"), ("other", "10.1.0.9"), ("0.0.0.0", "127.0.0.1"), ("::1", "::1")]
+)
+def test_a_node_is_not_its_own_seed_when_its_address_is_numeric(host, join):
+    assert addresses.seeds([(join, 26990)], host, 26990) == []
+    assert addresses.seeds([(join, 26980)], host, 26990) == [(join, 26980)]
+
+
 def test_a_host_that_is_told_to_join_itself_is_the_first_of_its_mesh() -> None:
     settings = addresses.resolve({"host": "127.0.0.1", "port": 26990, "join": [["me", 26990]]})
     assert (settings["join"], settings["alone"]) == ([], True)

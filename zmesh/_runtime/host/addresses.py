@@ -78,12 +78,11 @@ def seeds(join: list[Address], host: str, port: int) -> list[Address]:
     """
     found: list[Address] = []
     for name, seed_port in join:
-        if _is_numeric(name):
-            found.append((name, seed_port))
-            continue
         others = known = _numeric(name, seed_port)
-        if seed_port == port and name != "localhost":
-            others = [one for one in known if not (one == host or machine.is_free(one, port))]
+        if seed_port == port:
+            others = [one for one in known if not _listens_on(host, one)]
+            if not _is_numeric(name) and name != "localhost":  # a host's name may resolve to any of its interfaces
+                others = [one for one in others if not machine.is_free(one, port)]
         found += [(name, seed_port)] if len(known) == len(others) <= 1 else [(one, seed_port) for one in others]
     return found
 
@@ -126,6 +125,11 @@ def _source(host: str, port: int) -> str:
             return str(probe.getsockname()[0])
     except OSError:
         return ""
+
+
+def _listens_on(host: str, address: str) -> bool:
+    """Return whether a node with this `--host` accepts connections to a numeric address."""
+    return _is_here(address) if host in machine.WILDCARDS else address in _numeric(host, 0)
 
 
 def _is_here(host: str) -> bool:
