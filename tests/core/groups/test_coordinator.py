@@ -604,3 +604,14 @@ def test_bundles_whose_parts_of_gpus_lie_on_no_one_gpu_are_refused() -> None:
     assert isinstance(told.pop(), g.Refused)
     assert timers.next_deadline() is None
     bundles.check()
+
+
+def test_a_group_spreads_over_the_nodes_that_a_removed_group_has_just_released():
+    net, second = Net(4), NODES[0] + b"second.."
+    coordinator = net.cores[NODES[0]].groups.coordinator
+    for node in NODES[1:]:
+        coordinator.load_changed(node, {"CPU": 2 * m.UNIT}, {}, net.now)
+    net.create(*[{"CPU": 2 * m.UNIT}] * 3, strategy="SPREAD")
+    net.say(DRIVER, g.RemoveGroup(8, GROUP))
+    net.create(*[CPU] * 4, strategy="SPREAD", group=second)
+    assert len(set(coordinator.describe()[second.hex()]["bundles_to_node_id"].values())) == 4

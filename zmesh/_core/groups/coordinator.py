@@ -375,6 +375,11 @@ class GroupCoordinator:
         self._timers.cancel(group.grace_timer)
         for node in dict.fromkeys([*(node for node in group.nodes if node), *group.asked]):
             self._tell(node, ReleaseBundles(group.id, 0), now)
+        totals = self._totals()
+        for node, shape in zip(group.nodes, group.bundles, strict=True):
+            # Gossip takes seconds to report that the bundle is free.
+            available, total = self._heard.get(node, ({}, {}))[0], totals.get(node, {})
+            available |= {name: min(available.get(name, 0) + shape[name], total.get(name, 0)) for name in shape}
         group.asked, group.plan = {}, {}
         group.nodes, group.epochs = [b""] * len(group.bundles), [0] * len(group.bundles)
         self._free(group.id)
