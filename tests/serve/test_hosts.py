@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +25,7 @@ from tests.until import HANGS_S, until
 from zmesh import serve
 from zmesh.exceptions import TaskUnschedulableError
 from zmesh.serve._controller import peers
-from zmesh.serve._controller.replica_set import CAPACITY_RETRY_S
+from zmesh.serve._controller.replica_set import CAPACITY_RETRY_S, PLACEMENT_TIMEOUT_S
 
 pytestmark = pytest.mark.slow  # uvicorn, starlette and FastAPI are in the extra `libraries`
 pytest.importorskip("fastapi", reason="in the extra `libraries`")
@@ -289,6 +290,21 @@ def test_a_full_host_gives_requests_to_others(two: str) -> None:
     assert len({client.getresponse().read() for client in clients}) == 2
     for client in clients:
         client.close()
+
+
+def test_a_host_whose_processes_start_slowly_keeps_its_replica(two):
+    def set_up():
+        if zmesh.get_runtime_context().get_node_id() == two:
+            time.sleep(PLACEMENT_TIMEOUT_S + 2)
+
+    options = {"num_cpus": 0.1, "runtime_env": {"worker_process_setup_hook": set_up}}
+    serve.run(
+        serve.deployment(lambda: 1, num_replicas=2, ray_actor_options=options).bind(), name="slow", route_prefix=None
+    )
+    entry = zmesh.get(zmesh.get_actor(f"door-{two}", "serve").lookup.remote("slow", None))
+    (deployment,) = entry["deployments"].values()
+    assert len({host for host, _ in deployment["replicas"].values()}) == 2
+    serve.delete("slow")
 
 
 def test_the_first_bundle_of_each_replica_is_on_the_host_of_its_controller(two: str) -> None:

@@ -27,6 +27,7 @@ RETRY_DELAY_S = 0.2  # before a failed replica is started again; doubles with ea
 RETRY_DELAY_MAX_S = 10.0
 REASSIGN_DELAY_S = 1.0  # enough time for the leader to assign a replica to another host
 PLACEMENT_TIMEOUT_S = 5.0  # a replica without a process by then should move to another host
+PROCESS_TIMEOUT_S = 60.0  # extends that time on a host that is slow to start any process
 CAPACITY_RETRY_S = 60.0  # how long a full host gets no more replicas, if others have capacity
 CALLS_MAX = 10_000  # max_concurrency of a replica's actor; its ConcurrencyLimiter sets the real limit
 LOAD_REPORT_TTL_S = 10.0  # callers report every 0.1 s, but a busy process may be late
@@ -299,10 +300,8 @@ class ReplicaSet:
         while True:
             tag = f"{options.name}{TAG}{os.urandom(4).hex()}"
             path = f"{context.directory}/{tag[-8:]}" if self._serves_http else ""
-            given = {"max_concurrency": CALLS_MAX, "num_cpus": 0, **options.ray_actor_options}
-            report, bundles = self._scheduling_strategy()
-            make = remote_function.remote(self._class).options(**given, scheduling_strategy=report)
-            actor = make.remote(context.app, tag, self._blob, self.settings(), self._refs)
+            strategy, bundles = self._scheduling_strategy()
+            actor = self._create_actor(tag, strategy, options.ray_actor_options)
             replica = self.replicas[tag] = ManagedReplica(tag, actor, path, bundles)
             self.assign_ranks(*self._ranks)
             try:
@@ -329,6 +328,11 @@ class ReplicaSet:
                 await self.open(replica)
             self._changed()
             return
+
+    def _create_actor(self, tag: str, strategy: Any, actor_options: dict[str, Any]) -> Any:
+        given = {"max_concurrency": CALLS_MAX, "num_cpus": 0, **actor_options}
+        make = remote_function.remote(self._class).options(**given, scheduling_strategy=strategy)
+        return make.remote(self._context.app, tag, self._blob, self.settings(), self._refs)
 
     def _scheduling_strategy(self) -> tuple[Any, PlacementGroup | None]:
         """Return the scheduling strategy for a new replica, and the placement group created for it, if any."""
@@ -361,7 +365,23 @@ class ReplicaSet:
         await asyncio.sleep(PLACEMENT_TIMEOUT_S)
         while self._context.short_of_resources:  # other hosts have no free resources either
             await asyncio.sleep(PLACEMENT_TIMEOUT_S)
+        await self._probe()
+        await asyncio.sleep(REASSIGN_DELAY_S)
         self._set_capacity(0)
+
+    async def _probe(self) -> None:
+        """Wait for a process like a replica's that needs no resources, so that a slow host does not count as full.
+
+        Starting any process is slow during heavy imports, the installation of a runtime environment, or overload.
+        """
+        environment = {"runtime_env": self.options.ray_actor_options.get("runtime_env")}
+        probe = self._create_actor("probe", NodeAffinitySchedulingStrategy(self._context.host), environment)
+        try:
+            with contextlib.suppress(MeshError, TimeoutError):
+                await asyncio.wait_for(probe.exists.remote(), PROCESS_TIMEOUT_S)
+        finally:
+            with contextlib.suppress(MeshError):
+                actors.kill(probe)
 
     async def open(self, replica: ManagedReplica) -> None:
         """Let a replica accept connections."""
