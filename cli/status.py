@@ -121,7 +121,8 @@ def _member(member: dict[str, Any]) -> list[str]:
     used = f"{cpus - available.get('CPU', 0):g}" if available else "?"  # a new member has not reported yet
     booked = f"CPU {used} of {cpus:g}"
     store = f"store {size(member['store'][0])}" if member["store"] else ""
-    return [member["name"] or "-", member["state"], member["address"], member["node"], booked, store]
+    usage = ["", ""] if member["state"] == "dead" else [booked, store]
+    return [member["name"] or "-", member["state"], member["address"], member["node"], *usage]
 
 
 def list_objects(rows: list[dict[str, Any]]) -> str:
