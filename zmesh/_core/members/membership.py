@@ -3,7 +3,7 @@
 A change is flooded: each node publishes once what was new to it. Comparing tables finds what PUB/SUB drops. Join is a
 request, as a publication would reach no member yet. A member is declared dead after silence, an unanswered ping and a
 time. It may refute that with a higher incarnation, even after it was declared dead. Input is checked for its shape
-first, and dropped if it makes no sense. docs/internals/membership.md explains the protocol, with figures.
+first, and dropped if it makes no sense. docs/internals/membership.md explains the protocol.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
 """

@@ -3,7 +3,7 @@
 "Before it" is on the ring of IDs, which makes sure that every member has a subscriber. The random ones carry a rumour
 to all members in log N steps. _core/members/failure_detector.py looks at what is heard.
 
-Source: HyParView, a partial view of log n + c; its size from simulation, docs/internals/membership.md.
+Source: HyParView, a partial view of log n + c; its size from simulation, perf/membership.py.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Keeps the last MiB of worker output for each program, so that it can be read later.
+"""Keeps the latest worker output for each program, so that it can be read later.
 
 It lies in files without a name, which end with the node. A record is read from its end, as people want the last lines:
 
