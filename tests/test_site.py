@@ -1,5 +1,6 @@
 """The documentation site builds without warnings, and its API reference covers every public name."""
 
+import contextlib
 import importlib
 import inspect
 import pathlib
@@ -14,6 +15,7 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 MODULES = (
     *("", ".util", ".data", ".tune", ".tune.schedulers", ".tune.search", ".train", ".rl", ".serve", ".serve.handle"),
     *(".as_ray", ".job_submission", ".lifecycle", ".hosts", ".pools", ".keys"),
+    *(".air", ".cluster_utils", ".dag", ".runtime_env", ".train.torch"),
 )
 
 pytestmark = pytest.mark.slow  # Sphinx is in the extra `docs`
@@ -31,7 +33,10 @@ def undocumented(site):
     """Return the public functions and classes that the reference lacks. Any alias of an object counts."""
     html = "".join(page.read_text() for page in site.glob("docs/reference*.html"))
     entries = re.findall(r'<dl class="py (?:function|class|exception)">\s*<dt [^>]*id="([a-z_.]+)\.(\w+)"', html)
-    documented = [pkgutil.resolve_name(f"{module}:{name}") for module, name in entries]
+    documented = []
+    for module, name in entries:
+        with contextlib.suppress(ImportError):  # an integration whose framework is not installed
+            documented.append(pkgutil.resolve_name(f"{module}:{name}"))
     return [
         f"{module.__name__}.{name}"
         for module in (importlib.import_module(f"zmesh{suffix}") for suffix in MODULES)
@@ -47,4 +52,5 @@ def test_the_site_has_each_page_and_each_public_name(tmp_path: pathlib.Path) -> 
     assert done.returncode == 0
     pages = [path.relative_to(ROOT).with_suffix("") for path in ROOT.glob("docs/**/*.md")]
     assert all((tmp_path / f"{page}.html").exists() for page in pages)
+    assert (tmp_path / "index.html").exists()
     assert not undocumented(tmp_path)

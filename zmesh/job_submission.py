@@ -59,7 +59,7 @@ class JobDetails:
 
     @property
     def job_id(self) -> str:
-        """The same as `submission_id`: a job has one ID."""
+        """The same as `submission_id`."""
         return self.submission_id
 
 

@@ -1,8 +1,9 @@
 """Reinforcement learning with RLlib's API. The simplest entry point is `rl.train("CartPole-v1")`.
 
-Train a policy   train
-RLlib's API      PPOConfig, DQNConfig, SACConfig, APPOConfig, IMPALAConfig, DefaultModelConfig, Algorithm, RLModule
-Environments     register_env, VecEnv
+- Train a policy: `train`
+- RLlib's API: `PPOConfig`, `DQNConfig`, `SACConfig`, `APPOConfig`, `IMPALAConfig`, `DefaultModelConfig`, `Algorithm`,
+  `RLModule`
+- Environments: `register_env`, `VecEnv`
 """
 
 from typing import TYPE_CHECKING

@@ -158,7 +158,7 @@ class Algorithm:
         """Run one training iteration: sample a batch and learn from it.
 
         Returns:
-            The iteration's metrics under RLlib's names. `docs/rl.md` lists them.
+            The iteration's metrics under RLlib's names. See docs/rl.md for a list.
 
         Raises:
             EnvError: An environment violates its spaces or returns a non-finite number.

@@ -1,9 +1,11 @@
 """Model serving with Ray Serve's API: run a class, function or ASGI app in several processes.
 
+For example::
+
     from zmesh import serve
     serve.run(app, num_replicas=4)
 
-docs/serve.md is the guide, and docs/internals/serve.md describes the implementation.
+See the guide (docs/serve.md) and the design page (docs/internals/serve.md).
 
 Source: the documentation of Ray Serve, for the names and their meaning.
 """

@@ -1,9 +1,10 @@
 """Distributed training on one host or many, with Ray Train's API.
 
-Run training         torch.TorchTrainer, DataParallelTrainer; ScalingConfig, RunConfig, FailureConfig, CheckpointConfig
-Data                 DataConfig, get_dataset_shard
-Inside the function  report, get_checkpoint, get_context, collective; torch.prepare_model and others
-Results              Result, Checkpoint; TrainingFailedError, WorkerGroupError
+- Run training: `torch.TorchTrainer`, `DataParallelTrainer`; `ScalingConfig`, `RunConfig`, `FailureConfig`,
+  `CheckpointConfig`
+- Data: `DataConfig`, `get_dataset_shard`
+- Inside the function: `report`, `get_checkpoint`, `get_context`, `collective`; `torch.prepare_model` and others
+- Results: `Result`, `Checkpoint`; `TrainingFailedError`, `WorkerGroupError`
 """
 
 from zmesh._runs.checkpoints import Checkpoint

@@ -79,7 +79,7 @@ class ScalingConfig:
 
     @property
     def bundle(self) -> dict[str, float]:
-        """The resources of one worker, as {resource: amount}."""
+        """The amount of each resource that one worker reserves."""
         default = {"GPU": 1.0} if self.use_gpu else {"CPU": 1.0}
         given = default if self.resources_per_worker is None else dict(self.resources_per_worker)
         if self.use_gpu:

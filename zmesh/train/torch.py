@@ -55,10 +55,9 @@ class TorchTrainer(DataParallelTrainer):
     """Runs a PyTorch training function in several processes that form a torch.distributed process group.
 
     A typical function calls `prepare_data_loader` and `prepare_model`, and then `train.report` in its training loop.
+    It takes the arguments of `DataParallelTrainer`, and `torch_config`.
 
     Args:
-        train_loop_per_worker, train_loop_config, scaling_config, run_config, datasets, dataset_config,
-            resume_from_checkpoint: See `DataParallelTrainer`.
         torch_config: Settings for the process group.
 
     Example:

@@ -1,11 +1,12 @@
 """Hyperparameter tuning with Ray Tune's API. The simplest entry point is `tune.minimize(f, space)`.
 
-Run a search     minimize, maximize
-Inside a trial   report, get_checkpoint, get_context
-Search spaces    uniform, loguniform, randint, choice, grid_search, sample_from and others
-Full control     Tuner, TuneConfig, RunConfig, FailureConfig, CheckpointConfig; schedulers, search, stopper
-Results          ResultGrid, Result, Checkpoint
-Older Ray APIs   run, run_experiments, register_trainable, CLIReporter; logger, integration
+- Run a search: `minimize`, `maximize`
+- Inside a trial: `report`, `get_checkpoint`, `get_context`
+- Search spaces: `uniform`, `loguniform`, `randint`, `choice`, `grid_search`, `sample_from` and others
+- Full control: `Tuner`, `TuneConfig`, `RunConfig`, `FailureConfig`, `CheckpointConfig`; `schedulers`, `search`,
+  `stopper`
+- Results: `ResultGrid`, `Result`, `Checkpoint`
+- Older Ray APIs: `run`, `run_experiments`, `register_trainable`, `CLIReporter`; `logger`, `integration`
 """
 
 from typing import TYPE_CHECKING

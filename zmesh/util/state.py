@@ -1,8 +1,8 @@
 """Lists the tasks, actors and other contents of the mesh, like Ray's state API.
 
 The functions query the nodes, which know what their workers have run, and the programs, which know what is pending.
-They wait up to 1.5 s for busy processes. `filters` is a list of `(key, "=" or "!=", value)`. docs/monitoring.md lists
-the keys.
+They wait up to 1.5 s for busy processes. `filters` is a list of `(key, "=" or "!=", value)`. For the keys, see
+docs/monitoring.md.
 """
 
 from collections.abc import Iterable, Sequence
@@ -150,7 +150,7 @@ def list_objects(*, limit: int = 100) -> list[dict[str, Any]]:
     - `refs`: The number of refs in the owner, including its tasks that need the object and its values that contain it.
     - `readers`: The number of processes that use the object's arrays, as far as the owner knows.
     - `holders`: The number of other processes and objects that hold a ref. 0 means that only the owner does.
-    - `function`, `made_at`: "put" or the task's name, and the file:line of the call. They are "" if unknown.
+    - `function`, `made_at`: "put" or the task's name, and the file and line of the call. They are "" if unknown.
 
     Args:
         limit: Maximum number of objects.

@@ -13,7 +13,7 @@ class ReportCheckpointCallback(Callback):  # type: ignore[misc]  # the library m
     Args:
         checkpoint_on: The hook at which to save the model. It must be in `report_metrics_on`. None disables
             checkpoints.
-        report_metrics_on: The Keras hook or hooks at which to report, without the "on_" prefix.
+        report_metrics_on: The Keras hook or hooks at which to report, without the `on_` prefix.
         metrics: The metrics to report, as names or `{reported name: Keras name}`. Default: all.
         filename: The name of the model file in the checkpoint.
     """

@@ -18,7 +18,7 @@ class TuneReportCheckpointCallback(package.Callback):  # type: ignore[misc]  # t
         metrics: The metrics to report, as names or `{reported name: Lightning name}`. Default: all.
         filename: The name of the file in the checkpoint.
         save_checkpoints: Whether to save a checkpoint with each report.
-        on: The Lightning hook or hooks at which to report, without the "on_" prefix.
+        on: The Lightning hook or hooks at which to report, without the `on_` prefix.
     """
 
     def __init__(
