@@ -219,7 +219,7 @@ def main() -> None:
     trainer = TorchTrainer(train_rank, train_loop_config=config, datasets=datasets, scaling_config=scaling)
     weights = trainer.fit().return_value
     score, baseline = accuracy(weights, test), np.bincount(test["label"]).max() / fifth
-    print(f"test accuracy: {score:.0%}; always guessing the commonest topic: {baseline:.0%}")
+    print(f"test accuracy: {score:.0%}; always guessing the most common topic: {baseline:.0%}")
 
     serve.start(http_options={"port": 0})
     serve.run(Classifier.bind(Embedder.bind(), weights), name="topics")

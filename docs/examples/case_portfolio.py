@@ -15,7 +15,7 @@ from scipy.optimize import minimize
 import zmesh
 
 ASSETS, DAYS, DAYS_PER_YEAR = 40, 2520, 252
-HORIZON_DAYS, TAIL = 10, 0.01  # the value at risk is the loss over ten days that is exceeded in 1 % of the scenarios
+HORIZON_DAYS, TAIL = 10, 0.01  # the value at risk is the loss over ten days that is exceeded in 1% of the scenarios
 CHUNK = 100_000  # scenarios in memory at a time
 
 

@@ -8,7 +8,7 @@ from zmesh.watch.watch import Watch
 
 @zmesh.remote(resources={"slot": 1})
 def fetch(number: int) -> int:
-    """Use something of which there is one, such as a licence."""
+    """Use a scarce resource, such as a single licence."""
     time.sleep(0.1)
     return number
 

@@ -94,7 +94,7 @@ def main() -> None:
     print(f"the policy earns {earned:.0f} in 12 days, {earned / possible:.0%} of what is possible")
     states = [(stock, left) for left in range(1, DAYS + 1) for stock in range(ROOM + 1)]
     learned = algo.get_module().forward_inference({"obs": np.array(states, np.float32)})["actions"]
-    tables = {"learned": learned.reshape(DAYS, ROOM + 1), "the best there is": best}
+    tables = {"learned": learned.reshape(DAYS, ROOM + 1), "optimal": best}
     draw({title: orders[:, :SHOWN] for title, orders in tables.items()}, "orders.png")
 
 

@@ -50,7 +50,7 @@ def main() -> None:
         scaling_config=train.ScalingConfig(num_workers=2),
         run_config=train.RunConfig(failure_config=train.FailureConfig(max_failures=1), callbacks=[Witness()]),
     ).fit()
-    print(f"both went on at step {result.return_value}, from the last checkpoint")
+    print(f"both resumed at step {result.return_value}, from the last checkpoint")
     print(f"{len(result.reports)} steps, error {result.metrics['error']:.4f}")
 
 

@@ -110,7 +110,7 @@ def test_ranks_go_on_after_one_was_killed(tmp_path: pathlib.Path) -> None:
     done = run_example(tmp_path, "train_restart.py")
     assert done.returncode == 0, done.stderr
     assert "rank 1 died: SIGKILL" in done.stdout
-    assert "both went on at step 60" in done.stdout
+    assert "both resumed at step 60" in done.stdout
 
 
 def test_two_ranks_learn_to_read_digits(tmp_path: pathlib.Path) -> None:
