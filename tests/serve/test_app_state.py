@@ -3,12 +3,13 @@
 import copy
 import heapq
 import itertools
+import pickle
 import random
 from collections.abc import Callable
 
 import pytest
 
-from zmesh.serve._controller.app_state import AppState, DeploymentReport, HostReport
+from zmesh.serve._controller.app_state import AppState, DeploymentReport, HostReport, ReportFeed
 from zmesh.serve._controller.placement import HostCapacity, shares
 
 WANTED = 4
@@ -24,6 +25,8 @@ class Host:
         self.state = AppState("app", name, "h0", HostReport((0, None), deployments={"d": self.here}))
         self.starting = 0
         self.told: HostReport | None = None
+        self.feed = ReportFeed(copy.deepcopy(self.state.own))
+        self.versions: dict[str, int] = {}  # {host: the version of its last report}
 
     def act(self) -> None:
         while self.name in self.world.hosts:
@@ -40,6 +43,7 @@ class Host:
                 break
         if self.told != self.state.own:
             self.told = copy.deepcopy(self.state.own)
+            self.feed.publish(self.told)
             for other in self.world.hosts.values():
                 self.world.tell(self, other)
 
@@ -78,8 +82,11 @@ class World:
         """Deliver what a host tells at that time, so that the latest word comes last."""
 
         def deliver() -> None:
-            if self.reach(one, other) and one.told is not None:
-                other.state.merge_report(one.name, copy.deepcopy(one.told))
+            is_leader = one.state.leader == other.name
+            version = other.versions[one.name] if one.name in other.state.reports else -1
+            if self.reach(one, other) and one.feed.has_update(version, is_leader=is_leader):
+                other.versions[one.name], report = one.feed.read(other.name, 0, is_leader=is_leader)
+                other.state.merge_report(one.name, copy.deepcopy(report))
                 other.act()
 
         if self.reach(one, other):
@@ -188,3 +195,38 @@ def test_a_follower_hears_only_the_first_hosts_and_those_with_replicas():
     assert follower.hosts_to_watch(hosts) == [host for host, number in leader.own.shares["model"].items() if number]
     follower.remove_host(hosts[0])
     assert len(follower.hosts_to_watch(hosts[1:])) == 31, "it leads until it hears a better one"
+
+
+def test_the_size_of_the_leaders_report_does_not_depend_on_the_number_of_hosts():
+    def report_among(count):
+        leader = AppState("app", "host-000", "host-000", HostReport((0, "options")))
+        for index in range(1, count):
+            leader.merge_report(f"host-{index:03}", HostReport((0, None)))
+        leader.decide({"model": 1})
+        return ReportFeed(leader.own).read("host-007", 0, is_leader=False)[1]
+
+    assert report_among(128).shares == {"model": {"host-000": 1, "host-007": 0}}
+    assert len(pickle.dumps(report_among(128))) == len(pickle.dumps(report_among(8)))
+
+
+def test_only_the_leader_is_told_of_acknowledgements_and_load():
+    feed = ReportFeed(HostReport((0, None), deployments={"d": DeploymentReport()}))
+    version, _ = feed.read("follower", 0, is_leader=False)
+    busy = HostReport((0, None), desired={"d": 2}, acknowledged=("a", 1), deployments={"d": DeploymentReport(load=3)})
+    feed.publish(busy)
+    assert not feed.has_update(version, is_leader=False)
+    assert feed.has_update(version, is_leader=True)
+    assert feed.read("a", 0, is_leader=True)[1] == busy
+    busy.deployments = {"d": DeploymentReport({"tag": None})}
+    feed.publish(busy)
+    assert feed.has_update(version, is_leader=False)
+
+
+def test_options_are_sent_only_to_a_host_that_has_older_ones():
+    feed = ReportFeed(HostReport((2, "new")))
+    for number, expected in ((1, "new"), (2, "own"), (3, "own")):
+        watcher = AppState("app", "b", "a", HostReport((number, "own")))
+        _, report = feed.read("b", number, is_leader=False)
+        watcher.merge_report("a", report)
+        assert watcher.own.config[1] == expected
+        assert (report.config[1] is None) == (expected == "own")

@@ -7,7 +7,7 @@ network partition each side has its own leader; one of them remains when the par
 
 import functools
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any
 
@@ -62,6 +62,55 @@ class HostReport:
     acknowledged: tuple[str, int] = ("", 0)
     deployments: dict[str, DeploymentReport] = field(default_factory=dict)
 
+    def summary(self) -> "HostReport":
+        """Return the report without the fields that only the leader reads, which change most often."""
+        return replace(
+            self,
+            desired=self.desired if self.shares else {},
+            acknowledged=("", 0),
+            deployments={name: replace(one, load=0) for name, one in self.deployments.items()},
+        )
+
+
+class ReportFeed:
+    """The latest report of this host, and the part of it that each watcher receives.
+
+    A host with replicas is watched by all others. They receive only its summary, and only when that changes.
+    """
+
+    def __init__(self, report: HostReport) -> None:
+        self._report = replace(report)
+        self._summary = report.summary()
+        self._version = 0
+        self._summary_version = 0  # the version in which the summary last changed
+
+    def publish(self, report: HostReport) -> None:
+        """Store a shallow copy of the report, if it has changed."""
+        if report == self._report:
+            return
+        self._report = replace(report)
+        self._version += 1
+        if (summary := report.summary()) != self._summary:
+            self._summary, self._summary_version = summary, self._version
+
+    def has_update(self, version: int, *, is_leader: bool) -> bool:
+        """Return whether anything that a watcher needs has changed since it received this version."""
+        return version < (self._version if is_leader else self._summary_version)
+
+    def read(self, watcher: str, config_number: int, *, is_leader: bool) -> tuple[int, HostReport]:
+        """Return (version, report) for a watcher. Its size does not depend on the number of hosts without replicas.
+
+        Args:
+            config_number: Version number of the options that the watcher has. Only newer options are included.
+        """
+        report = self._report if is_leader else self._summary
+        shares = {
+            name: {host: number for host, number in shared.items() if number or host == watcher}
+            for name, shared in report.shares.items()
+        }
+        config = report.config if report.config[0] > config_number else (report.config[0], None)
+        return self._version, replace(report, config=config, shares=shares)
+
 
 class AppState:
     """The reports that one host has received, and the decisions that follow from them.
@@ -114,7 +163,8 @@ class AppState:
         self.own.live = self.own.live or report.live
         self.own.replaced = self.own.replaced or report.replaced
         self.own.deleted = self.own.deleted or report.deleted
-        self.own.config = max(self.own.config, report.config, key=lambda config: config[0])
+        if report.config[0] > self.own.config[0]:
+            self.own.config = report.config
         if host == self.leader and report.desired:
             self.own.desired = dict(report.desired)
 

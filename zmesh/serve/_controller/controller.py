@@ -9,14 +9,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 from zmesh import actor as actors
 from zmesh import runtime_context
 from zmesh.exceptions import ActorError, ConfigError, MeshError
 from zmesh.serve._controller import rolling_update
-from zmesh.serve._controller.app_state import AppState, HostReport
+from zmesh.serve._controller.app_state import AppState, HostReport, ReportFeed
 from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._controller.peers import Peers
@@ -69,8 +68,7 @@ class Controller:
         self._refusal: Exception | None = None  # raised by the user's `reconfigure`
         self._peers_known = self._serving = self._takeover_blocked = False
         self._update_report()
-        self._report = replace(self._state.own)
-        self._version = 0  # of the report
+        self._feed = ReportFeed(self._state.own)
         self._counted: dict[str, int] = {}  # {deployment: the last value of its gauge}
         self._announced: dict[str, Any] | None = None
         self._successors: Sequence[str] = ()
@@ -223,10 +221,10 @@ class Controller:
 
     # Reports and reconciliation.
 
-    async def next_report(self, version: int) -> tuple[int, HostReport]:
-        """Long poll: return (version, this host's report) as soon as its version differs from the given one."""
-        await self._wait_until(lambda: self._version != version)
-        return self._version, self._report
+    async def next_report(self, watcher: str, version: int, config_number: int) -> tuple[int, HostReport]:
+        """Long poll: return (version, this host's report) as soon as it has changed for the host `watcher`."""
+        await self._wait_until(lambda: self._feed.has_update(version, is_leader=watcher == self._state.leader))
+        return self._feed.read(watcher, config_number, is_leader=watcher == self._state.leader)
 
     def _reconcile(self) -> None:
         """Bring this host in line with the shared state, and publish its report. Called after every change."""
@@ -245,10 +243,7 @@ class Controller:
                 self._spawn(self._publish())
         self._update_report()
         self._update_metrics()
-        report = replace(own)
-        if report != self._report:
-            self._report = report
-            self._version += 1
+        self._feed.publish(own)
         self._change.set()
         news, self._updated = self._updated, asyncio.Event()
         news.set()

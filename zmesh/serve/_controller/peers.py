@@ -132,10 +132,10 @@ class Peers:
 
     async def _follow(self, host: str, controller: Any) -> None:
         """Merge each report of a host, until its controller is gone."""
-        version = -1
+        version, poll = -1, controller.next_report.options(max_task_retries=0)
         try:
             while True:
-                version, report = await controller.next_report.options(max_task_retries=0).remote(version)
+                version, report = await poll.remote(self._state.me, version, self._state.own.config[0])
                 self.controllers[host] = controller
                 self._state.merge_report(host, report)
                 if host == self._state.leader:
