@@ -1,5 +1,6 @@
 """Hosts that serve an application together, simulated: they come, die, are cut off and meet again, by a seed."""
 
+import asyncio
 import copy
 import heapq
 import itertools
@@ -9,8 +10,10 @@ from collections.abc import Callable
 
 import pytest
 
+from zmesh.serve._controller import replica_set
 from zmesh.serve._controller.app_state import AppState, DeploymentReport, HostReport, ReportFeed
 from zmesh.serve._controller.placement import HostCapacity, shares
+from zmesh.serve.config import DeploymentOptions
 
 WANTED = 4
 
@@ -230,3 +233,32 @@ def test_options_are_sent_only_to_a_host_that_has_older_ones():
         watcher.merge_report("a", report)
         assert watcher.own.config[1] == expected
         assert (report.config[1] is None) == (expected == "own")
+
+
+def test_controllers_are_needed_for_the_likely_leaders_and_the_replicas_and_full_hosts_do_not_count():
+    hosts = [f"host-{index}" for index in range(32)]
+    leader = AppState("app", hosts[0], hosts[0], HostReport((0, None)))
+    ranked = leader.hosts_to_watch(hosts)
+    assert leader.hosts_needed(hosts, 0) == leader.hosts_needed(hosts, 1) == leader.likely_leaders(hosts)
+    assert leader.hosts_needed(hosts, 8) == ranked[:8]
+    assert leader.hosts_needed(hosts, 100) == ranked
+    leader.merge_report(ranked[1], HostReport((0, None), deployments={"d": DeploymentReport(capacity=0)}))
+    assert leader.hosts_needed(hosts, 8) == ranked[:9]
+
+
+@pytest.mark.parametrize(
+    ("reserved", "expected"),
+    [({}, replica_set.PROCESS_TIMEOUT_S), ({"num_cpus": 1}, replica_set.PLACEMENT_TIMEOUT_S)],
+)
+def test_a_slow_start_means_a_full_host_sooner_if_the_replica_reserves_resources(monkeypatch, reserved, expected):
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    context = replica_set.HostContext("app", "host", None, None)
+    options = DeploymentOptions("d", ray_actor_options=reserved)
+    replicas = replica_set.ReplicaSet(context, (b"", [], []), options, serves_http=False, changed=list, successors=list)
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    asyncio.run(replicas._placement_timeout())
+    assert (pauses, replicas.report().capacity) == ([expected], 0)

@@ -182,7 +182,7 @@ def test_a_host_on_which_no_controller_could_be_made_is_asked_again_soon_and_the
             others._members = []
 
     async def steps() -> None:
-        others._members = ["there"]
+        others._members, others._needed = ["there"], {"there"}
         others._watch_hosts(["there"])
         await others._watchers["there"]
 

@@ -16,12 +16,12 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.extras import require
 from zmesh._options.archives import files_of
-from zmesh.exceptions import ActorDiedError, ActorError, ActorNotFoundError, ConfigError, MeshError
+from zmesh.exceptions import ActorDiedError, ActorError, ConfigError, MeshError
 from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._routing import event_loop, inline
-from zmesh.serve._system_actors import NAMESPACE, listener_name, this_host
-from zmesh.serve.config import HTTPOptions
+from zmesh.serve._system_actors import find_listener, this_host
+from zmesh.serve.config import DeploymentOptions, HTTPOptions
 from zmesh.serve.deployment import DeploymentPlan
 from zmesh.serve.exceptions import RayServeException
 
@@ -76,8 +76,21 @@ def run_in_replicas(
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
     here = this_host()
     scarce = frozenset() if known is None else rolling_update.scarce_resources(options.values())
+    needs_ports = prefix is not None and http.location not in ("HeadOnly", "Disabled", "NoServer")
     spec = AppSpec(
-        name, os.urandom(4).hex(), created_at, here, digest, deployments, prefix, options, http, source, scarce
+        name,
+        os.urandom(4).hex(),
+        created_at,
+        here,
+        digest,
+        deployments,
+        prefix,
+        options,
+        http,
+        source,
+        scarce,
+        on_every_host=needs_ports or not _fit_on_any_host(options.values()),
+        creator=here,
     )
     controller = bootstrap.ensure_controller(spec, here, listener)
     failed = False
@@ -101,6 +114,19 @@ def run_in_replicas(
         listener.end_start.remote(name, controller, failed)
     if scarce:
         api.get(controller.wait_until_all_ready.remote())
+
+
+def _fit_on_any_host(deployments: Collection[DeploymentOptions]) -> bool:
+    """Return whether every host could run a replica of each deployment. Otherwise all must be ready to try."""
+    if any(one.ray_actor_options.get(name) for one in deployments for name in ("accelerator_type", "label_selector")):
+        return False
+    totals = [node["Resources"] for node in cluster.nodes() if node["Alive"]]
+    return all(
+        total.get(name, 0) >= amount
+        for one in deployments
+        for name, amount in one.resources.items()
+        for total in totals
+    )
 
 
 def _wait_for_processes(ref: Any) -> None:
@@ -208,6 +234,7 @@ def get_or_create_listener(http: HTTPOptions | None) -> Any:
         except _NoFilesError:
             actor.kill(found)  # else `status` and `shutdown` would wait for it
             raise
+    api.get(found.join_applications.remote())
     return found
 
 
@@ -219,10 +246,3 @@ def _inherited_options() -> HTTPOptions:
             with contextlib.suppress(ActorError):
                 return bootstrap.options_for_host(api.get(listener.settings.remote())[0], host, here)
     return HTTPOptions()
-
-
-def find_listener(host: str = "") -> Any:
-    try:
-        return actor.get_actor(listener_name(host or this_host()), NAMESPACE)
-    except ActorNotFoundError:
-        return None

@@ -55,7 +55,7 @@ class HandleKeywords(TypedDict, total=False):
 
 
 class StartKeywords(TypedDict, total=False):
-    """The Ray options that `serve.start` accepts and ignores."""
+    """The Ray options that `serve.start` accepts. All but `proxy_location` are ignored."""
 
     detached: bool
     logging_config: LoggingConfig | Mapping[str, Any] | None

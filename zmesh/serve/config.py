@@ -105,7 +105,7 @@ class AutoscalingConfig:
 
 
 class ProxyLocation(StrEnum):
-    """Where Ray runs HTTP proxies. Accepted for compatibility: in zmesh, every host accepts requests."""
+    """Which hosts open the HTTP port; see `HTTPOptions.location`."""
 
     Disabled = "Disabled"
     HeadOnly = "HeadOnly"
@@ -130,7 +130,8 @@ class HTTPOptions:
         ssl_certfile: Path of the certificate. Setting it enables HTTPS.
         ssl_keyfile_password: Password of the private key.
         ssl_ca_certs: Path of CA certificates. If set, clients must present a certificate signed by one of them.
-        location: Accepted for compatibility with Ray. Every host that serves an application opens the port.
+        location: With "EveryNode", the default, every host opens the port. With "HeadOnly" or "Disabled", only the
+            hosts that run Serve's processes anyway do, which includes the one that deploys.
         forwarded_allow_ips: Proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are trusted, as in uvicorn:
             a list or a comma-separated string of addresses and networks, or "*" for all clients.
     """

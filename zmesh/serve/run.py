@@ -7,7 +7,7 @@ import signal
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Unpack
 
 from zmesh import actor
@@ -16,13 +16,13 @@ from zmesh._api import functions as api
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.serve import schema
 from zmesh.serve._deploy import (
-    find_listener,
     get_or_create_listener,
     require_http_packages,
     run_in_replicas,
     run_inline,
 )
 from zmesh.serve._routing import event_loop, inline
+from zmesh.serve._system_actors import find_listener, nearest_listener
 from zmesh.serve.config import HTTPOptions, LoggingConfig, parse
 from zmesh.serve.deployment import Application, Deployment, deployment_of, plan_of
 from zmesh.serve.exceptions import RayServeException
@@ -51,8 +51,8 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
 
     Args:
         http_options: An HTTPOptions, or a dict of its attributes.
-        others: Ray's `detached`, `logging_config` and `proxy_location` are accepted and ignored. Applications live as
-            long as their node.
+        others: `proxy_location` sets `HTTPOptions.location`. Ray's `detached` and `logging_config` are accepted and
+            ignored: applications live as long as their node.
 
     Raises:
         ConfigError: An option is invalid, the certificate cannot be loaded, the port is in use, or the port is already
@@ -74,8 +74,13 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
             http.host,
             http.port,
         )
+    given = others.get("proxy_location")
+    location = http.location if given in (None, "EveryNode") else str(given)
     listener = get_or_create_listener(None if http_options is None else http)
-    found = http if http_options is None else api.get(listener.configure.remote(http))
+    if http_options is None and location is not None:
+        http = api.get(listener.settings.remote())[0]
+    http = replace(http, location=location)
+    found = http if http_options is None and location is None else api.get(listener.configure.remote(http))
     differ = [name for name, value in asdict(http).items() if getattr(found, name) != value]
     if http.token not in (None, found.token) or (http.ssl_certfile and not found.ssl_certfile):
         raise ConfigError(f"the port is already open without this token or certificate; {_SHUT_DOWN}")
@@ -83,10 +88,10 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
         _log.warning(
             "the port is already open with a different %s, which is kept; to change it, %s", differ[0], _SHUT_DOWN
         )
-    if "Disabled" in (others.get("proxy_location"), http.location) or http.location == "NoServer":
+    if location in ("Disabled", "NoServer"):
         _log.warning(
-            "the proxy location is ignored and every host opens its port; use route_prefix=None to disable HTTP for "
-            "an application"
+            "the hosts that run Serve open their port despite the proxy location; use route_prefix=None to disable "
+            "HTTP for an application"
         )
     api.get(listener.listen.remote())
 
@@ -95,11 +100,11 @@ def address() -> str:
     """Return the base URL of this host's HTTP server.
 
     Raises:
-        RayServeException: Serve is not running on this host.
+        RayServeException: Serve is not running on any host.
     """
-    listener = find_listener()
-    if listener is None:
+    if nearest_listener() is None:
         raise RayServeException("Serve is not running on this host; call serve.run(app) first")
+    listener = get_or_create_listener(None)
     host, port = api.get(listener.listen.remote())
     scheme = "https" if api.get(listener.settings.remote())[0].ssl_certfile else "http"
     return f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
@@ -241,9 +246,18 @@ def _is_local() -> bool:
     return internal.node_info().is_in_process
 
 
+def _informed_listener() -> Any:
+    """Return a listener that knows all applications, preferably this host's, or None if Serve is not running."""
+    found = nearest_listener()
+    if found is None:
+        return None
+    api.get(found[1].join_applications.remote())
+    return found[1]
+
+
 def status() -> ServeStatus:
     """Return the status of all applications, as in `status().applications[name].deployments[name].replica_states`."""
-    listener = find_listener()
+    listener = _informed_listener()
     if listener is None:
         return ServeStatus({}, {})
     applications = {}
@@ -269,7 +283,7 @@ def status() -> ServeStatus:
 
 def config() -> dict[str, Any]:
     """Return the configuration of the running applications, in the format of `zmesh serve deploy`."""
-    listener = find_listener()
+    listener = _informed_listener()
     if listener is None:
         return schema.running({}, HTTPOptions())
     (_, table), (http, _) = api.get([listener.table.remote(-1), listener.settings.remote()])
@@ -280,7 +294,7 @@ def delete(name: str, _blocking: bool = True) -> None:
     """Delete an application. Its replicas finish their ongoing requests first. An unknown name is ignored."""
     if inline.remove(name):
         return
-    listener = find_listener()
+    listener = _informed_listener()
     controller = api.get(listener.unpublish.remote(name)) if listener is not None else None
     if controller is None:
         return
@@ -295,7 +309,7 @@ def shutdown() -> None:
     inline.remove()
     if not api.is_initialized():
         return
-    listener = find_listener()
+    listener = _informed_listener()
     if listener is None:
         return
     for name in {**api.get(listener.table.remote(-1))[1], **api.get(listener.starting.remote())}:
@@ -340,6 +354,8 @@ def _entry(name: str) -> dict[str, Any]:
     with event_loop.may_wait():  # also in a replica: the listener replies immediately
         listener = find_listener()
         table = api.get(listener.table.remote(-1))[1] if listener is not None else {}
+        if name not in table and (informed := _informed_listener()) is not None:
+            table = api.get(informed.table.remote(-1))[1]
     if name not in table:
         raise RayServeException(
             f"application {name!r} does not exist; running applications: {', '.join(table) or 'none'}"

@@ -148,6 +148,21 @@ class AppState:
             if place < SUCCESSORS or self._rank(host) <= self._rank(leader) or any(one.get(host) for one in shares)
         ]
 
+    def hosts_needed(self, members: Collection[str], replicas: int) -> list[str]:
+        """Return the members that need a controller although they have no port.
+
+        These are the likely leaders, and enough hosts that are not full to spread so many replicas of a deployment.
+        """
+        needed, missing = [], max(SUCCESSORS, replicas)
+        for host in sorted(members, key=self._rank):
+            needed.append(host)
+            report = self.reports.get(host)
+            if report is None or all(one.capacity for one in report.deployments.values()):
+                missing -= 1
+            if not missing:
+                break
+        return needed
+
     def likely_leaders(self, members: Collection[str]) -> list[str]:
         """Return the members that are most likely to be the leader."""
         return sorted(members, key=self._rank)[:SUCCESSORS]

@@ -18,7 +18,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 @dataclass(slots=True, frozen=True)
 class AppSpec:
-    """One version of an application, as it is sent to every host.
+    """One version of an application, as it is sent to each of its controllers.
 
     Attributes:
         name: Name of the application.
@@ -32,6 +32,8 @@ class AppSpec:
         http: The HTTP options for hosts that have no listener yet.
         source: See `Application.source`.
         scarce: Resources that the previous version's replicas must release; see rolling_update.py.
+        on_every_host: Every host gets a controller. Otherwise only those that are needed or have a listener do.
+        creator: ID of the host that created this copy's controller, which knows whether the application is live.
     """
 
     name: str
@@ -45,6 +47,8 @@ class AppSpec:
     http: HTTPOptions
     source: dict[str, Any]
     scarce: frozenset[str]
+    on_every_host: bool
+    creator: str
 
     def controller_name(self, host: str) -> str:
         """Return the actor name of this version's controller on a host."""

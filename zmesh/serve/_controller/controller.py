@@ -63,6 +63,7 @@ class Controller:
             (forwarding.serialized_relay(self._name, self._ingress), [], []), passing, serves_http=True
         )
         self._state = AppState(self._name, self._host, spec.origin, HostReport((0, (spec.prefix, spec.options))))
+        self._state.own.desired = self._desired()
         self._peers = Peers(spec, listener, self._state, self._reconcile)
         self._taken = self._configured = 0  # versions of the options: last accepted, and in effect
         self._refusal: Exception | None = None  # raised by the user's `reconfigure`
@@ -181,6 +182,17 @@ class Controller:
             return_exceptions=True,
         )
 
+    async def add_hosts(self, hosts: list[str]) -> None:
+        """Give each of these hosts a controller. If the application is live, wait until it serves there."""
+        await asyncio.shield(self._beginning)
+        if self._state.leader != self._host:
+            await self._peers.controllers[self._state.leader].add_hosts.remote(hosts)
+            return
+        await self._peers.include(hosts)
+        if self._state.own.live:
+            added = [one.wait_until_serving.remote() for host, one in self._peers.controllers.items() if host in hosts]
+            await asyncio.gather(*added, return_exceptions=True)
+
     async def block_takeover(self) -> bool:
         """Return whether this version has taken over. If it has not, prevent it from doing so."""
         self._takeover_blocked = True
@@ -274,6 +286,8 @@ class Controller:
             self._update_report()
             if not self._state.acknowledge():
                 break
+        if self._state.leader == self._host and not self._spec.on_every_host:
+            self._peers.update()  # more hosts may be needed
         if self._context.prefix is not None:
             ingress, before = self._replica_sets[self._ingress], len(self._relay.running)
             first = int(not ingress.share and len(self._state.reports) > 1)
@@ -418,6 +432,9 @@ class Controller:
         Raises:
             Exception: Whatever the user's `reconfigure` raised. The previous options are restored in that case.
         """
+        if not self._spec.on_every_host:  # first add hosts, so that new replicas start where they will stay
+            with contextlib.suppress(ActorError):
+                await self.add_hosts(self._peers.hosts_needed(max(one.first_replicas for one in options.values())))
         prefix_before, options_before = self._state.own.config[1]
         try:
             await self._configure(options, prefix)

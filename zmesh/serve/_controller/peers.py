@@ -1,13 +1,15 @@
 """Finds an application's controllers on other hosts, and polls their reports.
 
-The leader watches all hosts and creates missing controllers. The others watch only a few, so the traffic grows linearly
-with the number of hosts.
+The leader watches all controllers and creates missing ones. The others watch only a few, so the traffic grows linearly
+with the number of hosts. Unless the application is served on every host, a host gets a controller only if it is needed
+for replicas or as a successor of the leader, or if it has a listener.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import Any
 
 from zmesh import actor
@@ -16,12 +18,14 @@ from zmesh.serve._controller import bootstrap
 from zmesh.serve._controller.app_state import AppState
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._routing import event_loop
-from zmesh.serve._system_actors import NAMESPACE
+from zmesh.serve._system_actors import NAMESPACE, find_listener
 
 RETRY_DELAY_S = 0.2  # before a host is contacted again; doubles with each attempt
 RETRY_DELAY_MAX_S = 2.0
 BOOTSTRAP_RETRY_MAX_S = 30.0  # the longest delay while a controller cannot be created
 STARTUP_TIMEOUT_S = 30.0  # how long the first replicas wait for unresponsive hosts
+UNUSED_HOST_INTERVAL_S = 30.0  # the longest delay between checks whether an unused host has a listener
+NEW_MEMBER_TIMEOUT_S = 5.0  # how long `include` waits for a host that has just joined to be discovered
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -47,22 +51,45 @@ class Peers:
         self._may_bootstrap = self._knows_leader = spec.origin == state.me  # other hosts must first learn who leads
         self._watchers: dict[str, asyncio.Task[None]] = {}  # {host: the task that watches it}
         self._contacted: dict[str, asyncio.Event] = {}  # {host: set after its first report or failure}
+        self._needed: set[str] = set()  # hosts that should have a controller, whether or not they have a listener
+        self._requested: set[str] = set()  # hosts that were passed to `include`
+        self._unused: dict[str, asyncio.Event] = {}  # {host without a listener: set to check it again at once}
 
     async def begin(self) -> None:
         """Start watching other hosts. Returns when each has sent a report or is unreachable."""
         self._members = await self._listener.members.remote([])
-        self._watch_hosts(self._state.likely_leaders(self._members))
+        first = self._state.likely_leaders(self._members)
+        if self._spec.creator in self._members:  # the likely leaders may be as new as this controller
+            first.append(self._spec.creator)
+        self._needed = set(first)
+        self._watch_hosts(first)
         self._watching = asyncio.ensure_future(self._watch())
         try:
             async with asyncio.timeout(STARTUP_TIMEOUT_S):
                 await self._all_contacted()
                 self._knows_leader = True
-                self._update()
+                self.update()
                 await self._all_contacted()
         except TimeoutError:
             _log.warning("application %s is starting without some hosts, which are not responding", self._spec.name)
         self._may_bootstrap = self._knows_leader = True
-        self._update()
+        self.update()
+
+    async def include(self, hosts: Collection[str]) -> None:
+        """As the leader, create the controllers of these hosts. Returns when each has reported or is unreachable."""
+        self._requested.update(hosts)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(NEW_MEMBER_TIMEOUT_S):
+                while not set(hosts) <= set(self._members):
+                    await asyncio.sleep(RETRY_DELAY_S)
+        for host in hosts:
+            self._wake(host)
+        for contacted in [self._contacted[host] for host in hosts if host in self._contacted]:
+            await contacted.wait()
+
+    def hosts_needed(self, replicas: int) -> list[str]:
+        """Return the hosts that need a controller if the largest deployment has so many replicas."""
+        return self._state.hosts_needed(self._members, replicas)
 
     async def _all_contacted(self) -> None:
         while waiting := [asked for asked in self._contacted.values() if not asked.is_set()]:
@@ -84,11 +111,45 @@ class Peers:
     async def _watch(self) -> None:
         while True:
             self._members = await self._listener.members.remote(self._members)
-            self._update()
+            self.update()
 
-    def _update(self) -> None:
-        if self._knows_leader:
-            self._watch_hosts(self._state.hosts_to_watch(self._members))
+    def update(self) -> None:
+        """Watch the hosts that the current state calls for."""
+        if not self._knows_leader:
+            return
+        hosts = needed = self._state.hosts_to_watch(self._members)
+        if self._state.leader == self._state.me and not self._spec.on_every_host:
+            needed = self.hosts_needed(max(self._state.own.desired.values()))
+        self._needed = set(needed)
+        self._watch_hosts(hosts)
+        for host in [host for host in self._unused if self._has_use(host)]:
+            self._wake(host)
+
+    def _has_use(self, host: str) -> bool:
+        """Return whether the watcher of a host has work to do even if the host has no listener."""
+        return host in self._needed or host in self._requested or host not in self._members
+
+    def _wake(self, host: str) -> None:
+        """Make the watcher of an unused host contact it now."""
+        if (event := self._unused.pop(host, None)) is not None:
+            self._contacted[host].clear()
+            event.set()
+
+    async def _wait_while_unused(self, host: str) -> None:
+        """Return when a host is needed, has a listener, or is no longer a member."""
+
+        pause = RETRY_DELAY_MAX_S
+        while not self._has_use(host):
+            listener = await event_loop.in_thread(find_listener, host)
+            if listener is not None or self._has_use(host):
+                return
+            self._contacted[host].set()
+            event = self._unused[host] = asyncio.Event()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause):
+                    await event.wait()
+            self._wake(host)
+            pause = min(2 * pause, UNUSED_HOST_INTERVAL_S)
 
     def _watch_hosts(self, hosts: list[str]) -> None:
         """Watch each of these hosts for as long as it is a member."""
@@ -102,6 +163,7 @@ class Peers:
         while host in self._members:
             most = RETRY_DELAY_MAX_S
             try:
+                await self._wait_while_unused(host)
                 controller = await self._find(host)
                 if controller is not None:
                     await self._follow(host, controller)
@@ -114,6 +176,7 @@ class Peers:
             await asyncio.sleep(pause)
             pause = min(2 * pause, most)
         del self._watchers[host], self._contacted[host]
+        self._requested.discard(host)
 
     async def _look_up(self, host: str) -> Any:
         return await event_loop.in_thread(actor.get_actor, self._spec.controller_name(host), NAMESPACE)
@@ -128,7 +191,7 @@ class Peers:
                 return None
             if host not in await self._listener.members.remote([]):  # it has just died
                 return None
-            return await bootstrap.start_remote_controller(self._spec, host)
+            return await bootstrap.start_remote_controller(replace(self._spec, creator=self._state.me), host)
 
     async def _follow(self, host: str, controller: Any) -> None:
         """Merge each report of a host, until its controller is gone."""
@@ -139,11 +202,11 @@ class Peers:
                 self.controllers[host] = controller
                 self._state.merge_report(host, report)
                 if host == self._state.leader:
-                    self._update()
+                    self.update()
                 self._contacted[host].set()
                 self._changed()
         except ActorError:
             self.controllers.pop(host, None)
             self._state.remove_host(host)
-            self._update()
+            self.update()
             self._changed()

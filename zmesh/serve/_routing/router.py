@@ -9,13 +9,11 @@ import random
 from collections import defaultdict
 from typing import Any
 
-from zmesh import actor
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh.exceptions import (
     ActorDiedError,
     ActorError,
-    ActorNotFoundError,
     MeshError,
     NodeDiedError,
     NotRunningError,
@@ -25,7 +23,7 @@ from zmesh.serve._routing import event_loop
 from zmesh.serve._routing.replica_pool import (
     ReplicaPool,
 )
-from zmesh.serve._system_actors import NAMESPACE, listener_name, this_host
+from zmesh.serve._system_actors import nearest_listener, other_listeners, this_host
 from zmesh.serve.exceptions import DeploymentUnavailableError
 
 RECONNECT_DELAY_S = 1.0  # time for a restarted listener to learn of all applications again
@@ -34,15 +32,20 @@ RECONNECT_DELAY_S = 1.0  # time for a restarted listener to learn of all applica
 class Router:
     """A process's copy of one listener's application table.
 
+    Args:
+        host: The listener's host. If that is another host and it dies, the router changes to another listener.
+
     Attributes:
         table: {application: its entry}; see `Controller.entry`.
         closed: The listener is gone, or this process has left the mesh.
     """
 
-    def __init__(self, listener: Any) -> None:
+    def __init__(self, host: str, listener: Any) -> None:
         self.table: dict[str, Any] = {}
         self.closed = False
         self._listener = listener
+        self._host = host
+        self._is_remote = host != this_host()
         self._id = f"{random.getrandbits(64):x}"
         self._known: dict[tuple[str, str], ReplicaPool] = {}  # {(application, deployment): its replicas}
         self._why = "is not running or was deleted"  # the reason for a missing deployment
@@ -68,12 +71,27 @@ class Router:
                 version, table = await self._asked
                 self._apply_table(table)
             except (ActorDiedError, NodeDiedError, NotRunningError) as error:
+                if self._is_remote and not isinstance(error, NotRunningError) and await self._change_listener():
+                    version = -1
+                    continue
                 self.closed = True
                 self._why = f"is no longer running: {error}"
                 self._apply_table({})
             except MeshError:  # the listener is restarting; the applications are unaffected
                 await asyncio.sleep(RECONNECT_DELAY_S)
                 version = 0
+
+    async def _change_listener(self) -> bool:
+        """Change to the listener of another host, and return whether there is one."""
+        with contextlib.suppress(MeshError):
+            others = await event_loop.in_thread(list, other_listeners())
+            for host, listener in others:
+                if host != self._host:
+                    with contextlib.suppress(ActorError):
+                        await listener.join_applications.remote()
+                        self._host, self._listener = host, listener
+                        return True
+        return False
 
     def _apply_table(self, table: dict[str, Any]) -> None:
         self.table = table
@@ -116,28 +134,26 @@ class Router:
             found.update(self._settings(app, deployment), self._why)
         if found.unavailable_reason:  # or this process's table is out of date
             with contextlib.suppress(ActorError):
+                await self._listener.join_applications.remote()
                 self._apply_table((await self._listener.table.remote(-1))[1])
         return found
 
 
-# {event loop: {node ID: router}}. A replica has a second loop if its synchronous constructor sends requests.
+# {event loop: {this node's ID: router}}. A replica has a second loop if its synchronous constructor sends requests.
 _routers: defaultdict[asyncio.AbstractEventLoop, dict[str, Router]] = defaultdict(dict)
 
 
 async def get_router(host: str) -> Router:
-    """Return the running event loop's router. It polls this host's listener, or that of `host` if there is none.
+    """Return the running event loop's router. It polls this host's listener, or else that of `host`, or else any.
 
     Raises:
-        DeploymentUnavailableError: Serve is not running on either host.
+        DeploymentUnavailableError: Serve is not running on any host.
     """
-    hosts, known = dict.fromkeys((this_host(), host or this_host())), _routers[asyncio.get_running_loop()]
-    for one in hosts:
-        if one in known and not known[one].closed:
-            return known[one]
-    for one in hosts:
-        with contextlib.suppress(ActorNotFoundError):
-            listener = await event_loop.in_thread(actor.get_actor, listener_name(one), NAMESPACE)
-            if one not in known or known[one].closed:  # no other task has created one in the meantime
-                known[one] = Router(listener)
-            return known[one]
-    raise DeploymentUnavailableError("Serve is not running on this host; call serve.run(app) first")
+    here, known = this_host(), _routers[asyncio.get_running_loop()]
+    if here not in known or known[here].closed:
+        found = await event_loop.in_thread(nearest_listener, host)
+        if found is None:
+            raise DeploymentUnavailableError("Serve is not running on this host; call serve.run(app) first")
+        if here not in known or known[here].closed:  # no other task has created one in the meantime
+            known[here] = Router(*found)
+    return known[here]

@@ -17,14 +17,14 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._api import cluster, internal
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, MeshError
 from zmesh.runtime_context import get_runtime_context
 from zmesh.serve._routing import event_loop
 from zmesh.serve._server.accept_loop import accept
 from zmesh.serve._server.failover import FailoverManager
 from zmesh.serve._server.request_cycle import closing_response
 from zmesh.serve._server.user_callable import wait_forever
-from zmesh.serve._system_actors import PRELOAD_MODULES
+from zmesh.serve._system_actors import PRELOAD_MODULES, other_listeners, this_host
 from zmesh.serve.config import HTTPOptions
 
 LISTEN = b"L"  # the datagram carries the listening socket
@@ -34,6 +34,7 @@ READER_TIMEOUT_S = 1.0  # a reader that has not polled again by then is consider
 SOCKET_HANDOVER_TIMEOUT_S = 10.0  # how long a restarted listener waits for a replica to return the socket
 BACKLOG = 2048
 DISCOVERY_INTERVAL_S = 2.0  # between checks for new hosts; callers notice dead ones immediately
+JOIN_TIMEOUT_S = 30.0  # how long a new listener waits for the applications of other hosts
 REQUEST_TIMEOUT_S = 10.0  # for a request that no application handles
 NOT_FOUND = closing_response("404 Not Found", "no application is running")
 STARTING = closing_response("503 Service Unavailable", "the application is starting")
@@ -44,7 +45,7 @@ WAITING_CLIENT = "door"  # the source of the load report for an HTTP client that
 
 
 class Listener:
-    """The listener actor. Each host has one.
+    """The listener actor. Each host that takes part in Serve has one.
 
     Args:
         http: The HTTP options.
@@ -69,6 +70,8 @@ class Listener:
         self._changed = asyncio.Condition()
         self._responders: set[asyncio.Task[None]] = set()  # for clients that find no application
         self._failover: FailoverManager | None = None
+        self._joining = asyncio.Lock()
+        self._has_joined = False
 
     async def settings(self) -> tuple[HTTPOptions, str]:
         """Return the HTTP options, and the directory for the replicas' sockets."""
@@ -172,6 +175,31 @@ class Listener:
                     f"for {name!r}, or call serve.delete({other!r}) first"
                 )
         return self._table.get(name)
+
+    async def controllers(self) -> dict[tuple[str, bool], Any]:
+        """Return {(application, whether the version is starting): its controller} for this host."""
+        running = {(name, False): entry["controller"] for name, entry in self._table.items()}
+        return running | {(name, True): controller for name, controller in self._starting.items()}
+
+    async def join_applications(self) -> None:
+        """Wait until the table has the applications that other hosts were running when this listener started.
+
+        Their leaders would notice this listener only after a while. Later applications find it when they start.
+        """
+        async with self._joining:
+            if not self._has_joined:
+                with contextlib.suppress(MeshError, TimeoutError):  # the next call tries again
+                    async with asyncio.timeout(JOIN_TIMEOUT_S):
+                        await self._join()
+                    self._has_joined = True
+
+    async def _join(self) -> None:
+        listeners = await event_loop.in_thread(list, other_listeners())
+        replies = await asyncio.gather(*(one.controllers.remote() for _, one in listeners), return_exceptions=True)
+        found = {key: one for reply in replies if isinstance(reply, dict) for key, one in reply.items()}
+        await asyncio.gather(
+            *(one.add_hosts.remote([this_host()]) for (name, _), one in found.items() if name not in self._table)
+        )
 
     async def begin_start(self, name: str, controller: Any) -> Any:
         """Record that a version is starting. Return the controller of another version that still is, or None."""
