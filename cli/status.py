@@ -52,9 +52,9 @@ def describe(name: str, report: dict[str, Any]) -> str:
     for resource, amount in sorted(total.items()):
         used = amount - available.get(resource, 0)
         if resource == "memory":
-            lines.append(f"  {resource:10} {size(used)} of {size(amount)} booked")
+            lines.append(f"  {resource:10} {size(used)} of {size(amount)} reserved")
         else:
-            lines.append(f"  {resource:10} {used:g} of {amount:g} booked")
+            lines.append(f"  {resource:10} {used:g} of {amount:g} reserved")
     store = report.get("store") or {}
     if store:
         spilled = f", {size(store['spilled'])} on disk" if store.get("spilled") else ""
@@ -68,7 +68,7 @@ def describe(name: str, report: dict[str, Any]) -> str:
     lines.append(f"  {'workers':10} {busy}")
     lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in report["workers"]]
     demands = report["demands"]
-    lines.append(f"  {'queue':10} {len(demands)} demand(s)")
+    lines.append(f"  {'queue':10} {f'{len(demands)} kind(s) of work' if demands else 'empty'}")
     for demand in demands:
         shape = ", ".join(f"{resource} {amount:g}" for resource, amount in demand["shape"].items()) or "no resources"
         why = f": {demand['waits_for']}" if demand.get("waits_for") else ""

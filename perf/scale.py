@@ -13,6 +13,7 @@ Nodes declare two CPUs, and tasks sleep. All hosts share the cores of this machi
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -107,6 +108,14 @@ class Mesh(Cluster):
             sent += next(int(line.split()[9]) for line in lines if "eth0:" in line)
         return seconds, sent
 
+    def idle_rates(self) -> list[float]:
+        """Return the two figures of `usage` per second, while no program runs."""
+        time.sleep(self.count / 3)  # after a join all loads are flooded twice
+        before, started = self.usage(), time.monotonic()
+        time.sleep(IDLE_S)
+        after, took_s = self.usage(), time.monotonic() - started
+        return [(new - old) / took_s for new, old in zip(after, before, strict=True)]
+
     def deaths(self) -> int:
         """Return how often any node has declared another one dead."""
         logs = [log for host in range(self.count) for log in Path(self.hosts.runtime(host)).rglob("*log")]
@@ -127,12 +136,9 @@ def measure(hosts: int, *, join_only: bool = False) -> Iterator[tuple[str, float
         started = time.monotonic()
         yield "failed", mesh.join_all()
         yield "join", time.monotonic() - started
-        time.sleep(hosts / 3)  # after a join all loads are flooded twice
-        before = mesh.usage()
-        time.sleep(IDLE_S)
-        seconds, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
-        yield "idle_cpu", 100 * seconds / IDLE_S / hosts
-        yield "idle_bytes", sent / 1000 / IDLE_S / hosts
+        cpu_s, sent = mesh.idle_rates()
+        yield "idle_cpu", 100 * cpu_s / hosts
+        yield "idle_bytes", sent / 1000 / hosts
         started = time.monotonic()
         mesh.status(0)
         yield "status", time.monotonic() - started
@@ -235,17 +241,21 @@ def delay() -> None:
             print("| " + " | ".join(f"{cell:.0f}" for cell in cells) + " |")
 
 
-def growth(programs: dict[str, tuple[Any, ...]]) -> None:
-    """Print what each of {title: (program, arguments...)} costs all hosts together, on 8 and on 32 hosts."""
+def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:
+    """Print what each {title: (program, arguments...)} costs on 8 and on 32 hosts, beyond what an idle mesh does.
+
+    The programs of each argument get a new mesh.
+    """
     rows: dict[str, list[str]] = {}
-    for hosts in (8, 32):
+    for hosts, programs in itertools.product((8, 32), meshes):
         with Mesh(hosts, cpus=2) as mesh:
             mesh.join_all()
-            time.sleep(hosts / 3)
+            idle = mesh.idle_rates()
             for title, program in programs.items():
-                before = mesh.usage()
+                before, started = mesh.usage(), time.monotonic()
                 mesh.run(0, *program)
-                cpu_s, sent = (after - old for after, old in zip(mesh.usage(), before, strict=True))
+                after, took_s = mesh.usage(), time.monotonic() - started
+                cpu_s, sent = (new - old - rate * took_s for new, old, rate in zip(after, before, idle, strict=True))
                 rows.setdefault(title, []).extend(map(format_number, (cpu_s, sent / 1e6)))
     header = ["", "8 hosts, CPU s", "8 hosts, MB sent", "32 hosts, CPU s", "32 hosts, MB sent"]
     print(markdown([header, *([title, *cells] for title, cells in rows.items())]))
@@ -270,7 +280,10 @@ def envelope() -> None:
 OTHERS = {
     "driver": driver,
     "delay": delay,
-    "serve": lambda: growth({"Serve: start eight replicas": ("serve_replicas", 8)}),
+    "serve": lambda: growth(
+        {"Serve: eight replicas without a route": ("serve_replicas", 8, None)},
+        {"Serve: eight replicas, a port on each host": ("serve_replicas", 8, "/")},
+    ),
     "libraries": lambda: growth(
         {
             "Dashboard: ten overviews": ("dashboard",),

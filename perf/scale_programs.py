@@ -168,12 +168,12 @@ def await_members(count: int) -> float:
     return time.time()
 
 
-def serve_replicas(count: int) -> float:
+def serve_replicas(count: int, route_prefix: str | None) -> float:
     """Start an application, and return how long that took."""
     from zmesh import serve
 
     started = time.monotonic()
-    handle = serve.run(serve.deployment(num_replicas=count)(lambda: 1).bind())
+    handle = serve.run(serve.deployment(num_replicas=count)(lambda: 1).bind(), route_prefix=route_prefix)
     assert handle.remote().result() == 1
     return time.monotonic() - started
 

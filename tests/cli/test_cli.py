@@ -256,7 +256,7 @@ def test_up_status_and_down_are_a_nodes_life() -> None:
     assert told["resources"]["total"]["CPU"] == 3
     assert told["resources"]["total"]["disk"] == 2
     shown = zmesh("status").stdout
-    assert "3 booked" in shown
+    assert "3 reserved" in shown
     assert f"address {told['members'][0]['address']}\n" in shown, "where others can join"
     down = zmesh("down")
     assert (down.returncode, down.stdout) == (0, "node default is down\n")

@@ -184,5 +184,5 @@ def test_replicas_find_the_only_host_that_has_their_resource(nodes):
     serve.run(
         Setting.options(num_replicas=1, ray_actor_options={"resources": {"special": 1}}).bind(), route_prefix=None
     )
-    assert serve.get_app_handle("default").remote().result(timeout_s=120)[0] == 0
     assert [host for host, _ in entry_on(nodes.all[0])["deployments"]["Setting"]["replicas"].values()] == [special.id]
+    assert serve.get_app_handle("default").remote().result(timeout_s=120)[0] == 0

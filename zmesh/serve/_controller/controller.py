@@ -162,17 +162,18 @@ class Controller:
             await self._listener.listen.remote()
         await self._beginning
         while True:
-            others = dict(self._peers.controllers)
-            steps = [self.wait_until_ready(), *(one.wait_until_ready.remote() for one in others.values())]
+            others, decision = dict(self._peers.controllers), self._state.own.decision
+            steps = [self.wait_until_ready(), *(one.wait_until_ready.remote(decision) for one in others.values())]
             failed = [one for one in await asyncio.gather(*steps, return_exceptions=True) if one is not None]
             for error in failed:
                 if not isinstance(error, ActorError):
                     for one in others.values():
                         one.retire.remote()
                     raise error
-            if not failed and others == self._peers.controllers:
+            if failed or others != self._peers.controllers:
+                await asyncio.sleep(RETRY_DELAY_S)  # a host has joined or left in the meantime
+            elif decision == self._state.own.decision:  # otherwise a replica may have moved to a host that was ready
                 break
-            await asyncio.sleep(RETRY_DELAY_S)  # a host has joined or left in the meantime
         await self._wait_until(lambda: not self._takeover_blocked)
         self._state.own.live = True
         self._reconcile()
@@ -203,8 +204,8 @@ class Controller:
         others = [one.wait_until_ready.remote() for one in self._peers.controllers.values()]
         await asyncio.gather(self.wait_until_ready(), *others, return_exceptions=True)
 
-    async def wait_until_ready(self) -> None:
-        """Wait until all replicas assigned to this host are running.
+    async def wait_until_ready(self, decision: int = 0) -> None:
+        """Wait until this host runs all replicas that the leader's given decision, or a later one, assigns to it.
 
         Raises:
             Exception: Whatever a constructor raised on its last attempt.
@@ -216,6 +217,7 @@ class Controller:
                 if replica_set.error is not None:
                     raise replica_set.error
             known = self._peers_known and self._state.share(self._ingress) is not None
+            known = known and self._state.reports[self._state.leader].decision >= decision
             early = self._context.short_of_resources and not self._context.live
             return known and all(
                 len(one.running) >= (rolling_update.quorum(one) if early else one.share) for one in replica_sets
