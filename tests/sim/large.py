@@ -24,6 +24,7 @@ class Gossip(Mesh):
         self.sim = sim
         super().__init__(sim.seed, loss)
         self.rumours = 0  # sent, to each subscriber
+        self.frames = 0  # likewise
 
     now = property(lambda self: self.sim.now, lambda self, now: None)
 
@@ -32,8 +33,9 @@ class Gossip(Mesh):
 
     def _send(self, node, target, frame):
         self.rumours += len(getattr(decode(frame), "rumours", ())) or 1
+        self.frames += 1
         if self.rng.random() >= self.loss:
-            self.at(self.sim.delay_s + self.rng.uniform(0.0002, 0.001), lambda: self._arrive(target, node.name, frame))
+            self._carry(node, target, frame, self.sim.delay_s)
 
     def _arrive(self, target, sender, frame):
         target.core.receive(sender, decode(frame), self.now)

@@ -40,6 +40,7 @@ class Node:
         self.up: dict[bytes, bool] = {}  # {member: True} by MemberUp and MemberDown
         self.downs: list[tuple[float, bytes, str]] = []
         self.sent_bytes = 0
+        self.sent_s, self.jitter_s = -1.0, 0.0  # of the last frame
 
     @property
     def address(self) -> tuple[str, int]:
@@ -246,7 +247,13 @@ class Mesh:
         node.sent_bytes += len(frame) + OVERHEAD_BYTES
         if (node.index, target.index) in self.blocked or self.rng.random() < self.loss:
             return
-        self.at(self.rng.uniform(0.0002, 0.001), lambda: self._arrive(target, node.name, frame))
+        self._carry(node, target, frame)
+
+    def _carry(self, node: Node, target: Node, frame: bytes, delay_s: float = 0.0) -> None:
+        """Deliver a frame. As over TCP, those that a node sends at one moment stay in order."""
+        if node.sent_s != self.now:
+            node.sent_s, node.jitter_s = self.now, self.rng.uniform(0.0002, 0.001)
+        self.at(delay_s + node.jitter_s, lambda: self._arrive(target, node.name, frame))
 
     def _arrive(self, target: Node, sender: bytes, frame: bytes) -> None:
         if not target.alive:

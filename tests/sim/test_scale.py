@@ -101,6 +101,16 @@ def test_a_backlog_expires_if_its_end_is_lost(monkeypatch):
         sim.wait(4.0)
 
 
+def test_the_backlogs_of_nested_tasks_add_few_frames_to_the_heartbeats():
+    sim = LargeMesh(0, SMALL, cpus=2, loss=0.0)
+    sim.wait(2.0)
+    started, before = sim.now, sim.gossip.frames
+    _, tasks = sim.start(0, SMALL // 2, program("nest", children=[program("work", seconds=1.0)] * 16))
+    sim.finish(tasks, 7.0)
+    heartbeats = sum(map(len, sim.gossip.subscribers.values())) * (sim.now - started)
+    assert sim.gossip.frames - before < 3.5 * heartbeats
+
+
 def second_program(sim, host, seconds, **options):
     slots = sum(one.core.resources.total["CPU"] for one in sim.hosts.values()) // m.UNIT
     first, _ = sim.start(0, 100 * slots, seconds)

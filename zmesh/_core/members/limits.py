@@ -14,7 +14,7 @@ class GossipLimits:
     heartbeat_s: float = 1.0  # Source: ZRE and memberlist probe once a second; load for stealing rides on it
     heartbeat_jitter: float = 0.1  # of the interval: publishers that started together drift apart
     coalesce_s: float = 0.02  # Source: simulated floods of 20 ms rounds reach all in 5 rounds at 10,000 nodes
-    frame_bytes_max: int = 1200  # fits one packet with the overhead of ZMTP, CURVE and TCP
+    frame_bytes_max: int = 8000  # holds the loads of a heartbeat: a receiver pays mostly for each frame
     queue_max: int = 4096  # rumours waiting. Source: Serf's queue cap
     rumours_per_s: float = 200.0  # published by one node; Source: memberlist #159, a storm must not starve heartbeats
     row_bytes_max: int = 1000  # a rumour with it fits a frame. Source: memberlist allows 512 B of meta

@@ -4,7 +4,8 @@ A heartbeat reaches the subscribers of a node. Where those are not all members, 
 end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
 
 Under a program with nested tasks, most members have a backlog. A node passes on only a few of each program and shape at
-a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh.
+a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh. Only the
+first start and the last end of each kind are passed on at once; the others wait for the next heartbeat.
 """
 
 import random
@@ -106,16 +107,14 @@ class Loads:
             if self._floods_due:
                 self._floods_due -= 1
                 self._pass_on(self._members.me.node, seq, self.own, False, now)
-        for node, (their_seq, load) in self._batch.items():
-            self._pass_on(node, their_seq, load, False, now)
-        self._batch.clear()
+        self._pass_batch_on(now)
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
         """Take the load that a member sent in its publication `seq`; returns whether it is new."""
         member = self._members.get(node)
         if member is None or not member.alive or member.load_seq >= seq:
             return False
-        parsed = parse_load(load, self._limits.load_bytes_max)
+        parsed = member.load if load == member.load else parse_load(load, self._limits.load_bytes_max)
         if parsed is None:
             self._warn("load")
             return False
@@ -147,19 +146,29 @@ class Loads:
     def _pass_backlog_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
         """Pass on a backlog unless enough like it were, and the end of one that was. Return whether it happened."""
         kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
-        if self._backlogs.pop(node, None) is None and not (kinds and self._has_room(kinds, now)):
+        _, before = self._backlogs.pop(node, (now, []))
+        if not (before or kinds):
+            return False
+        others = self._count_alike(kinds or before, now)
+        if not before and others >= self._limits.backlogs_passed_on:
             return False
         if kinds:
             self._backlogs[node] = (now, kinds)
-        self._batch.pop(node, None)
-        self._pass_on(node, seq, load, True, now)
+        self._batch[node] = (seq, load)
+        if not others:
+            self._pass_batch_on(now, urgent=node)
         return True
 
-    def _has_room(self, kinds: list[Any], now: float) -> bool:
+    def _count_alike(self, kinds: list[Any], now: float) -> int:
+        """Return how many of the backlogs that were passed on include the rarest of these kinds."""
         oldest_s = now - 2 * self._limits.backlog_repeat_s
         self._backlogs = {node: one for node, one in self._backlogs.items() if one[0] >= oldest_s}
-        fewest = min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
-        return fewest < self._limits.backlogs_passed_on
+        return min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
+
+    def _pass_batch_on(self, now: float, urgent: NodeID = b"") -> None:
+        for node, (seq, load) in self._batch.items():
+            self._pass_on(node, seq, load, node == urgent, now)
+        self._batch.clear()
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""

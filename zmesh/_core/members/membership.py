@@ -236,6 +236,7 @@ class Membership:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
             if self._has_partial_view:
                 self.loads.flood(self._sender.seq, now)
+                self._sender.flush(now)  # with the heartbeat, so that subscribers wake up once
             for node in self.detector.silent(now):
                 self._accusations.probe(node, now)
 

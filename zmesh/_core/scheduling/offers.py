@@ -23,6 +23,7 @@ from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, S
 
 PARKED_AT_MAX = 3  # nodes that have an offer of this node at once
 BACKLOG_EXPIRY_S = 10.0  # a node repeats its backlog every 3 s; the message that ends one may be lost
+REVIEW_S = 1.0  # a backlog that is merely repeated leads to new offers at most this often
 SURPLUS_POLL_S = 0.1  # a node is not told when a task ends, so it looks this often for workers that have become idle
 
 NOTHING = FreeResources({}, [])
@@ -48,6 +49,7 @@ class Offers:
         self._backlogs: dict[NodeID, Backlog] = {}  # the first to expire first
         self._parked: dict[NodeID, FreeResources | None] = {}  # {victim: its offer; None if it must be sent again}
         self._used: dict[NodeID, bool] = {}  # {victim that has sent a lease since its last offer: True}
+        self._updated_s = 0.0
 
     def backlog(self, victim: NodeID, entries: Sequence[Any], now: float) -> bool:
         """Take from gossip what a node lacks, [(shape, workers, program), ...]. Return whether offers may change.
@@ -58,16 +60,18 @@ class Offers:
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
         for node in expired:
             del self._backlogs[node]
+        lacks = [(job, shape) for shape, _, job in entries]
+        changed = bool(expired) or lacks != (before.entries if before is not None else [])
         if entries:
             self._backlogs[victim] = Backlog(
-                [(job, shape) for shape, _, job in entries],
+                lacks,
                 any(in_group(name) for shape, _, _ in entries for name in shape),
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
             )
             if self._used.pop(victim, False):  # its lease came to nothing here, but it has deducted it from the offer
-                self._parked[victim] = None
-        return bool(entries or before or expired)
+                self._parked[victim], changed = None, True
+        return changed or (bool(entries) and now - self._updated_s >= REVIEW_S)
 
     def leased(self, victim: NodeID) -> None:
         """A node has used its offer."""
@@ -78,6 +82,7 @@ class Offers:
         """Park offers at the nodes whose programs have least here. Offers at idle nodes stay while there is room."""
         if not self._backlogs and not self._parked:
             return
+        self._updated_s = now
         surplus, more = self._matchmaking.fair_shares.surplus()
         if more and self._backlogs:
             self._matchmaking.match_at(now + SURPLUS_POLL_S)

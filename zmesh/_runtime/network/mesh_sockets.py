@@ -408,12 +408,8 @@ class MeshSockets:
         for _ in range(DRAIN_FRAMES_MAX):
             if not readable(item, 0):
                 return False
-            frame = _recv(self._router, DONTWAIT, False)
-            frames = [frame.bytes]
-            while frame.more:
-                frame = _recv(self._router, DONTWAIT, False)
-                frames.append(frame.bytes)
-            if self._gate.admits(frame):
+            frames, last = _receive(self._router)
+            if self._gate.admits(last):
                 self._received(frames)
         return True
 
@@ -453,7 +449,7 @@ class MeshSockets:
         for _ in range(DRAIN_FRAMES_MAX):
             if dialled.socket.closed or not readable(item, 0):
                 return False
-            frames = dialled.socket.recv_multipart(DONTWAIT)
+            frames, _ = _receive(dialled.socket)
             if len(frames) == 1 and len(frames[0]) > NODE_ID_BYTES:
                 self._heard.word(frames[0][:NODE_ID_BYTES], frames[0][NODE_ID_BYTES:])
         return True
@@ -546,3 +542,13 @@ class MeshSockets:
                 self._hang_up(table, key)
         self._router.close(linger=0)
         self._pub.close(linger=0)
+
+
+def _receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
+    """Return the parts of a waiting message, and its last frame. This costs less than `recv_multipart`."""
+    frame = _recv(socket, DONTWAIT, False)
+    frames = [frame.bytes]
+    while frame.more:
+        frame = _recv(socket, DONTWAIT, False)
+        frames.append(frame.bytes)
+    return frames, frame
