@@ -68,7 +68,8 @@ def describe(name: str, report: dict[str, Any]) -> str:
     lines.append(f"  {'workers':10} {busy}")
     lines += [f"    pid {worker['pid'] or '-':<8} {worker['state']}" for worker in report["workers"]]
     demands = report["demands"]
-    lines.append(f"  {'queue':10} {f'{len(demands)} kind(s) of work' if demands else 'empty'}")
+    queue = f"{len(demands)} kind(s) of work" if demands else "empty"
+    lines.append(f"  {'queue':10} {queue}")
     for demand in demands:
         shape = ", ".join(f"{resource} {amount:g}" for resource, amount in demand["shape"].items()) or "no resources"
         why = f": {demand['waits_for']}" if demand.get("waits_for") else ""

@@ -6,7 +6,7 @@ Two hosts are network namespaces of this machine, joined by a bridge (tests/host
 right to make. In the same run, between the same namespaces: a raw DEALER/ROUTER echo with CURVE, and a plain pyzmq
 transfer of 1 GB in chunks of 1 MiB with the same security. Bytes are random, so that nothing is gained by compressing
 them. `--peers` names an interpreter that can import distributed
-and ray, which are then asked the same (hosts_peers.py). Prints medians; docs/performance.md has them.
+and ray, which are then asked the same (hosts_peers.py). Prints medians.
 """
 
 import argparse
