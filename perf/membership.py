@@ -2,7 +2,7 @@
 
     .venv/bin/python -m perf.membership [--large]
 
-Virtual time: the real cores of zmesh/_core/members/membership.py, delays of 0.2-1 ms, no loss unless said. Prints a table.
+Virtual time: the real cores of zmesh/_core/members/membership.py, delays of 0.2-1 ms, no loss unless said.
 """
 
 import argparse
