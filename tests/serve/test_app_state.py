@@ -12,7 +12,7 @@ import pytest
 
 from zmesh.serve._controller import replica_set
 from zmesh.serve._controller.app_state import AppState, DeploymentReport, HostReport, ReportFeed
-from zmesh.serve._controller.placement import HostCapacity, shares
+from zmesh.serve._controller.placement import UNLIMITED, HostCapacity, shares
 from zmesh.serve.config import DeploymentOptions
 
 WANTED = 4
@@ -246,19 +246,21 @@ def test_controllers_are_needed_for_the_likely_leaders_and_the_replicas_and_full
     assert leader.hosts_needed(hosts, 8) == ranked[:9]
 
 
-@pytest.mark.parametrize(
-    ("reserved", "expected"),
-    [({}, replica_set.PROCESS_TIMEOUT_S), ({"num_cpus": 1}, replica_set.PLACEMENT_TIMEOUT_S)],
-)
-def test_a_slow_start_means_a_full_host_sooner_if_the_replica_reserves_resources(monkeypatch, reserved, expected):
-    pauses = []
+@pytest.mark.parametrize("reserved", [{}, {"num_cpus": 1}])
+def test_a_host_counts_as_full_only_after_a_probe_process_has_started(monkeypatch, reserved):
+    steps = []
 
     async def sleep(seconds):
-        pauses.append(seconds)
+        steps.append(seconds)
+
+    async def probe():
+        steps.append(("probe", replicas.report().capacity))
 
     context = replica_set.HostContext("app", "host", None, None)
     options = DeploymentOptions("d", ray_actor_options=reserved)
     replicas = replica_set.ReplicaSet(context, (b"", [], []), options, serves_http=False, changed=list, successors=list)
     monkeypatch.setattr(asyncio, "sleep", sleep)
+    monkeypatch.setattr(replicas, "_probe", probe)
     asyncio.run(replicas._placement_timeout())
-    assert (pauses, replicas.report().capacity) == ([expected], 0)
+    expected = [replica_set.PLACEMENT_TIMEOUT_S, ("probe", UNLIMITED), replica_set.REASSIGN_DELAY_S]
+    assert (steps, replicas.report().capacity) == (expected, 0)
