@@ -134,6 +134,7 @@ class ReplicaSet:
         self._ranks = (0, 0, 1)  # see `assign_ranks`
         self._draining = 0  # replicas that are finishing their requests
         self._filling: asyncio.Task[None] | None = None
+        self._probing: asyncio.Task[None] | None = None  # shared by all replicas that are waiting for a process
         self._tasks: set[asyncio.Task[Any]] = set()
 
     @property
@@ -365,7 +366,9 @@ class ReplicaSet:
         await asyncio.sleep(PLACEMENT_TIMEOUT_S)
         while self._context.short_of_resources:  # other hosts have no free resources either
             await asyncio.sleep(PLACEMENT_TIMEOUT_S)
-        await self._probe()
+        if self._probing is None or self._probing.done():
+            self._probing = self._spawn(self._probe())
+        await asyncio.shield(self._probing)
         await asyncio.sleep(REASSIGN_DELAY_S)
         self._set_capacity(0)
 
