@@ -74,13 +74,11 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
             http.host,
             http.port,
         )
-    given = others.get("proxy_location")
-    location = http.location if given in (None, "EveryNode") else str(given)
     listener = get_or_create_listener(None if http_options is None else http)
-    if http_options is None and location is not None:
-        http = api.get(listener.settings.remote())[0]
-    http = replace(http, location=location)
-    found = http if http_options is None and location is None else api.get(listener.configure.remote(http))
+    if (location := others.get("proxy_location")) not in (None, "EveryNode"):
+        base = api.get(listener.settings.remote())[0] if http_options is None else http
+        http = replace(base, location=str(location))
+    found = http if http_options is None and http.location is None else api.get(listener.configure.remote(http))
     differ = [name for name, value in asdict(http).items() if getattr(found, name) != value]
     if http.token not in (None, found.token) or (http.ssl_certfile and not found.ssl_certfile):
         raise ConfigError(f"the port is already open without this token or certificate; {_SHUT_DOWN}")
@@ -88,7 +86,7 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
         _log.warning(
             "the port is already open with a different %s, which is kept; to change it, %s", differ[0], _SHUT_DOWN
         )
-    if location in ("Disabled", "NoServer"):
+    if http.location in ("Disabled", "NoServer"):
         _log.warning(
             "the hosts that run Serve open their port despite the proxy location; use route_prefix=None to disable "
             "HTTP for an application"
