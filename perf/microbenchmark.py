@@ -6,15 +6,14 @@ Only its timer is replaced, by one that takes fewer seconds. The part for Ray Cl
 import argparse
 import importlib.util
 import json
-import runpy
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import ModuleType
 
-from table import OURS, print_table, rotated
+from perf.table import OURS, print_table, rotated
+from tests.upstream import ray_microbenchmark
 
 WARM_UP_S, MEASURE_S = 0.5, 1.5
 
@@ -37,11 +36,7 @@ def take_turn(ray_directory: str) -> None:
         rates[f"{name}, 1/s"] = multiplier * calls_per_second(function, MEASURE_S)
         return []
 
-    replaced = {"ray_microbenchmark_helpers": {"timeit": timeit}, "ray_client_microbenchmark": {"main": lambda _: None}}
-    for name, values in replaced.items():
-        module = sys.modules[f"ray._private.{name}"] = ModuleType(f"ray._private.{name}")
-        vars(module).update(values)
-    runpy.run_path(f"{ray_directory}/_private/ray_perf.py", run_name="__main__")
+    ray_microbenchmark.run(ray_directory, timeit)
     print(f"\nrates {json.dumps(rates)}")
 
 
@@ -57,7 +52,7 @@ def main() -> None:
     ray = importlib.util.find_spec("ray")
     if ray is None or ray.origin is None:
         parser.error("Ray is not installed")
-    turn = [sys.executable, __file__, "--turn", str(Path(ray.origin).parent)]
+    turn = [sys.executable, "-m", "perf.microbenchmark", "--turn", str(Path(ray.origin).parent)]
     commands = {OURS: [str(Path(sys.executable).with_name("zmesh")), "as-ray", *turn], "Ray": turn}
 
     def rates(name: str) -> dict[str, float]:

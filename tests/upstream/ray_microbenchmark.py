@@ -22,9 +22,13 @@ def call_once(name, function, *args, **kwargs):
     return []
 
 
-if __name__ == "__main__":
-    private = Path(sys.argv[1], "_private")
-    helpers = runpy.run_path(str(private / "ray_microbenchmark_helpers.py"))
-    provide("ray._private.ray_microbenchmark_helpers", timeit=call_once if "--once" in sys.argv else helpers["timeit"])
+def run(ray_directory, timeit):
+    """Run the benchmark with this function as its timer."""
+    provide("ray._private.ray_microbenchmark_helpers", timeit=timeit)
     provide("ray._private.ray_client_microbenchmark", main=lambda results: None)
-    runpy.run_path(str(private / "ray_perf.py"), run_name="__main__")
+    runpy.run_path(str(Path(ray_directory, "_private", "ray_perf.py")), run_name="__main__")
+
+
+if __name__ == "__main__":
+    helpers = runpy.run_path(str(Path(sys.argv[1], "_private", "ray_microbenchmark_helpers.py")))
+    run(sys.argv[1], call_once if "--once" in sys.argv else helpers["timeit"])
