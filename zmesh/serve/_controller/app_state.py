@@ -151,7 +151,7 @@ class AppState:
     def hosts_needed(self, members: Collection[str], replicas: int) -> list[str]:
         """Return the members that need a controller although they have no port.
 
-        These are the likely leaders, and enough hosts that are not full to spread so many replicas of a deployment.
+        These are the likely leaders, and one host that is not full for each of `replicas`.
         """
         needed, missing = [], max(SUCCESSORS, replicas)
         for host in sorted(members, key=self._rank):

@@ -88,7 +88,7 @@ class Peers:
             await contacted.wait()
 
     def hosts_needed(self, replicas: int) -> list[str]:
-        """Return the hosts that need a controller if the largest deployment has so many replicas."""
+        """Return the hosts that need a controller, given the replica count of the largest deployment."""
         return self._state.hosts_needed(self._members, replicas)
 
     async def _all_contacted(self) -> None:
@@ -137,7 +137,6 @@ class Peers:
 
     async def _wait_while_unused(self, host: str) -> None:
         """Return when a host is needed, has a listener, or is no longer a member."""
-
         pause = RETRY_DELAY_MAX_S
         while not self._has_use(host):
             listener = await event_loop.in_thread(find_listener, host)
