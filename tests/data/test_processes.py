@@ -152,6 +152,12 @@ def growth_below(most: int) -> Iterator[None]:
 
 
 def test_ten_times_the_store_is_mapped_sorted_joined_and_written_in_little_memory(tmp_path: pathlib.Path) -> None:
+    # In a new interpreter: this one has the memory and the child processes of earlier tests, which would be counted.
+    code = f"import pathlib, {__name__} as tests; tests.map_sort_join_and_write(pathlib.Path({str(tmp_path)!r}))"
+    subprocess.run([sys.executable, "-c", code], cwd=pathlib.Path(__file__).parents[2], check=True)
+
+
+def map_sort_join_and_write(tmp_path: pathlib.Path) -> None:
     """The store has 64 MiB, the data 640. The budget is 16 MiB, and so is the largest block. A worker may take 3."""
 
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
