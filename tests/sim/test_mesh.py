@@ -484,3 +484,29 @@ def test_nodes_that_keep_stalling_cause_few_suspicions_and_no_deaths():
         mesh.run(1.0)
     assert mesh.false_deaths() == []
     assert sum(node.core.me.inc for node in mesh.nodes) < 20, "each refutation is a new incarnation"
+
+
+@pytest.mark.parametrize(("lag_s", "dies"), [(0.0, True), (0.5, False)])
+def test_members_whose_own_loops_run_late_wait_longer_for_a_silent_one(lag_s, dies):
+    mesh = ready(29, 20)
+    for second in range(60):
+        if second == 10:
+            mesh.pause(mesh.nodes[1], 20.0)
+        for node in mesh.nodes:
+            node.core.lagged(lag_s, mesh.now)
+            node.core.detector.health = 0  # as after replies from other members
+        mesh.run(1.0)
+    assert any(member.row.inc for member in mesh.nodes[0].core.members.values()), "it was suspected"
+    assert bool(mesh.false_deaths()) == dies
+
+
+def test_a_slow_handshake_with_a_new_member_causes_no_suspicion():
+    mesh = ready(30, 6)
+    others, new = list(mesh.nodes), mesh.add([mesh.nodes[0]])
+    mesh.until(lambda: all(new.name in node.core.members for node in others), 1)
+    mesh.block([new], others[1:], both=False)
+    for node in others[1:]:
+        node.core.detector.watch(new.name, mesh.now)
+    mesh.run(10)
+    assert new.core.me.inc == 0
+    assert not any(node.core.detector.health for node in others), "no ping went unanswered"

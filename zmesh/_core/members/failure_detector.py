@@ -2,13 +2,14 @@
 
 Silence alone is no accusation: a ping must go unanswered too. A suspicion ends with evidence of life, or after a time
 that is long at first and shrinks with each node that suspects the same member. A node that hears hardly any member
-doubts itself. Several false alarms are a sign of overload, to which further alarms would add: then all nodes wait
-longer. _core/members/membership.py applies the verdict to the table.
+doubts itself. Several false alarms or delays of its own loop are a sign of overload, to which further alarms would
+add: then it waits longer. _core/members/membership.py applies the verdict to the table.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788); memberlist's suspicion.go.
 """
 
 import math
+from collections import deque
 from dataclasses import field
 
 from zmesh._base.dataclass import dataclass
@@ -51,6 +52,7 @@ class FailureDetector:
         self.suspicions: dict[NodeID, Suspicion] = {}
         self.health = 0  # 0: sound; each point makes this node more patient
         self._false_alarms: dict[NodeID, float] = {}  # {suspect that turned out to be alive: when}
+        self._lags: deque[float] = deque(maxlen=limits.patience_max * limits.false_alarms_per_step)  # when
         self.hears_s = 0.0  # when this node last heard at least half of the members it should
 
     # Hearing.
@@ -112,10 +114,12 @@ class FailureDetector:
     def silent(self, now: float) -> list[NodeID]:
         """Return the members to ping: those silent for longer than usual."""
         limits = self._limits
-        found, factor = [], max(1 + self.health, self.patience(now))
+        found, factor = [], self.slowness(now)
         for node, pulse in self.pulses.items():
             patience = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
-            if not pulse.ping and now - pulse.heard_s > patience * factor:
+            # The first message of a publisher comes only after a handshake, which is slow when many nodes join.
+            times = factor if pulse.seq or pulse.guest else max(factor, limits.patience_max)
+            if not pulse.ping and now - pulse.heard_s > patience * times:
                 found.append(node)
         return found
 
@@ -134,13 +138,23 @@ class FailureDetector:
         """A suspect has turned out to be alive."""
         self._false_alarms[node] = now
 
+    def lagged(self, now: float) -> None:
+        """The loop of this node has run late."""
+        self.change_health(1)
+        self._lags.append(now)
+
+    def slowness(self, now: float) -> int:
+        """Return the factor by which this node waits longer for a heartbeat, or for the reply to a ping."""
+        return max(1 + self.health, self.patience(now))
+
     def patience(self, now: float) -> int:
-        """Return the factor by which recent false alarms lengthen silences and suspicions."""
+        """Return the factor by which recent false alarms and lags lengthen silences and suspicions."""
         limits = self._limits
+        oldest_s = now - limits.false_alarm_s
         if self._false_alarms:
-            oldest_s = now - limits.false_alarm_s
             self._false_alarms = {node: then for node, then in self._false_alarms.items() if then > oldest_s}
-        return min(limits.patience_max, 1 + len(self._false_alarms) // limits.false_alarms_per_step)
+        signs = len(self._false_alarms) + sum(then > oldest_s for then in self._lags)
+        return min(limits.patience_max, 1 + signs // limits.false_alarms_per_step)
 
     # Suspicion.
 

@@ -46,7 +46,7 @@ class GossipLimits:
     hard_of_hearing_s: float = 2.0  # from here on a node keeps its suspicions to itself
     alone_s: float = 8.0  # and here it assumes that it is alone: the others have given it up by now
     health_max: int = 8  # Source: Lifeguard, memberlist AwarenessMaxMultiplier
-    false_alarm_s: float = 20.0  # a suspect that turned out to be alive is remembered so long
+    false_alarm_s: float = 20.0  # a suspect that turned out to be alive, or a lag, is remembered so long
     false_alarms_per_step: int = 3  # this many add one more timeout period, as the mesh is overloaded
     patience_max: int = 4  # times the usual
     lag_s: float = 0.25  # of the loop, above which this node doubts itself

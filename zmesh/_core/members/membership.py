@@ -249,9 +249,8 @@ class Membership:
 
     def lagged(self, seconds: float, now: float) -> None:
         """Our own loop ran late: silence may be our fault."""
-        del now
         if seconds > self._limits.lag_s:
-            self.detector.change_health(1)
+            self.detector.lagged(now)
 
     def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
         """Become a new incarnation and tell all."""

@@ -61,7 +61,7 @@ class Suspicions:
                 self._detector.change_health(1)
                 self.accuse(node, then, refused=False)
 
-        self._timers.set(now + self._limits.ping_s * (1 + self._detector.health), unanswered)
+        self._timers.set(now + self._limits.ping_s * self._detector.slowness(now), unanswered)
 
     def _ping(self, node: NodeID, number: int, accused: int) -> None:
         self._sender.say_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
