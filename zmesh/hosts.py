@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from zmesh._runtime.host.ssh import ScriptResult
 
 LOOK_TIMEOUT_S = 60.0
-START_TIMEOUT_S = 90.0
+START_TIMEOUT_S = 180.0  # longer than `zmesh up` waits for a node to start and to join an overloaded mesh
 SEEDS_MAX = 3  # the number of existing members that a new node is told to join
 
 # systemd removes the directory of a node at the user's last logout, which is when ssh ends.

@@ -1,5 +1,6 @@
 """Sockets between hosts: who gets in, what gets through, and what the owner hears of connections."""
 
+import contextlib
 import secrets
 import socket
 import struct
@@ -520,3 +521,31 @@ def test_a_node_outlives_connections_that_break_while_it_does_not_listen() -> No
     code = "from tests.runtime.network.test_mesh_sockets import outlive_broken_connections as outlive; outlive()"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_seed_that_is_too_busy_for_a_handshake_is_not_said_to_have_another_key(peers, monkeypatch):
+    for module in (tcp, mesh_sockets):
+        monkeypatch.setattr(module, "HANDSHAKE_MS", 1000)
+    a, accepted = peers(A, new_keys()), []
+    with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as stack:
+        seed = server.getsockname()
+        server.setblocking(False)
+
+        def was_dialled_often():
+            with contextlib.suppress(BlockingIOError):
+                accepted.append(stack.enter_context(server.accept()[0]))
+            return len(accepted) > mesh_sockets.SHUT_OUT
+
+        a.sockets.tell(b"", seed, b"join")
+        until(was_dialled_often, a)
+        assert not a.sockets.shut_out([seed])
+        assert a.sockets.seed_is_connected()
+        assert a.sockets.state_of([seed]) == mesh_sockets.NO_HANDSHAKE
+
+
+def test_a_seed_with_another_key_is_not_waited_for(peers):
+    a, b = peers(A, new_keys()), peers(B, new_keys())
+    a.sockets.tell(b"", b.address, b"join")
+    until(lambda: a.sockets.shut_out([b.address]), a, b)
+    assert not a.sockets.seed_is_connected()
+    assert a.sockets.state_of([b.address]) == mesh_sockets.OTHER_KEY

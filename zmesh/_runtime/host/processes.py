@@ -18,6 +18,8 @@ from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
 START_TIMEOUT_S = 60.0  # a node that fails says so at once; on a busy host a good one may take long
+JOIN_TIMEOUT_S = 10.0
+JOIN_BUSY_S = 80.0  # a node waits so much longer to join if a member has accepted its connection
 COMMAND_BYTES_MAX = 1024
 CLOCK_SET_S = 0.01
 NOW_TIMEOUT_S = 5.0
@@ -188,7 +190,8 @@ def start_node(
         os.close(ready_write)
     assert process.stdin is not None
     assert process.stderr is not None
-    timeout_s = START_TIMEOUT_S + (settings.get("give_up") or 0.0)
+    join_s = JOIN_TIMEOUT_S + JOIN_BUSY_S if settings.get("join") else 0.0
+    timeout_s = START_TIMEOUT_S + (settings.get("give_up") or join_s)
     deadline = monotonic() + timeout_s
     try:
         with contextlib.suppress(BrokenPipeError):

@@ -13,32 +13,30 @@ from time import monotonic
 from typing import Any
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zmesh._runtime.host import descriptors
-from zmesh._runtime.network.monitors import open_monitor
-
-LATELY_S = 4.0  # libzmq closes connections without authentication after 3 s, see HANDSHAKE_MS in mesh_sockets.py
+from zmesh._runtime.network.monitors import open_monitor, read_event
 
 
 def guard(port: Any) -> None:
     """Watch a socket that will be bound to a TCP port, in a thread that ends with the socket."""
     events = open_monitor(port, zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_MONITOR_STOPPED)
+    recent_s = port.handshake_ivl / 1000 + 1  # an older connection is authenticated, or libzmq has closed it
     # A thread of its own, as a flood may take all descriptors while the loop is busy.
-    threading.Thread(target=_watch, args=(events,), name="zmesh-accept", daemon=True).start()
+    threading.Thread(target=_watch, args=(events, recent_s), name="zmesh-accept", daemon=True).start()
 
 
-def _watch(events: Any) -> None:
+def _watch(events: Any, recent_s: float) -> None:
     came: deque[tuple[float, int]] = deque()  # (time, descriptor), the oldest first; some may be closed
     with contextlib.suppress(zmq.ZMQError):  # the context was terminated
         while True:
-            event = parse_monitor_message(events.recv_multipart())
-            if event["event"] == zmq.EVENT_MONITOR_STOPPED:
+            event, fd = read_event(events)
+            if event == zmq.EVENT_MONITOR_STOPPED:
                 break
             now = monotonic()
-            if event["event"] == zmq.EVENT_ACCEPTED:
-                came.append((now, event["value"]))
-            while came and now - came[0][0] > LATELY_S:
+            if event == zmq.EVENT_ACCEPTED:
+                came.append((now, fd))
+            while came and now - came[0][0] > recent_s:
                 came.popleft()
             left, reserve = descriptors.free(), descriptors.reserve()
             if left < reserve // 2:

@@ -10,7 +10,6 @@ from time import monotonic
 from typing import Any
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zmesh._core import effects as fx
 from zmesh._core.links.direct_links import DirectLinks
@@ -19,7 +18,8 @@ from zmesh._runtime.network.keyring import KEYS_MAX, Keyring
 from zmesh._runtime.network.link_frames import ack_head, parcel_head, read_ack, read_parcel
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIRECT_LINK_ID, Dialled
-from zmesh._runtime.network.tcp import HANDSHAKE_MS, endpoint, send, take_edge, tune
+from zmesh._runtime.network.monitors import read_event
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, send, take_edge, tune
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import ConfigError
 
@@ -97,7 +97,7 @@ class DirectSockets:
             socket = tune(self._sockets.context.socket(zmq.DEALER), effect.address[0], CONTROL_BYTES_MAX)
             socket.routing_id = DIRECT_LINK_ID + effect.token
             socket.immediate = True
-            socket.connect_timeout = HANDSHAKE_MS
+            socket.connect_timeout = CONNECT_MS
             socket.sndhwm = 0
             socket.rcvhwm = 0
             secure_client(socket, key)
@@ -153,7 +153,7 @@ class DirectSockets:
         """Read the events of a connection."""
         item = [(dialled.monitor, _IN)]
         while not dialled.monitor.closed and _readable(item, 0):
-            event = parse_monitor_message(dialled.monitor.recv_multipart(_DONTWAIT))["event"]
+            event, _ = read_event(dialled.monitor, _DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 take_edge(dialled.socket)
                 self._sockets.touch(dialled.fd)

@@ -13,7 +13,6 @@ from time import monotonic
 from typing import Any
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zmesh._core.effects import Address
 from zmesh._core.timers import Timers
@@ -28,7 +27,8 @@ from zmesh._runtime.network.link_frames import (
     read_letter,
 )
 from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIAL_BYTES, GUEST_ID, OTHER_KEY, SHUT_OUT, Dialled
-from zmesh._runtime.network.tcp import HANDSHAKE_MS, endpoint, send, take_edge, tune
+from zmesh._runtime.network.monitors import read_event
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, send, take_edge, tune
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 TRY_S = 3.0  # time for a member to answer before the next one is tried
@@ -103,7 +103,7 @@ class GuestSockets:
         socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
         socket.routing_id = GUEST_ID + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
-        socket.connect_timeout = HANDSHAKE_MS
+        socket.connect_timeout = CONNECT_MS
         socket.sndhwm = socket.rcvhwm = 0
         secure_client(socket, key)
         self._uplink = Dialled(socket, (host, port))
@@ -234,7 +234,7 @@ class GuestSockets:
         """Read the events of the connection."""
         item = [(uplink.monitor, _IN)]
         while self._uplink is uplink and _readable(item, 0):
-            event = parse_monitor_message(uplink.monitor.recv_multipart(_DONTWAIT))["event"]
+            event, _ = read_event(uplink.monitor, _DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 uplink.connected = True
                 take_edge(uplink.socket)

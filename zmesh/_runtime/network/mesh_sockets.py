@@ -15,10 +15,10 @@ import contextlib
 import functools
 import os
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 import zmq
-from zmq.utils.monitor import parse_monitor_message
 
 from zmesh._core.effects import Address
 from zmesh._core.links.direct_links import LINK_NAME
@@ -34,8 +34,9 @@ from zmesh._runtime.network.link_frames import (
     parcel_head,
     read_letter,
 )
-from zmesh._runtime.network.monitors import open_monitor
+from zmesh._runtime.network.monitors import open_monitor, read_event
 from zmesh._runtime.network.tcp import (
+    CONNECT_MS,
     DONTWAIT,
     HANDSHAKE_MS,
     POLLIN,
@@ -57,6 +58,7 @@ OTHER_KEY = (
     "it has another key, or the port is wrong: use the address that `zmesh status` shows on that host, and copy the "
     "key with `zmesh key export` and `zmesh key import`"
 )
+NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: check the port"
 SHUT_OUT = 3  # after this number of failed handshakes in a row, the key is wrong
 LATER_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
@@ -72,18 +74,21 @@ SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; then the olde
 
 
 class Dialled:
-    """A connection that this node has dialled, and its state according to its monitor."""
+    """A connection that this node has dialled, and its state according to its monitor.
 
-    __slots__ = ("address", "attempt", "connected", "failures", "fd", "kind", "later", "monitor", "refused", "socket")
+    Args:
+        more_events: those that the monitor reports besides handshakes and the end of the connection.
+    """
 
-    def __init__(self, socket: Any, address: Address) -> None:
+    def __init__(self, socket: Any, address: Address, more_events: int = 0) -> None:
         self.socket = socket
         self.fd: int = socket.getsockopt(zmq.FD)
         self.address = address
         self.kind = ROUTING_ID  # how its routing ID begins
         self.monitor = open_monitor(
             socket,
-            zmq.EVENT_HANDSHAKE_SUCCEEDED
+            more_events
+            | zmq.EVENT_HANDSHAKE_SUCCEEDED
             | zmq.EVENT_DISCONNECTED
             | zmq.EVENT_CLOSED
             | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -91,9 +96,10 @@ class Dialled:
             | zmq.EVENT_HANDSHAKE_FAILED_AUTH,
         )
         self.connected = False
+        self.accepted_s: float | None = None  # when TCP last connected, unless the other end has refused since
         self.refused = False  # the node has refused connections since it was last connected
         self.attempt = 0  # number of keys that were tried before
-        self.failures = 0  # failed handshakes in a row
+        self.failures = 0  # refused handshakes in a row
         self.later: list[bytes] = []  # membership messages to send when it is connected
 
     def events(self) -> bool:
@@ -101,7 +107,7 @@ class Dialled:
         anew = False
         while True:
             try:
-                event = parse_monitor_message(self.monitor.recv_multipart(DONTWAIT))["event"]
+                event, _ = read_event(self.monitor, DONTWAIT)
             except zmq.Again:
                 return anew
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -211,12 +217,12 @@ class MeshSockets:
         socket = tune(self._context.socket(zmq.DEALER), host, CONTROL_BYTES_MAX)
         socket.routing_id = kind + self._me + os.urandom(DIAL_BYTES)
         socket.immediate = True
-        socket.connect_timeout = HANDSHAKE_MS
+        socket.connect_timeout = CONNECT_MS
         socket.sndhwm = 0  # the link limits the number of unacknowledged messages; a full pipe would drop some
         attempt = table[key].attempt + 1 if key in table else 0
         self._hang_up(table, key)
         secure_client(socket, self._key_of(node, attempt))
-        dialled = table[key] = Dialled(socket, address)
+        dialled = table[key] = Dialled(socket, address, zmq.EVENT_CONNECTED)
         dialled.attempt, dialled.kind = attempt, kind
         with contextlib.suppress(zmq.ZMQError):  # if the host name is unknown, it never connects
             socket.connect(endpoint(host, port))
@@ -285,7 +291,7 @@ class MeshSockets:
         socket.rcvhwm = 1024
         socket.subscribe(b"")
         secure_client(socket, self._key_of(node))
-        dialled = self._heard_from[node] = Dialled(socket, address)
+        dialled = self._heard_from[node] = Dialled(socket, address, zmq.EVENT_CONNECTED)
         with contextlib.suppress(zmq.ZMQError):
             socket.connect(endpoint(address[0], address[1] + 1))
         self._subscriptions[socket.getsockopt(zmq.FD)] = dialled
@@ -464,7 +470,7 @@ class MeshSockets:
     def _drain_monitor(self, node: NodeID, dialled: Dialled) -> bool:
         item = [(dialled.monitor, POLLIN)]
         while not dialled.monitor.closed and readable(item, 0):
-            event = parse_monitor_message(dialled.monitor.recv_multipart(DONTWAIT))["event"]
+            event, _ = read_event(dialled.monitor, DONTWAIT)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 dialled.connected, dialled.refused, dialled.failures = True, False, 0
                 take_edge(dialled.socket)
@@ -474,16 +480,21 @@ class MeshSockets:
                     self._send(dialled, (WORD, frame))
                 if self._nodes.get(node) is dialled:
                     self._heard.up(node)
+            elif event == zmq.EVENT_CONNECTED:
+                dialled.accepted_s = monotonic()
             elif event == zmq.EVENT_DISCONNECTED:
                 if node and dialled.connected:
                     self._heard.down(node, False)
                 dialled.connected = False
             elif event == zmq.EVENT_CLOSED:  # the node refused a new connection
+                dialled.accepted_s = None
                 if not dialled.connected and not dialled.refused:
                     dialled.refused = True
                     if node:
                         self._heard.down(node, True)
-            else:
+            elif dialled.accepted_s is None or monotonic() - dialled.accepted_s < HANDSHAKE_MS / 1000 / 2:
+                # A node with another key closes the connection at once. A timeout has the same event, but comes later.
+                dialled.accepted_s = None
                 dialled.failures += 1
                 if not node and len(self._keys) > 1 and self._seeds.get(dialled.address) is dialled:
                     self._dial_again(dialled)
@@ -506,8 +517,8 @@ class MeshSockets:
         return "no node is listening there, or a firewall drops the packets" if dialled.refused else "no answer"
 
     def seed_is_connected(self) -> bool:
-        """Return whether the handshake with any seed has succeeded."""
-        return any(dialled.connected for dialled in self._seeds.values())
+        """Return whether any seed has accepted the connection, and has not refused the key."""
+        return any(one.accepted_s is not None and not one.failures for one in self._seeds.values())
 
     def shut_out(self, seeds: list[Address]) -> bool:
         """Return whether the handshake with each seed has failed SHUT_OUT times."""
@@ -531,6 +542,8 @@ class MeshSockets:
                 found.append("connected, but received no response")
             elif dialled.failures:
                 found.append(OTHER_KEY)
+            elif dialled.accepted_s is not None:
+                found.append(NO_HANDSHAKE)
             else:
                 found.append(why_unreachable(*seed) or "no connection")
         return "; ".join(dict.fromkeys(found))

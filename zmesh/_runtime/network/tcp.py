@@ -13,7 +13,8 @@ from zmesh._runtime.host import addresses, descriptors
 from zmesh._runtime.network import accept_guard
 from zmesh.exceptions import ConfigError
 
-HANDSHAKE_MS = 3000  # a connection without a handshake is closed after this time
+CONNECT_MS = 3000  # an attempt to connect that gets no answer is repeated after this time
+HANDSHAKE_MS = 10_000  # a connection without a handshake is closed after this time; an overloaded node needs seconds
 UNSENT_MS = (
     10_000  # a connection whose data is not acknowledged for this time is dead. Source: TCP_USER_TIMEOUT, tcp(7)
 )

@@ -26,7 +26,7 @@ from zmesh._runtime.autoscaling.pool_commands import run_for_pool
 from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
 from zmesh._runtime.host import addresses, descriptors, machine, trace
 from zmesh._runtime.host.poller import Poller
-from zmesh._runtime.host.processes import WallClock, open_pidfd
+from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
 from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.node.history import History
 from zmesh._runtime.node.job_logs import JobLogs
@@ -60,8 +60,6 @@ END_S = GOODBYE_S + 0.9
 WORKERS_END_S = 0.5  # when a guest's program has ended, its workers on other hosts have so long to drop their refs
 TELL_S = 0.1  # time for the last messages of a guest to arrive
 GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
-JOIN_TIMEOUT_S = 10.0
-JOIN_BUSY_S = 40.0  # a node waits so much longer to join if a member has accepted its connection
 TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_LOOK_S = 2.0
 UNKNOWN_MAX = 256
@@ -428,7 +426,7 @@ class Node:
         started = monotonic()
         self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, give_up_s or JOIN_TIMEOUT_S)
         if mesh.joined is None and mesh.seed_is_connected and not give_up_s:
-            self._serve_until(lambda: mesh.joined is not None, JOIN_BUSY_S)
+            self._serve_until(lambda: mesh.joined is not None or mesh.shut_out, JOIN_BUSY_S)
         if mesh.refused or not mesh.joined:
             self._run_dir.remove()  # else it would look as if this node had been killed
         if mesh.refused:
