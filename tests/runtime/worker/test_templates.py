@@ -85,6 +85,22 @@ def test_pandas_is_shared_though_arrow_starts_a_thread() -> None:
         assert [has_it for _, has_it in together(lambda: "pandas" in sys.modules, 2)] == [True, True]
 
 
+@pytest.mark.parametrize("lifetime", [None, "detached"])
+def test_actors_share_the_modules_that_their_class_needs(package, lifetime):
+    imported = package("zheavy")
+
+    class Model:
+        __preload__ = ("zheavy",)
+
+        def has_it(self):
+            return "zheavy" in sys.modules
+
+    zmesh.init(num_cpus=2)
+    models = [zmesh.remote(Model).options(name=name, lifetime=lifetime).remote() for name in "ab"]
+    assert zmesh.get([model.has_it.remote() for model in models]) == [True, True]
+    assert len(imported()) == 1
+
+
 def test_each_worker_has_random_numbers_of_its_own(package: Package) -> None:
     zmesh.init(num_cpus=3, preload=["numpy"])
 

@@ -65,6 +65,7 @@ class Owner:
         inputs = Inputs([ref._entry for ref in deps], [ref._entry for ref in held])
         with session.reactor.lock:
             spec = core.new_spec(core.me, num_returns=STREAMING, **order["spec"])
+            spec.modules = order["modules"]
             handle = core.submission.new_actor(spec, order["args"], inputs, 0, name=spec.name, ordered=order["ordered"])
         entry, description, made = actors.start_named(handle, order["called"], order["description"])
         if made:
@@ -136,6 +137,7 @@ class Detached:
         told = {name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")}
         order = {
             "spec": told | {"shape": shape, "fallbacks": fallbacks},
+            "modules": spec.modules,
             "args": payload,
             "called": called,
             "description": description,
