@@ -148,10 +148,10 @@ def _is_alive(member: dict[str, Any]) -> bool:
 
 def _members() -> list[dict[str, Any]]:
     """Return the node's information about each member. A private node knows only itself."""
-    report = status()
+    report = api.auto_init().status(brief=True)
     others = [one["node"] for one in report.get("members", ()) if one["total"] and one["state"] == "alive"]
     if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
-        report = api.auto_init().status(node=others[0])
+        report = api.auto_init().status(node=others[0], brief=True)
     resources, store = report["resources"], report.get("store")
     alone = {"node": report["node"], "name": "", "state": "alive", "address": "127.0.0.1:0", "pid": report["pid"]}
     alone |= {"labels": report.get("labels", {}), "store": [store["used"], store["capacity"]] if store else []}

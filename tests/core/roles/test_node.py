@@ -278,6 +278,14 @@ def test_an_infeasible_demand_is_told_at_once_and_never_served(host: Host) -> No
     assert "CPU 3" in told.text
 
 
+def test_a_brief_status_has_the_resources_and_no_tables(host):
+    attached(host)
+    host.core.receive(DRIVER, m.StatusRequest(4, brief=True), 0.0)
+    (reply,) = host.said(DRIVER)
+    assert sorted(reply.status) == ["labels", "members", "node", "pid", "resources", "store"]
+    assert reply.status.items() <= host.core.status.all().items()
+
+
 def test_the_status_names_workers_demands_and_the_store(host: Host) -> None:
     attached(host)
     host.core.status.store_changed(10, 100, 0)

@@ -226,10 +226,10 @@ class ClientCore:
             self.unschedulable.add(spec.shape_key, failure)
         return spec
 
-    def ask_status(self, node: NodeID | None = None) -> Entry:
+    def ask_status(self, node: NodeID | None = None, *, brief: bool = False) -> Entry:
         """Ask our node, or another member, what is going on; the entry resolves with a dict."""
         ticket = self.tickets.ask()
-        self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq)))
+        self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq, brief)))
         return ticket
 
     def fetch(self, entry: Entry) -> None:

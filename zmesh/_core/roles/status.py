@@ -68,7 +68,7 @@ class NodeStatus:
         self._copies = copies
         self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
-            StatusRequest: lambda peer, m, now: effects.append(Send(peer, StatusReply(m.request, self.all()))),
+            StatusRequest: self._ask_status,
             AskBooked: self._ask_booked,
         }
 
@@ -151,18 +151,29 @@ class NodeStatus:
                 spared.pop(actor[:PEER_ID_BYTES], None)
         return spared
 
-    def all(self) -> dict[str, Any]:
-        """Return what StatusReply carries."""
-        resources, matchmaking = self._resources, self._matchmaking
+    def _ask_status(self, peer: PeerID, m: StatusRequest, now: float) -> None:
+        del now
+        self._effects.append(Send(peer, StatusReply(m.request, self.brief() if m.brief else self.all())))
+
+    def brief(self) -> dict[str, Any]:
+        """Return the members and this node's resources. Programs poll these, and the rest takes milliseconds."""
+        resources = self._resources
         return {
             "node": self._node.hex(),
             "pid": self._host.pid,
-            "clients": [
-                {"peer": peer.hex(), "kind": one.kind, "pid": one.pid} for peer, one in self._clients.here.items()
-            ],
             "store": dict(zip(("used", "capacity", "spilled"), self._store, strict=True)),
             "resources": {"total": natural(resources.total), "available": natural(resources.available)},
             "labels": labels(resources.total),
+            "members": self._host.members(),
+        }
+
+    def all(self) -> dict[str, Any]:
+        """Return the whole status, as `zmesh.status` describes it."""
+        matchmaking = self._matchmaking
+        return self.brief() | {
+            "clients": [
+                {"peer": peer.hex(), "kind": one.kind, "pid": one.pid} for peer, one in self._clients.here.items()
+            ],
             "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
             "demands": [_demand(demand) for demand in matchmaking.demands.values()],
             "memory_used": round(self._memory_monitor.used, 3),
@@ -171,7 +182,6 @@ class NodeStatus:
             "detached": self.detached(),
             "copies": len(self._copies),
             "placement_groups": self._groups.coordinator.describe(),
-            "members": self._host.members(),
             "tables": self._host.tables(),
         }
 

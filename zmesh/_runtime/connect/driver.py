@@ -158,9 +158,9 @@ class DriverSession(Session):
         if core.welcome.refused:
             raise MeshError(f"the node refused this program: {core.welcome.refused}")
 
-    def status(self, timeout: float | None = 10.0, node: str = "") -> dict[str, Any]:
+    def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
         """Do what Session.status does. An observer of a mesh elsewhere asks the member that it was given."""
-        return super().status(timeout, node or self._looks_at)
+        return super().status(timeout, node or self._looks_at, brief=brief)
 
     def shutdown(self) -> None:
         """End the actors and workers of the program, print their output, disconnect, and end a private node."""

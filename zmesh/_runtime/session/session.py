@@ -310,11 +310,11 @@ class Session:
         with self.reactor.turn() as now:
             self.core.unresolved.cancel_all(now)
 
-    def status(self, timeout: float | None = 10.0, node: str = "") -> dict[str, Any]:
-        """Return the status of the node of this host, or of the member with the ID `node`."""
+    def status(self, timeout: float | None = 10.0, node: str = "", *, brief: bool = False) -> dict[str, Any]:
+        """Return the status of the node of this host, or of the member with the ID `node`. See NodeStatus.brief."""
         self.reactor.check_usable()
         with self.reactor.lock:
-            ticket = self.core.ask_status(bytes.fromhex(node) if node else None)
+            ticket = self.core.ask_status(bytes.fromhex(node) if node else None, brief=brief)
         answer: dict[str, Any] = self.redeem(ticket, timeout)
         return answer
 

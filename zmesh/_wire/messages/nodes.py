@@ -197,9 +197,10 @@ class Followed:
 
 @message(13)
 class StatusRequest:
-    """Client to node: what is going on?"""
+    """Client to node: what is going on? `brief`: only the members and the node's own resources are needed."""
 
     request: int
+    brief: bool = False
 
 
 @message(14)
