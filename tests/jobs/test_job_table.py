@@ -276,3 +276,19 @@ def test_the_end_of_the_output_of_earlier_attempts_is_kept() -> None:
         record = alone(record.changed(node="a", started_s=1.0, output=letter * 40_000, written=40_000))
     assert (record.output, record.written) == (b"", 0)
     assert [one.output for one in record.earlier] == [b"", b"y" * 25_536, b"z" * 40_000]
+
+
+def test_only_a_message_without_news_is_a_probe():
+    mesh = Mesh(1, loss=0.0)
+    mesh.submit("job")
+    for _ in range(20):
+        mesh.step()
+    first, second = ranked("job", HOSTS)[:2]
+    (record,) = mesh.tables[first].probes(HOSTS)[second]
+    table = mesh.tables[second]
+    table.merge([record], first)
+    assert table.is_probe([record], first)
+    assert not table.is_probe([record.changed(why="news")], first)
+    assert not JobTable(second).is_probe([record], first)
+    table.reset_peer(first)
+    assert not table.is_probe([record], first)

@@ -49,7 +49,7 @@ def node_info() -> NodeInfo:
 
 def node_status() -> dict[str, Any]:
     """Ask this process's node for its resources and its view of the members."""
-    return auto_init().status()
+    return auto_init().status(brief=True)
 
 
 def before_exit(hook: Callable[[], None]) -> None:

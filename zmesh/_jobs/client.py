@@ -13,7 +13,7 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.validation import INT32_MAX, check_integer
-from zmesh._jobs.manager import find_manager, start_manager
+from zmesh._jobs.manager import ensure_manager, find_manager
 from zmesh._jobs.record import COPIES, PENDING, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
@@ -113,7 +113,7 @@ class Jobs:
         error: MeshError | None = None
         for node in ranked(job_id, living):
             try:
-                manager = find_manager(node) or api.get(start_manager(node))
+                manager = ensure_manager(node)
                 copies = api.get(manager.submit.remote(Record(order, why="waiting to be scheduled")))
             except MeshError as found:  # the host has died; submitting the same ID to the next one is idempotent
                 error = found
@@ -250,7 +250,7 @@ class Jobs:
         files = RecordFiles(own.run_dir)
         if files.names() and find_manager(own.id) is None:
             list(files.load())  # raises for a record in a newer format, with which the manager could not start
-            api.get(start_manager(own.id))
+            ensure_manager(own.id)
 
     def _call_manager(self, node: str, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call a host's job manager. Return None if it has none, or _NO_REPLY if it timed out or has just died."""

@@ -112,6 +112,14 @@ class JobTable:
                     asked[node] = [replace(_brief(record), output=b"")]
         return asked
 
+    def is_probe(self, records: Iterable[Record], sender: str) -> bool:
+        """Return whether these records tell nothing new, neither about their jobs nor about what the sender has."""
+        return all(
+            (known := self.records.get(record.job_id)) is not None
+            and _version_of(known) == _version_of(record) == self._seen.get(record.job_id, {}).get(sender)
+            for record in records
+        )
+
     def reset_peer(self, node: str) -> None:
         """Forget what a host has acknowledged, because its manager has died."""
         for seen in self._seen.values():

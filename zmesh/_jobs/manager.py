@@ -73,7 +73,7 @@ class JobManager:
         self._news = False
         self._runs: dict[Run, _LocalRun] = {}
         self._peers: dict[str, Any] = {}  # {node: handle of its manager}
-        self._starting_peers: dict[str, Any] = {}  # {node: ref of that handle}
+        self._starting_peers: set[str] = set()  # nodes whose managers are being looked up or created
         self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
         self._published: list[Record] = []  # the records last published to monitoring
         self._asked_s = 0.0  # when the peers were last probed
@@ -95,7 +95,8 @@ class JobManager:
     def merge(self, records: list[Record], sender: str) -> SyncReply:
         """Merge records from another host; see `JobTable.merge`."""
         with self._changed:
-            self._wake()
+            if not self._table.is_probe(records, sender):
+                self._wake()
             return self._table.merge(records, sender)
 
     def lookup(self, job_id: str, *, stop: bool = False, delete: bool = False) -> Record | None:
@@ -238,13 +239,6 @@ class JobManager:
 
     def _process_events(self, now: float) -> None:
         """Process the replies from peers, and the progress of local runs."""
-        for node, ref in list(self._starting_peers.items()):
-            made = _value(ref, lambda error: None)
-            if made is not _NOT_READY:
-                del self._starting_peers[node]
-                if made is not None:
-                    self._peers[node] = made
-                    self._asked_s = 0.0
         for node, (ref, records) in list(self._in_flight.items()):
             reply = _value(ref, lambda error: None)
             if reply is not _NOT_READY:
@@ -310,9 +304,24 @@ class JobManager:
         """Send records to a host, unless its reply to the previous ones is still pending."""
         peer = self._peers.get(node)
         if peer is None and node not in self._starting_peers:
-            self._starting_peers[node] = start_manager(node)
+            self._starting_peers.add(node)
+            threading.Thread(target=self._connect, args=(node,), daemon=True).start()
         elif peer is not None and node not in self._in_flight:
             self._in_flight[node] = peer.merge.remote(records, self._me), records
+
+    def _connect(self, node: str) -> None:
+        """Get a handle of a host's manager. It runs in a thread of its own, because a silent host may delay it."""
+        try:
+            peer = ensure_manager(node)
+        except Exception as error:  # a later step tries again
+            _log.debug("%s", error)
+            peer = None
+        with self._changed:
+            self._starting_peers.remove(node)
+            if peer is not None:
+                self._peers[node] = peer
+                self._asked_s = 0.0
+                self._wake()
 
 
 _NOT_READY = object()
@@ -346,10 +355,13 @@ def find_manager(node: str) -> Any:
         return None
 
 
-def start_manager(node: str) -> Any:
-    """Return a ref of a host's job manager, creating the manager if necessary. Does not block."""
+def ensure_manager(node: str) -> Any:
+    """Return the job manager of a host, creating it if necessary. Only that costs a process on the host."""
+    if (found := find_manager(node)) is not None:
+        return found
     there = NodeAffinitySchedulingStrategy(node)
-    return remote(_make).options(num_cpus=0, scheduling_strategy=there, name="start the job manager").remote(node)
+    make = remote(_make).options(num_cpus=0, scheduling_strategy=there, name="start the job manager")
+    return api.get(make.remote(node))
 
 
 def _make(node: str) -> Any:
