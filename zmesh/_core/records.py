@@ -501,6 +501,7 @@ class Limits:
     fresh_s: float = 0.005  # nor is a parked one taken before its client could send it anything
     workers_max: int = 512
     zero_cpu_workers_max: int = 64  # attached for shapes without resources
+    starting_extra: int = 8  # workers of one kind that start at once, beyond one per CPU; more would starve the node
     start_failures_max: int = 3
     start_pause_s: float = 1.0
     preload: Sequence[str] = ()  # modules that all its workers have from their start

@@ -102,6 +102,15 @@ def test_only_as_many_workers_are_forked_as_the_cpus_allow(host: Host) -> None:
     assert len(host.born()) == 2
 
 
+def test_many_small_workers_start_a_few_at_a_time_and_none_is_asked_of_other_hosts():
+    host = Host(cpus=2, starting_extra=3)
+    host.driver()
+    host.demand(40, {"CPU": m.UNIT // 20})
+    assert host.core.status.load()["backlog"] == []
+    assert [len(host.born()) for _ in range(9)] == [5] * 8 + [0]
+    assert [worker["state"] for worker in host.core.status.all()["workers"]] == ["attached"] * 40
+
+
 def test_a_workers_second_attachment_carries_no_config(host: Host) -> None:
     (worker,) = attached(host)
     host.demand(0)

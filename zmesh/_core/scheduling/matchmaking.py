@@ -38,7 +38,7 @@ from zmesh._core.shapes import ShapeKey, add_to, shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.ids import TOKEN_BYTES, NodeID, PeerID, local_peer
-from zmesh._wire.messages import Attach, Detach, Shape, Stop
+from zmesh._wire.messages import UNIT, Attach, Detach, Shape, Stop
 from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
@@ -459,8 +459,15 @@ class Matchmaking:
             if (parked := self._parked(demand, now)) is not None:
                 self._detach(parked, demand)
                 coming += 1
+            elif self._slots and self._enough_starting(demand):
+                return min(wanted, coming + len(self._slots))  # the others are forked as these become ready
             elif not self._fork(demand, now):
                 return coming
+
+    def _enough_starting(self, demand: ClientDemand) -> bool:
+        """Whether as many workers that could serve a demand are starting as may start at once."""
+        starting = sum(len(self._starting.of_kind(kind)) for kind in kinds_for(demand))
+        return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
     def _claim(self, demand: ClientDemand, wanted: int, now: float) -> None:
         """Detach surplus workers, and workers of programs above their fair share, for a demand of another host."""
