@@ -707,3 +707,10 @@ def test_a_node_may_be_started_in_the_moment_in_which_it_is_killed(nodes: Nodes)
         assert again.new
         assert again.pid != node.pid
         node = again
+
+
+def test_the_workers_of_a_member_are_not_in_the_session_of_its_node(nodes):
+    with zmesh.init(nodes.start().name):
+        session, niceness = zmesh.get(zmesh.remote(lambda: (os.getsid(0), os.nice(0))).remote())
+        assert session not in (os.getsid(0), os.getsid(zmesh.status()["pid"]))
+        assert niceness == os.nice(0)

@@ -120,6 +120,8 @@ def _start(settings: dict[str, Any], to_program: list[int]) -> "Node":
         node_id = os.urandom(NODE_ID_BYTES)
         named = node_peer(node_id)
         make_worker = _no_worker if settings.get("guest") else _maker(named, run_dir, settings)
+        if not settings["driver"]:
+            make_worker = functools.partial(_in_own_session, make_worker)
         forks = ForkServer.start(boxes, make_worker, [*run_dir.locks, *to_program], _prepare)
         from zmesh._runtime.node.main import Node
 
@@ -159,6 +161,16 @@ def _make_worker(node: PeerID, run_dir: RunDir) -> Callable[[WorkerStart], None]
         for name in JOBS:
             importlib.import_module(name)
     return functools.partial(interpreter.run, make_worker(node, run_dir))
+
+
+def _in_own_session(make_worker: Callable[[], Callable[[WorkerStart], None]]) -> Callable[[WorkerStart], None]:
+    """Move the forkserver and its workers to a new session. A node that they starve would be declared dead.
+
+    Linux shares the CPUs first between sessions (autogroup, see sched(7)). A higher niceness would work everywhere, but
+    jobs of `zmesh map` could not undo it.
+    """
+    os.setsid()
+    return make_worker()
 
 
 def _no_worker() -> Callable[[WorkerStart], None]:
