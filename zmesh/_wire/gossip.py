@@ -89,7 +89,10 @@ GOSSIP: dict[int, type[Any]] = {}
 
 @message(0, GOSSIP)
 class Heartbeat:
-    """Published every second. `seq` counts all that a node publishes; `rx_age`: since when it hears less than half."""
+    """Published every second. `seq` numbers all publications of a node.
+
+    `rx_age` is for how long it has heard from fewer than half of its publishers.
+    """
 
     cluster: bytes
     node: NodeID
@@ -101,7 +104,7 @@ class Heartbeat:
 
 @message(1, GOSSIP)
 class News:
-    """Published: what changed. Each node passes on once what was new to it. `seq` is 0 if told straight."""
+    """Published: a batch of rumours. Each node forwards a new rumour once. `seq` is 0 if it is sent to one node."""
 
     cluster: bytes
     node: NodeID
@@ -114,7 +117,7 @@ class News:
 
 @message(2, GOSSIP)
 class Join:
-    """To a seed: the node wants to take part. Answered by Rows, Refused or Busy at the address in its row."""
+    """To a seed: a request to join. The reply, Rows, JoinRefused or Busy, goes to the address in the row."""
 
     cluster: bytes
     node: NodeID
@@ -125,7 +128,7 @@ class Join:
 
 @message(3, GOSSIP)
 class JoinRefused:
-    """The node `to` may not join, and why, in one line for the user. `version`: of zmesh on the sender."""
+    """The node `to` may not join. `why` is one line for the user, and `version` the sender's version of zmesh."""
 
     cluster: bytes
     node: NodeID
@@ -136,7 +139,7 @@ class JoinRefused:
 
 @message(4, GOSSIP)
 class Busy:
-    """Too many want all rows just now. `ask`: `[host, port]` of others; `members`: how many there are."""
+    """The seed is serving too many joins. `ask` has `[host, port]` of other members, and `members` their number."""
 
     cluster: bytes
     node: NodeID
@@ -146,7 +149,7 @@ class Busy:
 
 @message(5, GOSSIP)
 class Rows:
-    """All the node knows of the members in these buckets. `answer`: tell it what differs; `more`: more parts follow."""
+    """The sender's rows in these buckets. `answer` requests the receiver's rows; `more` announces further parts."""
 
     cluster: bytes
     node: NodeID
@@ -158,7 +161,7 @@ class Rows:
 
 @message(6, GOSSIP)
 class Digest:
-    """256 fingerprints of 8 bytes, one a bucket of the node's table. Answered by Rows of those that differ."""
+    """An 8-byte fingerprint for each of the 256 buckets of the member table. The reply is Rows of those that differ."""
 
     cluster: bytes
     node: NodeID
@@ -168,7 +171,7 @@ class Digest:
 
 @message(7, GOSSIP)
 class Ping:
-    """Are you there? Answered by Pong. `accused`: the incarnation in which `to` is suspected, or -1."""
+    """A liveness probe. The reply is Pong. `accused` is the incarnation in which `to` is suspected, or -1."""
 
     cluster: bytes
     node: NodeID
@@ -179,7 +182,7 @@ class Ping:
 
 @message(8, GOSSIP)
 class Pong:
-    """The answer. `seq` is that of what the node published last."""
+    """The reply to Ping. `seq` is that of the node's latest publication."""
 
     cluster: bytes
     node: NodeID

@@ -1,4 +1,4 @@
-"""Actors: a creation task stays leased for the actor's life, and calls go straight from caller to actor."""
+"""Actors. The creation task stays leased for the actor's lifetime, and calls go directly from caller to actor."""
 
 from typing import Annotated, Any
 
@@ -14,16 +14,16 @@ NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupI
 
 @message(67)
 class BecomeActor:
-    """Worker to node: the worker serves an actor until it ends, and does not need `shape` of what it has booked."""
+    """Worker to node: the worker runs an actor until it exits, and releases `shape` of its resources."""
 
     shape: Shape
 
 
 @message(68)
 class Follow:
-    """Caller to an actor's node: tell me of that worker's death, and the worker of mine.
+    """Caller to an actor's node: notify the caller and that worker of each other's death.
 
-    Answered by WorkerDied if it is gone, else by Followed; only then calls go to it.
+    The reply is WorkerDied if the worker is gone, and otherwise Followed. Calls are sent only after that.
     """
 
     worker: PeerID
@@ -38,12 +38,12 @@ class CallerGone:
 
 @message(70)
 class Call:
-    """Caller to actor: run these, in this order. Answered by Done, with results alone and what is kept.
+    """Caller to actor: run these calls in order. The reply is Done, with only `results` and `kept`.
 
-    `specs` as in Work, each sent once to each process of the actor, with the classes to retry in place of
-    the function; `options["method"]` names the method. `calls` as the tasks of Work. `lost`: how many LOSTs the caller
-    has heard of this process, if it runs one call at a time. Such an actor starts nothing that was sent after a LOST
-    call before the caller heard of it, and the caller sends it again.
+    `specs` are as in Work, each sent once per process of the actor, with the exception classes to retry instead of the
+    function; `options["method"]` names the method. `calls` are like the tasks of Work. If the actor runs one call at a
+    time, `lost` is the number of LOST results that the caller has received from this process. The actor skips calls
+    that were sent after a LOST call but before the caller knew of it, and the caller resends them.
     """
 
     specs: list[Any]
@@ -53,15 +53,15 @@ class Call:
 
 @message(71)
 class Retire:
-    """Owner to actor: no handle of it is left. It ends when nothing is left to do."""
+    """Owner to actor: it has no handles left. It exits when its pending calls are done."""
 
 
 @message(72)
 class ActorState:
-    """Owner to the actor's home, home to those that asked: where the actor is.
+    """Owner to the actor's home, and home to callers that asked: the actor's location.
 
-    `version`: 2 for each restart, 1 more while it is alive at `peer`, 2^62 when it is dead of `failure`, the `[status,
-    value]` of every call. `first`: the home has not heard of it before.
+    `version` is twice the number of restarts, plus 1 while it is alive at `peer`. It is 2^62 once it is dead; `failure`
+    is then the `[status, value]` of every call. `first` marks the first message about this actor.
     """
 
     actor: ObjectID
@@ -73,7 +73,7 @@ class ActorState:
 
 @message(73)
 class ActorQuery:
-    """Caller to an actor's home: tell me its state as soon as it is newer than `version`. Answered by ActorState."""
+    """Caller to an actor's home: a long poll for a state newer than `version`. The reply is ActorState."""
 
     actor: ObjectID
     version: int
@@ -88,7 +88,7 @@ class NoHandles:
 
 @message(75)
 class KillActor:
-    """Caller to an actor's home, and from there to its owner: kill it. `no_restart`: for good."""
+    """Caller to an actor's home, which forwards it to the owner: kill the actor, with `no_restart` permanently."""
 
     actor: ObjectID
     no_restart: bool
@@ -96,7 +96,7 @@ class KillActor:
 
 @message(102)
 class ShareActor:
-    """Actor to its owner: have my home count me as a holder of my own handle. Answered by ActorShared."""
+    """Actor to its owner: have the home count the actor as a holder of its own handle. The reply is ActorShared."""
 
     request: int
     actor: ObjectID
@@ -104,7 +104,7 @@ class ShareActor:
 
 @message(103)
 class ActorShared:
-    """Owner to actor: the home counts it. `error`: "" or why not."""
+    """Owner to actor: the home has counted it. `error` is "" or why that failed."""
 
     request: int
     error: str = ""
@@ -115,10 +115,10 @@ class ActorShared:
 
 @message(76)
 class NameRequest:
-    """Client to its node, and from there to the name's home: take a name (0), find (1) or drop (2) what has it.
+    """Client to its node, which forwards it to the name's home: register (0), look up (1) or release (2) a name.
 
-    A node tells a home that is new what has a name already (3). Answered by NameReply, but for 2. The empty namespace
-    is that of placement groups, for which their coordinator asks.
+    A node reports its registered names to a new home with kind 3. The reply is NameReply, except for kind 2. The empty
+    namespace is for placement groups, whose coordinator sends the request.
     """
 
     request: int
@@ -131,7 +131,7 @@ class NameRequest:
 
 @message(77)
 class NameReply:
-    """The answer to NameRequest, the same way back: `[namespace, name, ActorID, description]`, or `[]` if free."""
+    """The reply to NameRequest, by the same route: `[namespace, name, ActorID, description]`, or `[]` if unused."""
 
     request: int
     found: NameEntry | Nothing
@@ -139,7 +139,7 @@ class NameReply:
 
 @message(114)
 class Outlive:
-    """Worker to its node: the actor that this is owns others that are to outlive its program.
+    """Worker to its node: this actor owns detached actors, which must outlive its program.
 
-    From now on the worker is a program itself, with the settings of the one it was made by.
+    From now on the worker counts as a program of its own, with the settings of the one that created it.
     """

@@ -12,10 +12,10 @@ GroupID = PeerID  # as long
 
 @message(53)
 class CreateGroup:
-    """Client to its own node, the coordinator: reserve these bundles, as `strategy` says. Answered by GroupReply.
+    """Client to its own node, the coordinator: reserve these bundles with this `strategy`. The reply is GroupReply.
 
-    `job`: the driver with which the group ends, empty if it is detached. `description`: for clients that find the group
-    by its name.
+    The group is removed when the driver `job` exits; that is empty for a detached group. `description` is returned to
+    clients that look the group up by name.
     """
 
     request: int
@@ -29,7 +29,7 @@ class CreateGroup:
 
 @message(54)
 class RemoveGroup:
-    """Client to coordinator: end that group and what runs in it. Answered by GroupReply."""
+    """Client to coordinator: remove the group, and stop its tasks and actors. The reply is GroupReply."""
 
     request: int
     group: GroupID
@@ -37,7 +37,7 @@ class RemoveGroup:
 
 @message(55)
 class GroupReply:
-    """Coordinator to client: `request` is done. `error`: "" or why not. `holder`: what has the name already."""
+    """Coordinator to client: `request` has completed. `error` is "" or why it failed; `holder` already has the name."""
 
     request: int
     error: str = ""
@@ -46,14 +46,14 @@ class GroupReply:
 
 @message(56)
 class WatchGroup:
-    """Client to coordinator: tell me the state of that group now, and each change. Answered by GroupState."""
+    """Client to coordinator: subscribe to the group's state. GroupState follows now and after each change."""
 
     group: GroupID
 
 
 @message(57)
 class GroupState:
-    """Coordinator to client: "PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE" or "REMOVED", and why in words."""
+    """Coordinator to client: "PENDING", "CREATED", "RESCHEDULING", "INFEASIBLE" or "REMOVED", with an explanation."""
 
     group: GroupID
     state: str
@@ -63,9 +63,9 @@ class GroupState:
 
 @message(58)
 class Reserve:
-    """Coordinator to participant: set aside all of these `[index, shape]`, or none. Answered by Reserved or Refused.
+    """Coordinator to participant: reserve all of these `[index, shape]`, or none. The reply is Reserved or Refused.
 
-    The participant may wait as long as `patience_s` for tasks to make way.
+    The participant may wait up to `patience_s` for tasks to release resources.
     """
 
     group: GroupID
@@ -76,7 +76,7 @@ class Reserve:
 
 @message(59)
 class Reserved:
-    """Participant to coordinator: they are set aside until Commit or ReleaseBundles."""
+    """Participant to coordinator: the bundles are reserved until Commit or ReleaseBundles."""
 
     group: GroupID
     epoch: int
@@ -84,7 +84,7 @@ class Reserved:
 
 @message(60)
 class Refused:
-    """Participant to coordinator: there is no room for them. So much is free."""
+    """Participant to coordinator: the bundles do not fit into its `free` resources."""
 
     group: GroupID
     epoch: int
@@ -93,7 +93,7 @@ class Refused:
 
 @message(61)
 class Commit:
-    """Coordinator to participant: all of the group is reserved. Tasks may run in the bundles of this epoch."""
+    """Coordinator to participant: the whole group is reserved. Tasks may run in the bundles of this epoch."""
 
     group: GroupID
     epoch: int
@@ -101,7 +101,7 @@ class Commit:
 
 @message(62)
 class ReleaseBundles:
-    """Coordinator to participant: give back what was reserved under that epoch; 0: all of the group."""
+    """Coordinator to participant: release the bundles of that epoch, or with 0, all bundles of the group."""
 
     group: GroupID
     epoch: int
@@ -109,9 +109,9 @@ class ReleaseBundles:
 
 @message(63)
 class AskGroup:
-    """Participant to coordinator, after 5 s without Commit: what becomes of this reservation?
+    """Participant to coordinator, after 5 s without Commit: ask for the outcome of a reservation.
 
-    Answered by Commit or ReleaseBundles, maybe later.
+    Commit or ReleaseBundles follows, possibly later.
     """
 
     group: GroupID

@@ -1,4 +1,4 @@
-"""What a driver and a far node say of the direct link between them: _core/links/direct_links.py."""
+"""Direct links between a driver and a remote node; see _core/links/direct_links.py."""
 
 from zmesh._wire.ids import PeerID, Token
 from zmesh._wire.schema import Empty, message
@@ -6,7 +6,7 @@ from zmesh._wire.schema import Empty, message
 
 @message(48)
 class OfferDirectLink:
-    """Node to a driver elsewhere that its workers serve: dial the node's control port under `token`.
+    """Node to a remote driver that its workers serve: connect to the node's control port with `token`.
 
     See [Direct links](#between-hosts).
     """
@@ -18,14 +18,14 @@ class OfferDirectLink:
 
 @message(49)
 class Switch:
-    """Driver to far node, and back: the last message by way of the driver's node. Later ones take the direct link."""
+    """Driver to remote node, and back: the last message through the driver's node. Later ones use the direct link."""
 
     token: Token
 
 
 @message(50)
 class Carry:
-    """Driver to far node, and back: a parcel of a direct link without a connection. `seq` 0: an acknowledgement."""
+    """Driver to remote node, and back: a parcel of a disconnected direct link; with `seq` 0, an acknowledgement."""
 
     token: Token
     epoch: int

@@ -1,4 +1,4 @@
-"""Watching: what a node, and the processes of its host, say of what ran, runs and waits."""
+"""Queries for finished, running and pending work on a host."""
 
 from dataclasses import field
 from typing import Annotated, Any
@@ -88,11 +88,11 @@ def is_metric_row(value: Any) -> bool:
 
 @message(115)
 class Look:
-    """To a node, or from it to its clients: what is there of these kinds? Answered by Seen.
+    """To a node, or from a node to its clients: query monitoring rows of the kinds `what`. The reply is Seen.
 
-    `what`: kinds of rows. `filters`: `{name: value}` that a row must have. `since`: only what ended later. `limit`: how
-    many rows of each kind. `clock`: the time of the sender, in which the answer gives times. `members`: others that
-    this node is to ask, too.
+    `filters` has `{name: value}` that a row must match. `since` excludes work that finished earlier. `limit` is the
+    maximum number of rows of each kind. Times in the reply are relative to the sender's `clock`. The node also queries
+    `members`.
     """
 
     request: int
@@ -106,7 +106,7 @@ class Look:
 
 @message(116)
 class Seen:
-    """The answer to Look. `rows`: `[kind, ...]`. `more`: how many the limit left out. `silent`: what did not answer."""
+    """The reply to Look. `rows` has `[kind, ...]`. `more` counts rows beyond the limit; `silent` did not reply."""
 
     request: int
     rows: Annotated[list[Any], list[Annotated[Any, _is_row]]]

@@ -1,4 +1,4 @@
-"""A process and its node, workers and the clients they are booked for, and what nodes lend each other."""
+"""Messages between a process and its node, worker assignment, and leases between nodes."""
 
 from dataclasses import field
 from typing import Annotated, Any
@@ -13,11 +13,11 @@ IT_LEFT = "it left"  # why a member is gone that was stopped in good order
 
 @message(0)
 class Hello:
-    """Client to node, first of all. `kind`: "driver", "worker" or "observer" (status only: owns no tasks).
+    """Client to node: the first message. `kind` is "driver", "worker" or "observer" (which only reads status).
 
-    `config`: what the workers of a driver's job take over before they run its code, `{"cwd", "sys_path", "owners",
-    "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace", "preload"}`. `major`: of
-    the protocol. `version`: of zmesh.
+    `config` is the program state that a driver's workers adopt before they run its code: `{"cwd", "sys_path", "owners",
+    "files", "argv", "environment", "inherited", "logging", "python", "numpy", "namespace", "preload"}`. `major` is the
+    protocol version, and `version` that of zmesh.
     """
 
     kind: str
@@ -29,7 +29,7 @@ class Hello:
 
 @message(1)
 class Welcome:
-    """Node to client: the answer to Hello. `total`: what the node has. `refused`: "" or why the client may not stay."""
+    """Node to client: the reply to Hello, with the node's `total` resources. `refused` is "" or why it is rejected."""
 
     node: NodeID
     pid: int
@@ -39,9 +39,9 @@ class Welcome:
 
 @message(2)
 class Goodbye:
-    """Client to node: the client leaves in good order. The node does what it does when a client dies.
+    """Client to node: the client is disconnecting. The node cleans up as it does after a client's death.
 
-    `metrics`: the rows of a program's counters and histograms, which the node keeps.
+    `metrics` are the final values of the program's counters and histograms, which the node retains.
     """
 
     metrics: list[Annotated[Any, is_metric_row]] = field(default_factory=list)
@@ -49,36 +49,36 @@ class Goodbye:
 
 @message(98)
 class Expelled:
-    """Node to client: the client sent what is no message, and is no client any longer. A worker is killed besides."""
+    """Node to client: the client sent an invalid frame and is disconnected. A worker is also killed."""
 
     why: str
 
 
 @message(120)
 class HostLeaves:
-    """Node to client: this host leaves the mesh, in `seconds` at the latest. What is worth it should be saved now."""
+    """Node to client: this host leaves the mesh within `seconds`. State should be saved now."""
 
     seconds: float
 
 
 @message(126)
 class StateSaved:
-    """Worker to node: the answer to HostLeaves. The actor there has saved its state, or has none to save."""
+    """Worker to node: the reply to HostLeaves. Its actor has saved its state, or has none."""
 
 
 @message(113)
 class EndJob:
-    """Driver to node: its program is over, and so are its actors. Answered by Ack when its workers there have ended."""
+    """Driver to node: the program and its actors have finished. Ack follows when its workers there have exited."""
 
     request: int
 
 
 @message(3)
 class Demand:
-    """Client to node: the client could keep `workers` workers of this shape busy in all. The latest wins, 0 withdraws.
+    """Client to node: the client could keep `workers` workers of this shape busy. The latest wins, and 0 withdraws it.
 
-    `modules`: heavy ones that its tasks will import. `tasks` are queued besides, with so many `seconds` of work in all.
-    None of them has started for `stalled_s` longer than expected. `actors` of them will keep the shape for life.
+    `modules` are the heavy modules that its tasks import. `tasks` more are queued, with `seconds` of work in total.
+    `stalled_s` is how much longer than expected the queue has not moved. `actors` of the tasks create actors.
     """
 
     job: PeerID
@@ -95,9 +95,9 @@ class Demand:
 
 @message(5)
 class Attach:
-    """Node to worker: it is booked for `victim` and this shape, and steals from it until Detach.
+    """Node to worker: it is assigned to `victim` for this shape, and steals from it until Detach.
 
-    `config` is the job's, sent with the worker's first Attach only: a worker serves one job for life.
+    `config` is the job's. Only the first Attach has it, because a worker serves one job for its lifetime.
     """
 
     victim: PeerID
@@ -110,7 +110,7 @@ class Attach:
 
 @message(6)
 class Detach:
-    """Node to worker: it is to leave `victim`. `dead`: the victim is, and will not answer an Unsteal."""
+    """Node to worker: stop stealing from `victim`. If the victim is `dead`, it will not reply to an Unsteal."""
 
     victim: PeerID
     epoch: int
@@ -119,26 +119,26 @@ class Detach:
 
 @message(7)
 class WorkerFree:
-    """Worker to node: the attachment `epoch` is over, and nothing of it runs. Also refuses a Stop."""
+    """Worker to node: the attachment `epoch` has ended, and none of its tasks is running. Also rejects a Stop."""
 
     epoch: int
 
 
 @message(8)
 class Blocked:
-    """Worker to node and victim: its task has waited for BLOCK_AFTER_S. Its resources, except GPUs, may be lent."""
+    """Worker to node and victim: its task has waited for BLOCK_AFTER_S. Its resources, except GPUs, may be reused."""
 
 
 @message(9)
 class Unblocked:
-    """Worker to node and victim: its task goes on, at once. What is booked may then exceed what there is."""
+    """Worker to node and victim: its task has resumed. The node may be oversubscribed for a while."""
 
 
 @message(15)
 class Stop:
-    """Node to worker: it was idle for long, or its place is needed. It ends, or says WorkerFree if it owns something.
+    """Node to worker: exit, because it is idle or its slot is needed. One that owns objects replies with WorkerFree.
 
-    `over`: its program has ended, so the worker ends in any case; an actor does first what it was asked to.
+    With `over`, its program has finished, so it exits regardless. An actor first completes its pending calls.
     """
 
     over: bool = False
@@ -148,7 +148,7 @@ class Stop:
 class Kill:
     """Client to node: kill `worker` if its black box still names this attempt of the client's task.
 
-    `reason`: "timeout", or "cancel" for a task cancelled by force.
+    `reason` is "timeout", or "cancel" for a forced cancellation.
     """
 
     worker: PeerID
@@ -159,12 +159,13 @@ class Kill:
 
 @message(11)
 class WorkerDied:
-    """Node to each living client that the worker ever served.
+    """Node to each live client that the worker has served.
 
-    `owner`, `seq`, `attempt` name the task it was executing (`seq` 0: none). `status` is that of waitpid. `reason`: "",
-    "timeout", "cancel", "oom" or "group" (its placement group was removed); `detail`: why the node killed it, at
-    length. `over`: it had finished that task, but may not have sent its result. If it was an actor, `call` is the last
-    call that began in it, and `caller` made that; `call` 0: none, or the call ended the process.
+    `owner`, `seq` and `attempt` identify the task that it was running; `seq` is 0 if there was none. `status` is from
+    waitpid. `reason` is "", "timeout", "cancel", "oom" or "group" (its placement group was removed), and `detail`
+    explains it. `over` means that the task had finished, but its result may not have been sent. For an actor, `call` is
+    the last call that started and `caller` its sender; `call` is 0 if there was none, or if the call made the process
+    exit.
     """
 
     worker: PeerID
@@ -183,21 +184,21 @@ class WorkerDied:
 
 @message(36)
 class DeathHandled:
-    """Client to node: it has handled the death of `worker`, and is counted for all that it borrowed from it."""
+    """Client to node: it has handled the death of `worker`, and its references borrowed from it are now counted."""
 
     worker: PeerID
 
 
 @message(101)
 class Followed:
-    """Node to a caller: as you wanted, you hear of the death of `worker`, and that of yours."""
+    """Node to a caller: the reply to Follow. The caller and `worker` will be notified of each other's death."""
 
     worker: PeerID
 
 
 @message(13)
 class StatusRequest:
-    """Client to node: what is going on? `brief`: only the members and the node's own resources are needed."""
+    """Client to node: request its status. With `brief`, only the members and the node's own resources."""
 
     request: int
     brief: bool = False
@@ -205,7 +206,7 @@ class StatusRequest:
 
 @message(14)
 class StatusReply:
-    """Node to client: the answer. `zmesh.status` lists the keys."""
+    """Node to client: the reply to StatusRequest. `zmesh.status` lists the keys."""
 
     request: int
     status: dict[str, Any]
@@ -216,14 +217,14 @@ class StatusReply:
 
 @message(37)
 class MembersChanged:
-    """Node to client: members came or went. `totals`: the resources of each living one, the client's node first."""
+    """Node to client: membership has changed. `totals` has the resources of each live member, its own node first."""
 
     totals: list[Shape]
 
 
 @message(38)
 class NodeGone:
-    """Node to client: that member is dead or, for `why` "it left", was stopped, with all its processes and objects."""
+    """Node to client: that member has died with all its processes and objects, or stopped if `why` is "it left"."""
 
     node: NodeID
     why: str
@@ -231,9 +232,9 @@ class NodeGone:
 
 @message(39)
 class FreeResources:
-    """Thief's node to victim's node: so much is free here. The latest counts, {} withdraws. Parked until it is used.
+    """Thief's node to victim's node: an offer of free resources, valid until used. The latest wins; {} withdraws it.
 
-    `claimable`: `[job, shape, workers]`, further workers that other programs would give up for a job's fair share.
+    `claimable` has `[job, shape, workers]`: further workers that other programs would yield to a job's fair share.
     """
 
     free: Shape
@@ -242,9 +243,9 @@ class FreeResources:
 
 @message(40)
 class NodeLease:
-    """Victim's node to thief's node: up to `workers` workers of yours may serve `client` in all. The latest wins.
+    """Victim's node to thief's node: assign up to `workers` workers in total to `client`. The latest wins.
 
-    This is a Demand on behalf of a client far away. `config` is its job's, as in Attach. `number` counts the leases.
+    This is a Demand on behalf of a remote client. `config` is its job's, as in Attach. `number` is a sequence number.
     """
 
     client: PeerID
@@ -259,7 +260,7 @@ class NodeLease:
 
 @message(41)
 class ReduceNodeLease:
-    """Thief's node to victim's node: of lease `number` only `workers` are kept. Ignored if a later one is under way."""
+    """Thief's node to victim's node: lease `number` is reduced to `workers`. Ignored if a later lease is in flight."""
 
     client: PeerID
     shape: Shape
@@ -269,7 +270,7 @@ class ReduceNodeLease:
 
 @message(128)
 class LeasePending:
-    """Thief's node to victim's node: how many workers of a lease wait for other programs' tasks. The latest counts."""
+    """Thief's node to victim's node: how many workers of a lease wait for other programs' tasks. The latest wins."""
 
     client: PeerID
     shape: Shape
@@ -278,23 +279,23 @@ class LeasePending:
 
 @message(42)
 class WatchPeers:
-    """Node to node: tell me when one of these clients of yours is gone. Answered at once for those that are."""
+    """Node to node: request notice when one of these clients exits. Those that already have are reported at once."""
 
     peers: list[PeerID]
 
 
 @message(43)
 class PeersGone:
-    """Node to node: these clients of mine are dead, and what they held may be released."""
+    """Node to node: these clients of the sender are dead, and their references may be released."""
 
     peers: list[PeerID]
 
 
 @message(99)
 class PeersDied:
-    """Node to node: these clients are dead. Answer DeathHandled for each when your clients have handled that.
+    """Node to node: these clients are dead. The receiver sends DeathHandled for each, once its clients have.
 
-    They are clients of the sender, or of a node that the sender has missed; with `back`, that is there after all.
+    They are clients of the sender, or of a node that it has lost contact with; `back` means that the node is alive.
     """
 
     peers: list[PeerID]

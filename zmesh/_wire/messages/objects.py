@@ -1,4 +1,4 @@
-"""Which process holds which object, and where it is counted; objects that are lost, or shall not be.
+"""Reference counting, object locations, reconstruction and replication.
 
 An object is counted at its *home*, the node of the process that owns it, wherever its bytes lie. A *holder* is a
 process that is counted for it.
@@ -39,9 +39,9 @@ def _is_fetched(value: Any) -> bool:
 
 @message(16)
 class Promote:
-    """Owner to home, before a reference leaves the owner inside a value: keep these from now on. Answered by Ack.
+    """Owner to home, before a reference leaves the owner inside a value: start counting these. The reply is Ack.
 
-    `objects`: `[ObjectID, status, value, ObjectIDs inside]`. The owner holds each of them once.
+    `objects` has `[ObjectID, status, value, ObjectIDs inside]`. The owner holds one reference to each.
     """
 
     request: int
@@ -50,7 +50,7 @@ class Promote:
 
 @message(17)
 class Ack:
-    """Node to client: `request` is done. `error`: "" or why it could not be."""
+    """Node to client: `request` has completed. `error` is "" or why it failed."""
 
     request: int
     error: str = ""
@@ -65,9 +65,9 @@ class Resolve:
 
 @message(19)
 class Hold:
-    """Client to home: each of these peers holds the object once more. Answered by Ack if `request` is not 0.
+    """Client to home: add a reference to the object for each of these peers. Ack follows unless `request` is 0.
 
-    The sender holds it meanwhile, or has the sender of a result hold it.
+    Until then the sender, or the sender of the result that contained it, keeps the object alive.
     """
 
     request: int
@@ -76,10 +76,10 @@ class Hold:
 
 @message(20)
 class Release:
-    """Client to home: `[ObjectID, n, clean]`: the sender drops n of its holds.
+    """Client to home: drop n of the sender's references for each `[ObjectID, n, clean]`.
 
-    `clean` is false if a reader of the sender died without unpinning: then the segment may never be written again. It
-    may overtake the Hold of another client, so a count may be negative for a while.
+    `clean` is false if a reader of the sender died without unpinning; the segment is then never reused. A Release may
+    overtake another client's Hold, so a count may briefly be negative.
     """
 
     objects: list[tuple[ObjectID, Annotated[int, range(1, COUNT_MAX + 1)], bool]]
@@ -87,7 +87,7 @@ class Release:
 
 @message(21)
 class Fetch:
-    """Client to home: the values of these are wanted. Each is answered by Fetched, at once or when it has a value."""
+    """Client to home: request the values of these objects. Fetched follows for each as soon as it has a value."""
 
     objects: list[ObjectID]
 
@@ -105,17 +105,17 @@ _Listed = tuple[ObjectID, _Status, Size, Segment, Count, bool | Count, Count, st
 
 @message(65)
 class ListObjects:
-    """Client to node: tell me of all objects of your host. Node to client: of those you own. Answered by Objects."""
+    """Client to node: list the objects of the host. Node to client: list those that it owns. The reply is Objects."""
 
     request: int
 
 
 @message(66)
 class Objects:
-    """The answer to ListObjects.
+    """The reply to ListObjects.
 
-    Of a client, the 1000 largest: `[ObjectID, status, nbytes, segment, refs, views, readers, function, file:line]`.
-    Of a node: dicts as in `list_objects`, and last `{"copies": [ObjectID in hexadecimal]}`.
+    A client lists its 1,000 largest as `[ObjectID, status, nbytes, segment, refs, views, readers, function,
+    file:line]`. A node sends dicts as in `list_objects`, followed by `{"copies": [ObjectID in hexadecimal]}`.
     """
 
     request: int
@@ -127,35 +127,35 @@ class Objects:
 
 @message(91)
 class HoldsChecksum:
-    """Holder to home, every 10 s: the weights of all it holds there, each times its holds, modulo 2^64."""
+    """Holder to home, every 10 s: the sum of each object's weight times the sender's references to it, modulo 2^64."""
 
     total: Segment
 
 
 @message(92)
 class Recount:
-    """Home to holder: the home's checksum is another, or there was no report. Answered by AllHolds."""
+    """Home to holder: the checksums differ, or none was received. The reply is AllHolds."""
 
 
 @message(93)
 class AllHolds:
-    """Holder to home: `[ObjectID, holds]` of all that the sender holds and the home counts."""
+    """Holder to home: `[ObjectID, references]` for all objects of that home that the sender holds."""
 
     objects: list[tuple[ObjectID, Count]]
 
 
 @message(94)
 class Uncounted:
-    """Home to holder: the holder said twice that it holds these, and they are gone. It is not counted any longer."""
+    """Home to holder: the holder has twice reported these objects, which no longer exist. They are not counted."""
 
     objects: list[ObjectID]
 
 
 @message(100)
 class HoldAtLeast:
-    """Holder to home: count me for so many holds of each, or more. The process that was to report it may have died.
+    """Holder to home: raise the sender's counts to at least these, as the process that was to report them may be dead.
 
-    `objects`: `[ObjectID, holds]`. Answered by Ack if `request` is not 0.
+    `objects` has `[ObjectID, references]`. Ack follows unless `request` is 0.
     """
 
     request: int
@@ -167,9 +167,9 @@ class HoldAtLeast:
 
 @message(80)
 class Missing:
-    """Borrower to home, home to owner: `[ObjectID, segment, producer]`: the bytes could not be had at that place.
+    """Borrower to home, home to owner: the data was not found at `[ObjectID, segment, producer]`.
 
-    The home answers by Fetched, the owner by Resolve: another place, or why there is none.
+    The home replies with Fetched, and the owner with Resolve. Either has another location or an error.
     """
 
     objects: list[tuple[ObjectID, Segment, PeerID]]
@@ -177,9 +177,9 @@ class Missing:
 
 @message(81)
 class Remember:
-    """Owner to home: the owner drops its holds of these results, and could make them again.
+    """Owner to home: the owner drops its references to these results, but keeps their lineage.
 
-    Answered by Forget when they have no holder left.
+    Forget follows when they have no holder left.
     """
 
     objects: list[ObjectID]
@@ -187,7 +187,7 @@ class Remember:
 
 @message(82)
 class Forget:
-    """Home to owner: these results, which the owner was to remember, have no holder left."""
+    """Home to owner: these results have no holder left, so their lineage may be dropped."""
 
     objects: list[ObjectID]
 
@@ -197,7 +197,7 @@ class Forget:
 
 @message(83)
 class Replicate:
-    """Owner to home: so many hosts in all shall keep this promoted, stored object. Answered by ReplicaCount."""
+    """Owner to home: store this promoted object on `copies` hosts in total. The reply is ReplicaCount."""
 
     request: int
     oid: ObjectID
@@ -206,7 +206,7 @@ class Replicate:
 
 @message(84)
 class ReplicaCount:
-    """Home to owner: so many hosts keep it. `why`: not more, if that is fewer than were wanted."""
+    """Home to owner: the number of hosts that store the object. `why` explains a lower number than requested."""
 
     request: int
     copies: int
@@ -215,7 +215,7 @@ class ReplicaCount:
 
 @message(85)
 class KeepReplica:
-    """Home to node: keep a copy of what lies at `place` until DropReplica. Answered by Replicated."""
+    """Home to node: keep a copy of the data at `place` until DropReplica. The reply is Replicated."""
 
     oid: ObjectID
     place: Place
@@ -223,7 +223,7 @@ class KeepReplica:
 
 @message(86)
 class Replicated:
-    """Node to home: the copy is there. `why`: it is not."""
+    """Node to home: the copy is complete, or `why` says why it failed."""
 
     oid: ObjectID
     why: str = ""
@@ -238,21 +238,21 @@ class DropReplica:
 
 @message(88)
 class Seek:
-    """Client to its own node: the home of these is gone, is there a replica? Each is answered by Fetched."""
+    """Client to its own node: look for replicas of these objects, whose home is gone. Fetched follows for each."""
 
     objects: list[ObjectID]
 
 
 @message(89)
 class AskReplica:
-    """Node to node: do you have a copy of that? Answered by ReplicaAt."""
+    """Node to node: ask for the location of a replica. The reply is ReplicaAt."""
 
     oid: ObjectID
 
 
 @message(90)
 class ReplicaAt:
-    """Node to node: it lies at `place`, `[]` if there is none."""
+    """Node to node: the replica is at `place`, which is `[]` if there is none."""
 
     oid: ObjectID
     place: Place | Nothing

@@ -1,4 +1,4 @@
-"""What workers write, on its way to the driver: docs/internals/protocol.md, "Output"."""
+"""Forwarding the output of workers to the driver; see "Output" in docs/internals/protocol.md."""
 
 from typing import Annotated
 
@@ -8,10 +8,10 @@ from zmesh._wire.schema import message
 
 @message(12)
 class Log:
-    """Node to the driver of the job: `worker` wrote to `stream` 1 (stdout) or 2 (stderr).
+    """Node to the job's driver: `worker` has written to `stream` 1 (stdout) or 2 (stderr).
 
-    `texts`: `[function, bytes]`, each of lines, the last of which may go on in the next. Until it is answered by Shown
-    no other comes of this stream.
+    `texts` has `[function, bytes]`; the last line of one may continue in the next. No further Log of this stream is
+    sent before the reply, Shown.
     """
 
     worker: PeerID
@@ -22,7 +22,7 @@ class Log:
 
 @message(109)
 class Shown:
-    """Driver to node: the answer to Log. The user has it, and may get more."""
+    """Driver to node: the reply to Log. The output was printed, and more may follow."""
 
     worker: PeerID
     stream: Annotated[int, range(1, 3)]
@@ -30,9 +30,9 @@ class Shown:
 
 @message(111)
 class Flush:
-    """Driver to node: send what these workers have written by now. None named: all of the driver's job.
+    """Driver to node: send the pending output of these workers, or if none is named, of all workers of the job.
 
-    Answered by Flushed, behind the last Log of it.
+    Flushed follows the last Log.
     """
 
     request: int
@@ -41,9 +41,9 @@ class Flush:
 
 @message(112)
 class Flushed:
-    """Node to driver: the answer to Flush.
+    """Node to driver: the reply to Flush.
 
-    If all were asked for, and the node is the driver's own, `nodes` may have workers of the job too.
+    If the driver asked its own node for all workers, `nodes` lists other nodes that may have workers of the job.
     """
 
     request: int

@@ -1,4 +1,4 @@
-"""Pools: hosts of one kind that two shell commands start and stop."""
+"""Autoscaling pools: hosts of one kind, which two shell commands start and stop."""
 
 from dataclasses import field
 from typing import Annotated, Any, Final, Literal
@@ -17,12 +17,13 @@ HostRow = tuple[Count, HostState, int, NodeID | Empty, str, str, Annotated[int, 
 
 @message(121)
 class Pool:
-    """Node to node: what the deciding node knows of a pool. Answered by PoolKept, or by a later `version`.
+    """Node to node: the state of a pool, from its leader. The reply is PoolKept, or a later `version`.
 
-    `keepers` have all of it, and the first that lives decides; others are told only the `hosts` that are leaving, dead
-    or stopping. `resources` are those of one host, `places` the values of {host}. Only nodes with the labels `where`
-    decide. `number` is that of the next host, `came_s` how long hosts took to come, `failed_s` when one did not.
-    `stuck`: it can start none just now. `why`, for clients: nothing happens to it, for this reason.
+    The `keepers` store the whole state, and the first live one leads. Other nodes receive only the `hosts` that are
+    leaving, dead or stopping. `resources` are those of one host, and `places` the values of {host}. Only nodes with the
+    labels `where` can lead. `number` is that of the next host, `came_s` how long hosts took to join, and `failed_s`
+    when one last failed to. `stuck` means that no host can be started now. `why` tells clients why the pool is
+    inactive.
     """
 
     name: str
@@ -48,7 +49,7 @@ class Pool:
 
 @message(122)
 class PoolKept:
-    """Node to node: the answer to Pool."""
+    """Node to node: the reply to Pool."""
 
     name: str
     version: int
@@ -56,12 +57,12 @@ class PoolKept:
 
 @message(123)
 class LeaveMesh:
-    """Node to node: this host is needed no longer. It leaves in good order."""
+    """Node to node: this host is no longer needed, and should leave gracefully."""
 
 
 @message(124)
 class PoolRequest:
-    """Client to node: take over these settings of a pool; they are those of Pool. Without a `name`: list all pools."""
+    """Client to node: apply these settings, which are those of Pool. Without a `name`, list all pools."""
 
     request: int
     name: str = ""
@@ -79,7 +80,7 @@ class PoolRequest:
 
 @message(125)
 class PoolReply:
-    """Node to client: the fields of each Pool that it knows. `ask`: that node decides, not this. `error`: none can."""
+    """Node to client: the fields of each Pool that it knows. `ask` names the leader; `error` says why there is none."""
 
     request: int
     pools: list[Any]

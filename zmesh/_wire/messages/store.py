@@ -1,4 +1,4 @@
-"""Where bytes lie: segments of shared memory, copies of those of other hosts, and of what a leaving node has."""
+"""Shared memory segments, copies of remote objects, and the evacuation of a leaving node."""
 
 from typing import Any
 
@@ -8,42 +8,42 @@ from zmesh._wire.schema import Count, Segment, Size, message
 
 @message(23)
 class FreeSegments:
-    """Client to node: `[producer, segment, clean]`: these have no reader; the sender cannot write them again itself."""
+    """Client to node: these `[producer, segment, clean]` have no reader, and the sender cannot reuse them itself."""
 
     segments: list[tuple[PeerID, Segment, bool]]
 
 
 @message(24)
 class RecycleSegments:
-    """Node to producer: write these again if you like."""
+    """Node to producer: these segments may be reused."""
 
     segments: list[int]
 
 
 @message(25)
 class Trim:
-    """Node to client: the store is full, give back the segments kept for later."""
+    """Node to client: the store is full; return the segments that are cached for reuse."""
 
 
 @message(64)
 class Unmap:
-    """Node to client: these are to be spilled. Unmap those not in use, and say which over the segment channel."""
+    """Node to client: unmap these segments for spilling unless they are in use, and reply on the segment channel."""
 
     segments: list[int]
 
 
 @message(44)
 class KeepSegments:
-    """An object's home to the node its bytes lie on: a shared object lies in these, until FreeSegments."""
+    """An object's home to the node that stores its data: keep these segments until FreeSegments."""
 
     segments: list[Segment]
 
 
 @message(45)
 class Pull:
-    """Client to its own node: `[ObjectID, segment, nbytes, producer]` of another host: have them copied here.
+    """Client to its own node: copy these remote `[ObjectID, segment, nbytes, producer]` to this host.
 
-    Each is answered by Pulled. The client reads them until ReleaseCopies.
+    Pulled follows for each. The client may read them until ReleaseCopies.
     """
 
     objects: list[tuple[ObjectID, Segment, Size, PeerID]]
@@ -51,23 +51,23 @@ class Pull:
 
 @message(46)
 class Pulled:
-    """Node to client: `[ObjectID, STORED or ERROR, value]`. The place is on this host."""
+    """Node to client: `[ObjectID, STORED or ERROR, value]`. The location is on this host."""
 
     objects: list[Any]
 
 
 @message(47)
 class ReleaseCopies:
-    """Client to its own node: `[ObjectID, clean]`: the client needs these copies no longer."""
+    """Client to its own node: the client no longer needs the copies of these `[ObjectID, clean]`."""
 
     objects: list[tuple[ObjectID, bool]]
 
 
 @message(51)
 class Leaving:
-    """Node to members, and each of these to its clients: `node` leaves soon. Have what you need of it copied.
+    """Node to members, and each of those to its clients: `node` is leaving, so copy the objects that are still needed.
 
-    Answered by Evacuated when that is done.
+    Evacuated follows when that is done.
     """
 
     node: NodeID
@@ -75,7 +75,7 @@ class Leaving:
 
 @message(52)
 class Evacuated:
-    """The answer to Leaving: `moved` objects were copied from `node`, `lost` could not be, the first for `why`."""
+    """The reply to Leaving: `moved` objects were copied from `node`, and `lost` were not. `why` is the first error."""
 
     node: NodeID
     moved: Count

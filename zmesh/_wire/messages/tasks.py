@@ -1,4 +1,4 @@
-"""Thief and victim: a worker, and the client whose tasks it takes."""
+"""Messages between a worker (the thief) and the client whose tasks it runs (the victim)."""
 
 from typing import Annotated, Any
 
@@ -47,7 +47,7 @@ def _is_result(value: Any) -> bool:
 
 @message(26)
 class Steal:
-    """Thief to victim: I am free for about `credit_s` seconds of this shape. Stays parked until there is work."""
+    """Thief to victim: request about `credit_s` seconds of work of this shape. Stays pending until there is work."""
 
     epoch: int
     shape: Shape
@@ -56,13 +56,13 @@ class Steal:
 
 @message(27)
 class Work:
-    """Victim to thief: run these.
+    """Victim to thief: tasks to run.
 
-    `specs`: `[index, job, name, num_returns, options, digest, function]`, each sent once an attachment; `num_returns`
-    is -1 for a stream; `[index]` alone: to be forgotten. `tasks`: `[seq, attempt, spec index, depth, arguments,
-    dependencies?]`. `arguments`: bytes, or `[segment, nbytes, producer, seq]` of an entry of the victim's. A dependency
-    is `[status, value, key]`. The key, nil for what is not stored, names it in `Done.kept`: an ObjectID if the node
-    counts the object, `[seq, index]` if only the victim does.
+    `specs` has `[index, job, name, num_returns, options, digest, function]`, each sent once per attachment.
+    `num_returns` is -1 for a stream, and `[index]` alone evicts a spec. `tasks` has `[seq, attempt, spec index, depth,
+    arguments, dependencies?]`. `arguments` is bytes, or `[segment, nbytes, producer, seq]` of an object of the victim.
+    A dependency is `[status, value, key]`. The key identifies it in `Done.kept`: an ObjectID if the node counts the
+    object, `[seq, index]` if only the victim does, and nil if it is not in the store.
     """
 
     specs: list[Any]
@@ -71,11 +71,11 @@ class Work:
 
 @message(28)
 class Done:
-    """Thief to victim: results, and so much of the credit back.
+    """Thief to victim: results, which also return their credit.
 
-    `results`: `[seq, attempt, status, value, ObjectIDs inside?]`. `timings`: `[spec index, longest run in seconds]`
-    since the last Done. `kept`: keys of dependencies, and ObjectIDs of references, that the thief still holds although
-    their task is over; Unpin or Release ends that.
+    `results` has `[seq, attempt, status, value, ObjectIDs inside?]`. `timings` has `[spec index, longest run in
+    seconds]` since the last Done. `kept` has the keys of dependencies and the ObjectIDs of references that the thief
+    still holds after their task has finished, until Unpin or Release.
     """
 
     results: list[Annotated[Any, _is_result]]
@@ -85,14 +85,14 @@ class Done:
 
 @message(29)
 class GiveBack:
-    """Thief to victim: these did not start. The victim sends nothing more before the thief's next Done."""
+    """Thief to victim: return tasks that have not started. The victim sends no more before the thief's next Done."""
 
     tasks: list[Attempt]
 
 
 @message(30)
 class Unsteal:
-    """Thief to victim: the steal `epoch` is withdrawn. Answered by Unstolen: work sent before lies before it."""
+    """Thief to victim: withdraw the steal `epoch`. The reply, Unstolen, follows any work that was already sent."""
 
     epoch: int
 
@@ -106,7 +106,7 @@ class Unstolen:
 
 @message(32)
 class Cancel:
-    """Victim to thief: drop this task, or interrupt it if it runs. `recursive`: and also what it submitted."""
+    """Victim to thief: drop this task, or interrupt it if it is running. `recursive` includes its child tasks."""
 
     seq: int
     attempt: int
@@ -115,7 +115,7 @@ class Cancel:
 
 @message(127)
 class CancelObject:
-    """Client to the owner's node, and that to the owner: cancel the task that makes this object."""
+    """Client to the owner's node, which forwards it to the owner: cancel the task that produces this object."""
 
     object: ObjectID
     force: bool
@@ -124,9 +124,9 @@ class CancelObject:
 
 @message(33)
 class Consumed:
-    """Victim to thief: the reader of the stream `seq` has taken `count` items in all.
+    """Victim to thief: the reader of the stream `seq` has consumed `count` items in total.
 
-    -1: it has no reader any longer, close the generator.
+    A count of -1 means that the reader is gone, and closes the generator.
     """
 
     seq: int
@@ -135,16 +135,16 @@ class Consumed:
 
 @message(34)
 class Unpin:
-    """Thief to victim: views of these `[seq, index]`, which a Done listed as kept, have ended."""
+    """Thief to victim: the views of these `[seq, index]`, which a Done listed as kept, have been released."""
 
     objects: list[tuple[int, Count]]
 
 
 @message(35)
 class Taken:
-    """Victim to thief: the node counts the victim for the references in a result or item of `seq`. Drop yours.
+    """Victim to thief: the victim's references inside a result or item of `seq` are counted; the thief drops its own.
 
-    One for each that contained references, in the order they were sent.
+    One is sent for each value that contained references, in the order of those values.
     """
 
     seq: int
@@ -152,6 +152,6 @@ class Taken:
 
 @message(110)
 class Wrote:
-    """Thief to victim, before a Done: these workers have written something since the victim was told last."""
+    """Thief to victim, before a Done: these workers have printed something since the last such message."""
 
     workers: list[PeerID]

@@ -1,4 +1,4 @@
-"""Why something waits: what a node or another process tells a client of it."""
+"""Explanations of why a task or call is waiting."""
 
 from typing import Annotated, Any
 
@@ -12,7 +12,7 @@ RUNS, STUCK, CIRCLE, TOLD = 0, 1, 2, 3
 
 @message(4)
 class Infeasible:
-    """Node to client: no node can ever give the shape of a Demand. `text`: what is missing."""
+    """Node to client: no node can ever provide the shape of a Demand. `text` says what is missing."""
 
     shape: Shape
     text: str
@@ -20,14 +20,14 @@ class Infeasible:
 
 @message(104)
 class NoRoom:
-    """Node to client: the one host that this shape is for has no room now. Told once of a Demand to be spread."""
+    """Node to client: the only host that this shape allows is full. Sent once for a Demand of SPREAD tasks."""
 
     shape: Shape
 
 
 @message(105)
 class AskBooked:
-    """Client to node: tasks of this shape wait for long. Which tasks have what they need on your host?"""
+    """Client to node: ask which tasks and actors hold the resources for which tasks of this shape are waiting."""
 
     request: int
     shape: Shape
@@ -37,7 +37,7 @@ class AskBooked:
 class Booked:
     """Node to client: `[kind, name, job, pid, count, amounts, seconds]`, as in `_core/scheduling/resource_users.py`.
 
-    `why`: what else keeps these tasks, if anything does.
+    `why` is any other reason for which the tasks are waiting.
     """
 
     request: int
@@ -47,9 +47,9 @@ class Booked:
 
 @message(107)
 class AskWhy:
-    """Client to client: why is this object of yours not there, or, to an actor, why has call `seq` of mine no result?
+    """Client to client: ask an owner why an object is not ready, or an actor why the call `seq` has no result.
 
-    `path`: the processes that wait for each other, from the first that wants to know to the sender.
+    `path` lists the processes that wait for each other, from the first one that asked to the sender.
     """
 
     request: int
@@ -60,9 +60,10 @@ class AskWhy:
 
 @message(108)
 class Because:
-    """Client to client: the answer, in words.
+    """Client to client: the reply to AskWhy, as text.
 
-    `how`: it runs (0), it is stuck (1), all of a circle wait for each other (2), as 2 but told by another (3).
+    `how` is 0 if the work is running, 1 if it is stuck, 2 for a deadlock, and 3 for a deadlock that another process
+    reports.
     """
 
     request: int
