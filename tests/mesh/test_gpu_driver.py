@@ -103,7 +103,7 @@ def test_a_runtime_environment_does_not_override_the_booking(names, capfd):
 
     def is_warned():
         printed.extend(capfd.readouterr())
-        return all(text in "".join(printed) for text in ("is ignored", "not booked"))
+        return all(text in "".join(printed) for text in ("is ignored", "unreserved"))
 
     until(is_warned)
 

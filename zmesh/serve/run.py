@@ -101,7 +101,7 @@ def address() -> str:
         RayServeException: Serve is not running on any host.
     """
     if nearest_listener() is None:
-        raise RayServeException("Serve is not running on this host; call serve.run(app) first")
+        raise RayServeException("Serve is not running; call serve.run(app) first")
     listener = get_or_create_listener(None)
     host, port = api.get(listener.listen.remote())
     scheme = "https" if api.get(listener.settings.remote())[0].ssl_certfile else "http"

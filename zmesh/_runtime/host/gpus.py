@@ -94,9 +94,9 @@ class Booking:
             if text is None or text == self._variables[name]:
                 continue
             if self.devices:
-                return f"{name}={text} in runtime_env is ignored: work with num_gpus sees only the GPUs that it booked"
+                return f"{name}={text} in runtime_env is ignored: work with num_gpus sees only its reserved GPUs"
             if parse(text):
-                return f"{name}={text} in runtime_env exposes GPUs that are not booked and may be in use: set num_gpus"
+                return f"{name}={text} in runtime_env exposes GPUs that are unreserved and may be in use: set num_gpus"
         return ""
 
 

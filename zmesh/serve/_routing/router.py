@@ -153,7 +153,7 @@ async def get_router(host: str) -> Router:
     if here not in known or known[here].closed:
         found = await event_loop.in_thread(nearest_listener, host)
         if found is None:
-            raise DeploymentUnavailableError("Serve is not running on this host; call serve.run(app) first")
+            raise DeploymentUnavailableError("Serve is not running; call serve.run(app) first")
         if here not in known or known[here].closed:  # no other task has created one in the meantime
             known[here] = Router(*found)
     return known[here]
