@@ -83,8 +83,9 @@ def test_a_mesh_of_forty(scenario, seed):
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("hosts", [200])
 def test_messages_per_node_grow_like_the_logarithm_of_the_mesh(scenario, hosts):
-    growth = messages_per_node(scenario, 0, hosts) / messages_per_node(scenario, 0, SMALL)
-    assert growth <= math.log(hosts) / math.log(SMALL)
+    # Several seeds, because one resend over a link adds half a second of gossip to a run of three, at any size.
+    small, large = (sum(messages_per_node(scenario, seed, size) for seed in range(3)) for size in (SMALL, hosts))
+    assert large / small <= math.log(hosts) / math.log(SMALL)
 
 
 @pytest.mark.slow

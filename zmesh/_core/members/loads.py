@@ -58,7 +58,9 @@ class Loads:
         self._seen: dict[NodeID, int] = {}  # {member: seq of its last rumour}
         # {member whose backlog was passed on: (when, its programs and shapes)}
         self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
-        self._batch: dict[NodeID, tuple[int, dict[str, Any]]] = {}  # {member: (seq, load)} to pass on with a heartbeat
+        # {member: (seq, load, urgent)} to pass on with a heartbeat. The start and the end of a backlog stay marked as
+        # urgent, or receivers would flood them like any other change, beyond the limited rate.
+        self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
         self._floods_due = 0  # of our own load
         self._next_flood_s: float | None = None
 
@@ -107,7 +109,9 @@ class Loads:
             if self._floods_due:
                 self._floods_due -= 1
                 self._pass_on(self._members.me.node, seq, self.own, False, now)
-        self._pass_batch_on(now)
+        for node, rumour in self._batch.items():
+            self._pass_on(node, *rumour, now)
+        self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
         """Take the load that a member sent in its publication `seq`; returns whether it is new."""
@@ -134,7 +138,7 @@ class Loads:
         if parsed is None or self._pass_backlog_on(node, seq, parsed, now):
             return
         if not (urgent or parsed.get("backlog")):
-            self._batch[node] = (seq, load)
+            self._batch[node] = (seq, load, False)
 
     def catch_up(self, node: NodeID, now: float) -> None:
         """After a heartbeat of a member: pass on the start or the end of its backlog, if that has not happened."""
@@ -154,9 +158,9 @@ class Loads:
             return False
         if kinds:
             self._backlogs[node] = (now, kinds)
-        self._batch[node] = (seq, load)
+        self._batch[node] = (seq, load, True)
         if not others:
-            self._pass_batch_on(now, urgent=node)
+            self._pass_on(node, *self._batch.pop(node), now)
         return True
 
     def _count_alike(self, kinds: list[Any], now: float) -> int:
@@ -164,11 +168,6 @@ class Loads:
         oldest_s = now - 2 * self._limits.backlog_repeat_s
         self._backlogs = {node: one for node, one in self._backlogs.items() if one[0] >= oldest_s}
         return min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
-
-    def _pass_batch_on(self, now: float, urgent: NodeID = b"") -> None:
-        for node, (seq, load) in self._batch.items():
-            self._pass_on(node, seq, load, node == urgent, now)
-        self._batch.clear()
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""
