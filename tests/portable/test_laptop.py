@@ -173,3 +173,21 @@ print(has_numpy, has_serve, ancestor != os.getpid())
     variables = os.environ | {"ZMESH_BARE_FORK": bare}
     output = subprocess.check_output([sys.executable, "-c", script], env=variables, text=True, timeout=HANGS_S)
     assert output.split() == 3 * [str(bare == "0" and _system.IS_LINUX)]
+
+
+@pytest.mark.parametrize("call", ["remote(start).remote()", "remote(Starter).remote().start.remote()"])
+def test_a_process_in_its_own_group_ends_when_its_worker_exits(call):
+    script = f"""
+import subprocess, zmesh
+def start(self=None):
+    return subprocess.Popen(["sleep", "600"], process_group=0).pid
+Starter = type("Starter", (), {{"start": start}})
+print(zmesh.get(zmesh.{call}))
+"""
+    child = int(subprocess.check_output([sys.executable, "-c", script], timeout=HANGS_S))
+    try:
+        if _system.name_and_version()[0] != "gVisor":  # see docs/platforms.md
+            until(lambda: is_gone(child), 10)
+    finally:
+        if not is_gone(child):
+            psutil.Process(child).kill()

@@ -12,6 +12,8 @@ import threading
 from time import monotonic
 from typing import NoReturn
 
+from zmesh._runtime.worker.forkserver import kill_descendants
+
 EXIT_S = 30  # after this time the process is killed
 THREADS_S = 3.0  # time for non-daemon threads to finish; less than END_S, after which the node kills the worker
 
@@ -32,6 +34,7 @@ def leave(code: int) -> NoReturn:
     """End this process, from any thread, with the same care but no limit in time."""
     atexit._run_exitfuncs()
     close_files()
+    kill_descendants()
     os._exit(code)
 
 

@@ -434,7 +434,7 @@ class _Server:
 
 def run_and_exit(run: Callable[[], None]) -> NoReturn:
     """Call the main function of a worker, and end the process without finalizing the interpreter."""
-    code = 1
+    code, worker = 1, os.getpid()
     try:
         run()
         code = 0
@@ -446,7 +446,18 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
         with contextlib.suppress(Exception):
             sys.stdout.flush()
             sys.stderr.flush()
+        if os.getpid() == worker:  # otherwise user code has forked
+            kill_descendants()
         os._exit(code)
+
+
+def kill_descendants() -> None:
+    """Before a worker exits, kill those of its descendants that the forkserver could not find afterwards."""
+    with contextlib.suppress(Exception):  # nothing may keep it from exiting
+        os.waitpid(-1, os.WNOHANG)  # raises if there are no children, which saves listing all processes
+        for pid in _system.future_orphans([os.getpid()]):
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
 
 
 def settle() -> None:
