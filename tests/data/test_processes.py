@@ -163,9 +163,15 @@ def map_sort_join_and_write(tmp_path: pathlib.Path) -> None:
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 20_000))}
 
+    def filled_by_both(batch):  # on a busy machine, one worker could finish all blocks before the other has started
+        (tmp_path / f"{os.getpid()}.worker").touch()
+        if batch["id"][0] >= 30:  # the first tasks run one at a time
+            until(lambda: len(list(tmp_path.glob("*.worker"))) >= 2)
+        return filled(batch)
+
     with zmesh.init("local", num_cpus=2, object_store_memory=64 << 20):
         names = zmesh.data.range(4001).with_column("name", col("id") * 2)
-        few = zmesh.data.range(60, override_num_blocks=12).map_batches(filled)  # both workers start, and import
+        few = zmesh.data.range(60, override_num_blocks=12).map_batches(filled_by_both)  # the baseline has imports
         few.join(names, "inner", on="id").sort("id").write_parquet(tmp_path / "few")
         with growth_below((16 + 2 * 3 * 16) << 20):
             made = zmesh.data.range(4001).map_batches(filled, batch_size=20)
