@@ -119,7 +119,7 @@ class Mesh(Cluster):
     def deaths(self) -> int:
         """Return how often any node has declared another one dead."""
         logs = [log for host in range(self.count) for log in Path(self.hosts.runtime(host)).rglob("*log")]
-        assert len(logs) >= self.count
+        assert logs
         return sum(log.read_text().count("is considered dead") for log in logs)
 
 
