@@ -510,3 +510,33 @@ def test_a_slow_handshake_with_a_new_member_causes_no_suspicion():
     mesh.run(10)
     assert new.core.me.inc == 0
     assert not any(node.core.detector.health for node in others), "no ping went unanswered"
+
+
+def as_received(message):
+    return gossip.GOSSIP_CODEC.decode(gossip.GOSSIP_CODEC.encode(message))
+
+
+def test_a_late_copy_of_an_accusation_does_not_renew_it_but_a_newer_one_does():
+    mesh = ready(31, 40)
+    judge = mesh.nodes[0].core
+    suspect, accuser = [node for node in mesh.nodes[1:] if node.name not in judge.view][:2]
+
+    def hear(rumour):
+        judge.receive(accuser.name, as_received(gossip.News(CLUSTER, accuser.name, 0, [rumour])), mesh.now)
+        return judge.is_suspect(suspect.name)
+
+    def accusation(seq):
+        return [gossip.ROW, list(suspect.core.me.at(0, gossip.SUSPECT).packed()), accuser.name, seq, False]
+
+    assert hear(accusation(3))
+    assert not hear([gossip.VOUCH, suspect.name, 0, 5, 0.1])
+    assert not hear(accusation(3))
+    assert hear(accusation(5))
+
+
+def test_requests_to_join_that_have_piled_up_get_one_table():
+    mesh = ready(32, 4)
+    seed, new = mesh.nodes[0], mesh.add()
+    for _ in range(4):
+        seed.core.receive(new.name, as_received(gossip.Join(CLUSTER, new.name, list(new.core.me.packed()))), mesh.now)
+    assert sum(isinstance(getattr(effect, "message", None), gossip.Rows) for effect in seed.effects) == 1

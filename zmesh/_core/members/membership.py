@@ -114,7 +114,7 @@ class Membership:
         self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
         self._seeds: list[Address] = []
         self._gone = False
-        self._push_pulls = 0
+        self._push_pulls: dict[NodeID, bool] = {}  # {node that has just been sent the table: True}
         self._warned: dict[str, bool] = {}
         self._inputs: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Heartbeat: self._heartbeat,
@@ -299,7 +299,7 @@ class Membership:
         suspicion = self.detector.suspicions.get(sender)
         if suspicion is not None and seq > suspicion.seq and sender in self.detector.pulses:
             self._accusations.vouch(sender, now)
-            self._accusations.acquit(sender, now)
+            self._accusations.acquit(sender, seq, now)
 
     def _news(self, sender: NodeID, message: News, now: float) -> None:
         self._published(sender, message.seq, now)
@@ -389,18 +389,19 @@ class Membership:
             self._warn("Join")
         elif message.major != GOSSIP_MAJOR:
             self._refuse(message, different_release(row.meta.get("version", ""), __version__))
-        elif self._push_pulls >= self._limits.push_pulls_max:
+        elif sender in self._push_pulls:  # repeated requests pile up while a seed is overloaded
+            return
+        elif len(self._push_pulls) >= self._limits.push_pulls_max:
             ask = [list(self.members[node].row.address) for node in self.view._nodes][: self._limits.busy_addresses]
             self._sender.say(sender, row.address, Busy(self._cluster, self.me.node, self._size, ask))
         else:
-            self._push_pulls += 1
-            self._timers.set(now + self._limits.push_pull_window_s, self._served)
+            self._push_pulls[sender] = True
+            self._timers.set(now + self._limits.push_pull_window_s, lambda then: self._served(sender))
             self._take(row, now)
             self._anti_entropy.tell_rows(sender, row.address, list(range(BUCKETS)), answer=False)
 
-    def _served(self, now: float) -> None:
-        del now
-        self._push_pulls -= 1
+    def _served(self, node: NodeID) -> None:
+        del self._push_pulls[node]
 
     def _refuse(self, message: Join, why: str) -> None:
         row = parse_row(message.row, self._limits.row_bytes_max) if not malformed(message) else None
@@ -487,7 +488,7 @@ class Membership:
         if sender in self.detector.suspicions:
             pulse.seq = max(pulse.seq, message.seq)
             self._accusations.vouch(sender, now)
-            self._accusations.acquit(sender, now)
+            self._accusations.acquit(sender, pulse.seq, now)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

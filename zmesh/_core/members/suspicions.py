@@ -44,6 +44,7 @@ class Suspicions:
         self._died = died
         self._pings = 0
         self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
+        self._acquitted: dict[NodeID, tuple[int, float]] = {}  # {member: (seq that showed it alive, when)}
 
     def probe(self, node: NodeID, now: float) -> None:
         """Ask a silent member whether it is there."""
@@ -81,8 +82,11 @@ class Suspicions:
     def accused(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
         """A member, maybe this node, says that another one is dead."""
         detector = self._detector
-        if accuser != self._members.me.node and not refused and detector.fresh(row.node, seq, now):
+        hearsay = accuser != self._members.me.node and not refused
+        if hearsay and detector.fresh(row.node, seq, now):
             self.vouch(row.node, now)
+            return
+        if hearsay and self._is_echo(row.node, seq, now):
             return
         suspicion = detector.suspicions.get(row.node)
         if suspicion is None or suspicion.inc < row.inc:
@@ -98,6 +102,11 @@ class Suspicions:
         self._await_death(row.node, suspicion, now)
         rumour = [ROW, row.at(row.inc, SUSPECT).packed(), accuser, seq, refused]
         self._sender.spread(DOUBT, (row.node, accuser), rumour, now)
+
+    def _is_echo(self, node: NodeID, seq: int, now: float) -> bool:
+        """Whether an accusation is older than a recent acquittal. Late copies would otherwise be flooded again."""
+        alive_seq, then = self._acquitted.get(node, (0, now))
+        return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.patience(now)
 
     def _await_death(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         self._timers.cancel(suspicion.timer)
@@ -129,9 +138,10 @@ class Suspicions:
         if suspicion is not None:
             self._timers.cancel(suspicion.timer)
 
-    def acquit(self, node: NodeID, now: float) -> None:
-        """There is evidence that a suspect lives."""
+    def acquit(self, node: NodeID, seq: int, now: float) -> None:
+        """There is evidence that a suspect lives: its publication `seq`."""
         self.clear(node)
+        self._acquitted[node] = (seq, now)
         self._detector.false_alarm(node, now)
         row = self._members[node].row
         if row.state == SUSPECT:
@@ -154,9 +164,10 @@ class Suspicions:
         suspicion = self._detector.suspicions.get(node)
         if suspicion is None or suspicion.inc > inc or seq <= suspicion.seq or age > self._limits.silence_s:
             return
-        self.acquit(node, now)
+        self.acquit(node, seq, now)
         self._sender.spread(LIFE, (VOUCH, node), rumour, now)
 
     def forget(self, node: NodeID) -> None:
         """That node is not heard of any more."""
         self._vouched.pop(node, None)
+        self._acquitted.pop(node, None)
