@@ -163,7 +163,10 @@ def map_sort_join_and_write(tmp_path: pathlib.Path) -> None:
     def filled(batch: dict[str, Any]) -> dict[str, Any]:
         return {"id": batch["id"] * 7919 % 4001, "cells": np.ones((len(batch["id"]), 20_000))}
 
-    def filled_by_both(batch):  # on a busy machine, one worker could finish all blocks before the other has started
+    def filled_by_both(batch):  # the later steps of a small dataset may all run in one worker
+        for name in ("polars", "pyarrow.parquet", "pandas"):  # pyarrow imports pandas if it is installed
+            with contextlib.suppress(ModuleNotFoundError):
+                __import__(name)
         (tmp_path / f"{os.getpid()}.worker").touch()
         if batch["id"][0] >= 30:  # the first tasks run one at a time
             until(lambda: len(list(tmp_path.glob("*.worker"))) >= 2)
