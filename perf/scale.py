@@ -61,6 +61,8 @@ ROWS = {
 class Mesh(Cluster):
     """A mesh that runs the programs of scale_programs.py."""
 
+    _failed = 0  # nodes that did not join, and so have no log
+
     def __enter__(self) -> "Mesh":
         return self
 
@@ -75,7 +77,7 @@ class Mesh(Cluster):
             )
             for host in range(1, self.count)
         ]
-        failed = sum(joiner.wait() != 0 for joiner in joiners)
+        failed = self._failed = sum(joiner.wait() != 0 for joiner in joiners)
         for host in (0, self.count - 1) if not failed else ():
             self.await_members(host, self.count, PROGRAM_S)
         return failed
@@ -119,7 +121,7 @@ class Mesh(Cluster):
     def deaths(self) -> int:
         """Return how often any node has declared another one dead."""
         logs = [log for host in range(self.count) for log in Path(self.hosts.runtime(host)).rglob("*log")]
-        assert logs
+        assert len(logs) >= self.count - self._failed
         return sum(log.read_text().count("is considered dead") for log in logs)
 
 
