@@ -45,7 +45,7 @@ SEQ = 200_000  # what a job counts to: over 1 MiB of text
 JOB = f"sleep 0.1; seq {{}} {SEQ}"
 INPUTS = [str(number) for number in range(12)]
 FILES_LEFT = 48  # descriptors that a node may still open when they are low: less than its reserve
-TOLD = ("node", "members", "names", "detached", "workers", "demands")  # of each node when a program has failed
+TOLD = ("node", "members", "names", "detached", "workers", "demands", "tables")  # of each node after a failure
 KILL_ALL_NAMED = """
 import zmesh
 from perf import soak, soak_program
@@ -384,6 +384,7 @@ class Chaos:
         while (left := [self._left(host) for host in self.hosts]) != [[]] * len(self.hosts):
             if time.monotonic() > deadline:
                 self.fail(f"left on the hosts: {left}")
+                self._tell_nodes()
                 return
         for host in self.hosts:
             self.net.run(host.number, [ZMESH, "down"], timeout=QUIET_S)

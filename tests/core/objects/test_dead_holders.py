@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from zmesh._core.effects import Effect, Send
-from zmesh._core.objects.dead_holders import CYCLE_WAIT_S, DeadHolders, lends
+from zmesh._core.objects.dead_holders import CYCLE_WAIT_S, FAR_CYCLE_WAIT_S, DeadHolders, lends
 from zmesh._core.timers import Timers
 from zmesh._wire.codec import encode
 from zmesh._wire.ids import node_peer
@@ -95,6 +95,19 @@ def test_a_dead_client_does_not_wait_for_ever_for_one_that_waits_for_it(node: No
     assert node.released == [D]
     node.all.handled(node_peer(F), W)
     assert node.released == [D, W]
+
+
+def test_workers_on_two_hosts_that_served_each_other_and_die_at_once_are_released(node: Node) -> None:
+    """The other node is in the same position, so neither would ever report the release of its worker."""
+    node.all.client_died(D, {W: 1})
+    node.all.client_died(W, {FAR_WORKER: 1}, [F])
+    node.all.far_client_died(FAR_WORKER, {})
+    node.all.handled(node_peer(F), W)
+    node.timers.tick(0.0)
+    node.timers.tick(FAR_CYCLE_WAIT_S - 1)
+    assert node.released == []
+    node.timers.tick(FAR_CYCLE_WAIT_S)
+    assert node.released == [W, D]
 
 
 def test_a_client_of_another_node_is_released_when_its_node_says_so(node: Node) -> None:

@@ -11,9 +11,9 @@ what it keeps, and answers DeathHandled. When all have answered, the node releas
     after all answers                    what it held is released          PeersGone, to nodes that watch it
 
 If a borrower dies meanwhile, its death must be handled first, as it may have passed the references on. Dead clients
-that wait only for each other are released together. If such a cycle leads over other nodes, it ends after CYCLE_WAIT_S.
-If a whole node dies, each home that counts something for its clients asks all other members. Each of these answers once
-it takes that node for dead, too.
+that wait only for each other are released together. No node sees a cycle that leads over other nodes, so each wait that
+may close one has a time limit. If a whole node dies, each home that counts something for its clients asks all other
+members. Each of these answers once it takes that node for dead, too.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -30,6 +30,7 @@ from zmesh._wire.messages.nodes import PeersDied
 from zmesh.exceptions import RemoteProtocolError
 
 CYCLE_WAIT_S = 1.0  # a dead client waits no longer than this for one that died before it
+FAR_CYCLE_WAIT_S = 30.0  # ... or than this for a dead borrower on another node; longer than a live node can be silent
 
 
 def lends(frame: bytes) -> bool:
@@ -98,20 +99,23 @@ class DeadHolders:
         before = [dead for dead, holder in self._dead.items() if holder.final and client in holder.borrowers]
         borrowers |= dict.fromkeys([*map(node_peer, nodes), *before], 1)
         if before:
-            self._timers.set(0.0, lambda now: self._limit_wait(client, before, now))
+            self._limit_wait(client, before, CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=True))
 
-    def _limit_wait(self, client: PeerID, before: list[PeerID], now: float) -> None:
-        """Limit how long a client waits for those that died before it: they may wait for it by way of other nodes."""
+    def _limit_wait(self, client: PeerID, others: list[PeerID], seconds: float) -> None:
+        """Limit how long a client waits for other dead ones: they may wait for it by way of other nodes."""
 
         def part(_: float) -> None:
-            for dead in before:
+            for dead in others:
                 self._confirmed(client, dead)
 
-        self._timers.set(now + CYCLE_WAIT_S, part)
+        self._timers.set(0.0, lambda now: self._timers.set(now + seconds, part))
 
     def far_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
         """Its node says that a client is dead, and waits until the clients of this node have handled that."""
+        for dead, holder in self._dead.items():
+            if client in holder.borrowers:  # its node may not have known of that death when this client died
+                self._limit_wait(dead, [client], FAR_CYCLE_WAIT_S)
         self._begin(client, DeadHolder(borrowers, final=False, requesters={client[:NODE_ID_BYTES]: True}))
 
     def request(self, client: PeerID, node: NodeID, *, back: bool) -> None:
