@@ -17,7 +17,7 @@ from zmesh._core.store.object_transfer import CHUNK_BYTES
 from zmesh._runtime.network.bulk import FULL_THERE, Bulk
 from zmesh._runtime.network.curve import CurveKeys
 from zmesh._runtime.store.server import NO_ROOM
-from zmesh._system import memory_file
+from zmesh._system import count_descriptors, memory_file
 
 OBJECT = secrets.token_bytes(28)
 
@@ -222,9 +222,10 @@ def test_connections_may_be_reset_in_the_middle_as_often_as_one_likes(sides: lis
     assert cuts >= 2
 
 
-def test_three_receivers_get_it_though_the_source_serves_two_itself(sides: list[Side]) -> None:
+@pytest.mark.parametrize("nbytes", [1000, 16 * CHUNK_BYTES])
+def test_three_receivers_get_it_though_the_source_serves_two_itself(sides: list[Side], nbytes: int) -> None:
     a, *others = sides
-    data = secrets.token_bytes(16 * CHUNK_BYTES)
+    data = secrets.token_bytes(nbytes)
     a.offer(data)
     for one in others:
         for other in sides:
@@ -251,3 +252,37 @@ def test_a_copy_that_is_dropped_sends_receivers_back_to_the_source(sides: list[S
     d.fetch(a, len(data))
     turn(sides, lambda: d.ended)
     assert d.bytes_of() == data
+
+
+def test_many_small_objects_keep_their_own_bytes_and_leave_no_descriptor(sides: list[Side]) -> None:
+    a, b, *_ = sides
+    objects = {secrets.token_bytes(28): secrets.token_bytes(70_000 + number) for number in range(200)}
+    b.knows(a)
+    for segment, data in enumerate(objects.values(), 1000):
+        a.offer(data, segment)
+    before = count_descriptors()
+    for segment, (oid, data) in enumerate(objects.items(), 1000):
+        b.fetch(a, len(data), oid, segment)
+    turn([a, b], lambda: len(b.ended) == len(objects))
+    assert {oid: b.bytes_of(oid) for oid in objects} == objects
+    assert count_descriptors() - before < len(objects) + 50  # the segments of the copies, and some connections
+
+
+def test_a_small_object_that_cannot_be_written_is_an_error(sides: list[Side]) -> None:
+    a, b, *_ = sides
+    a.offer(b"data")
+    b.knows(a)
+    b.bulk.fetch(OBJECT, 1, 4, a.me, os.open(os.devnull, os.O_RDONLY), 4, 7)
+    turn([a, b], lambda: b.ended)
+    assert "this host has no memory for it" in b.ended[0][1]
+
+
+@pytest.mark.parametrize("nbytes", [1000, 2 * CHUNK_BYTES])
+def test_the_empty_segment_of_a_failed_transfer_is_never_served(sides: list[Side], nbytes: int) -> None:
+    a, b, c, _ = sides
+    c.knows(b)
+    c.fetch(b, nbytes)
+    assert select.select([b.bulk.fileno()], [], [], HANGS_S)[0]  # the request waits for the loop thread of b
+    b.fetch(a, nbytes)  # fails, as b does not know a
+    turn([b, c], lambda: c.ended)
+    assert "gone" in c.ended[0][1]

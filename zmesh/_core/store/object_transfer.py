@@ -267,11 +267,11 @@ class Receiver:
         requested_s, arrived_s = self._last_chunk.get(transfer.source, (0.0, -inf))
         return now - arrived_s > PATIENCE_S or requested_s > min(transfer.asked.values())
 
-    def stop(self, oid: ObjectID, now: float) -> None:
-        """The object is not wanted any longer."""
+    def stop(self, oid: ObjectID, now: float, why: str = "it is no longer needed") -> None:
+        """The object is not wanted any longer, or cannot be stored."""
         transfer = self.transfers.get(oid)
         if transfer is not None:
-            self._finish(transfer, "it is no longer needed", now)
+            self._finish(transfer, why, now)
 
     def _finish(self, transfer: Transfer, error: str, now: float) -> None:
         del self.transfers[transfer.oid]

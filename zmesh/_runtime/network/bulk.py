@@ -1,6 +1,7 @@
 """Transfers the data of objects between hosts. It has a thread and sockets of its own, so that control never waits.
 
-It sends slices of a mapped segment with copy=False, and receives directly into the destination.
+It sends slices of a mapped segment with copy=False, and receives directly into the destination. An object of one chunk
+is read and written through its descriptor instead, which costs less than mapping it.
 _core/store/object_transfer.py decides which node is asked for which chunk, _core/store/copies.py what happens to an
 object that arrived. The loop thread and this thread exchange calls through two queues.
 
@@ -58,6 +59,8 @@ _WORD = struct.Struct(f">c{OBJECT_ID_BYTES}s")
 _DONTWAIT = int(zmq.DONTWAIT)
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 
+Requests = list[tuple[bytes, int, int, bool]]  # (client, offset, length, insist)
+
 
 class Posted:
     """Frames that came over the control sockets, to be read like a socket."""
@@ -101,6 +104,8 @@ class Mapped:
     parked: list[tuple[bytes, int, int]] = field(default_factory=list)  # (client, offset, length) asked for too early
     codec: int = 0
     served: int = 0  # chunks
+    original: bool = False  # it was made here, so this node knows all that fetch it
+    fd: int = -1  # of the segment, until the only chunk of a small object has arrived; `view` is not that segment
 
 
 class Bulk:
@@ -149,8 +154,9 @@ class Bulk:
         # Mapped pages are what costs: a fresh mapping of touched memory takes in 2.5 GB/s, an old one 11.
         self._places: dict[int, memoryview] = {}  # {segment of ours: its bytes, writable}
         self._sources: dict[int, tuple[memoryview, float]] = {}  # {segment of a client: (its bytes, when last used)}
+        self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
         self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
-        self._opening: dict[ObjectID, list[tuple[bytes, int, int, bool]]] = {}  # requests that wait for the loop thread
+        self._opening: dict[ObjectID, Requests] = {}  # requests that wait for the loop thread
         self._running = True
         self._changed = True  # the list of sockets is not what it was
         self._context = new_context(io_threads=lanes)  # which gives each connection the least used one
@@ -262,6 +268,8 @@ class Bulk:
                     looked_s = now
                     self._look(now)
                 self._carry_out()
+        for oid in list(self._objects):
+            self._forget(oid)
         for link in self._links.values():
             link.close()
         self._router.close(linger=0)
@@ -326,18 +334,19 @@ class Bulk:
     # Receiving.
 
     def _start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, fd: int, size: int, place: int) -> None:
-        try:
-            if place not in self._places:
-                _system.allocate(fd, 0, size)
-                self._places[place] = memoryview(_system.map_shared(fd, size))
-            view = self._places[place][:nbytes]
-        except OSError as error:
-            why = f"this host has no memory for it: {error.strerror}"
-            self._answers.put(lambda: self._arrived(oid, why, False))
-            return
-        finally:
-            os.close(fd)
-        self._objects[oid] = Mapped(view, nbytes, {}, monotonic(), place)
+        if size <= CHUNK_BYTES:
+            self._objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), place, fd=fd)
+        else:
+            try:
+                if place not in self._places:
+                    _system.allocate(fd, 0, size)
+                    self._places[place] = memoryview(_system.map_shared(fd, size))
+            except OSError as error:
+                self._finished(Finished(oid, _no_memory(error)))
+                return
+            finally:
+                os.close(fd)
+            self._objects[oid] = Mapped(self._places[place][:nbytes], nbytes, {}, monotonic(), place)
         self._receiver.start(oid, segment, nbytes, origin, monotonic())
 
     def _ask(self, ask: Ask) -> None:
@@ -409,6 +418,12 @@ class Bulk:
             place[:] = data
         elif socket.recv_into(place, flags=_DONTWAIT) != length:
             return
+        if mapped.fd >= 0:
+            try:
+                _write(mapped.fd, place)
+            except OSError as error:
+                self._receiver.stop(oid, monotonic(), _no_memory(error))
+                return
         self.received_bytes += length
         mapped.here[offset] = True
         self._receiver.arrived(node, oid, offset, monotonic())
@@ -417,6 +432,13 @@ class Bulk:
             mapped.parked = [one for one in mapped.parked if one[1] not in mapped.here]
             for who, at, size in ready:
                 self._send_chunk(who, oid, mapped, at, size)
+        if mapped.fd >= 0:
+            self._forget(oid)
+
+    def _forget(self, oid: ObjectID) -> None:
+        mapped = self._objects.pop(oid, None)
+        if mapped is not None and mapped.fd >= 0:
+            os.close(mapped.fd)
 
     def _watch(self, node: NodeID, link: Dialled) -> None:
         was_connected = link.connected  # until the first handshake, requests wait in the socket
@@ -426,13 +448,12 @@ class Bulk:
     def _finished(self, effect: Finished) -> None:
         oid, error = effect.oid, effect.error
         mapped = self._objects.get(oid)
-        if mapped is not None:
-            if error:
-                del self._objects[oid]
-                for who, _, _ in mapped.parked:
-                    self._say(who, b"E", oid, error.encode())
-            else:
-                mapped.here = None
+        if error:
+            self._forget(oid)
+            for request in (*self._opening.pop(oid, ()), *(mapped.parked if mapped is not None else ())):
+                self._say(request[0], b"E", oid, error.encode())
+        elif mapped is not None:
+            mapped.here = None
         self._answers.put(lambda: self._arrived(oid, error, effect.full))
 
     def _forget_place(self, place: int) -> None:
@@ -459,7 +480,7 @@ class Bulk:
 
     def _drop(self, oid: ObjectID) -> None:
         self._receiver.stop(oid, monotonic())
-        self._objects.pop(oid, None)
+        self._forget(oid)
 
     # Serving.
 
@@ -486,8 +507,8 @@ class Bulk:
         if mapped is None:
             waiting = self._opening.get(oid)
             if waiting is None:
-                self._opening[oid] = [(who, offset, length, insist)]
-                self._answers.put(lambda: self._open(oid, segment))
+                first = self._opening[oid] = [(who, offset, length, insist)]
+                self._answers.put(lambda: self._open(oid, segment, first))
             else:
                 waiting.append((who, offset, length, insist))
             return
@@ -500,42 +521,58 @@ class Bulk:
             else:
                 mapped.parked.append((who, offset, length))
             return
-        # It was made here: we know all nodes that fetch it. Guests serve no other node.
-        if not insist and mapped.view.readonly and who[:1] == ROUTING_ID:
+        if not insist and mapped.original and who[:1] == ROUTING_ID:  # guests serve no other node
             parent = self._server.parent(who[len(ROUTING_ID) : -1], oid, monotonic())
             if parent is not None:
                 self._say(who, b"S", oid, parent)
                 return
         self._send_chunk(who, oid, mapped, offset, length)
 
-    def _open(self, oid: ObjectID, segment: int) -> None:
+    def _open(self, oid: ObjectID, segment: int, waiting: Requests) -> None:
         """In the loop thread: find the bytes that a client asks for."""
-        self._open_segment(oid, segment, lambda fd, place: self._orders.put(lambda: self._opened(oid, place, fd)))
 
-    def _opened(self, oid: ObjectID, place: int, fd: int) -> None:
-        waiting = self._opening.pop(oid, [])
-        if fd >= 0:
-            try:
-                known = self._sources.get(place)
-                size = os.fstat(fd).st_size
-                view = known[0] if known is not None else memoryview(_system.map_shared(fd, size, writable=False))
-                self._sources[place] = (view, monotonic())
-                self._objects.setdefault(oid, Mapped(view, size, None, monotonic(), place))
-            except OSError:
-                fd_failed = True
-            else:
-                fd_failed = False
+        def opened(fd: int, place: int) -> None:
+            self._orders.put(lambda: self._opened(oid, place, fd, waiting, original=place == segment))
+
+        self._open_segment(oid, segment, opened)
+
+    def _opened(self, oid: ObjectID, place: int, fd: int, waiting: Requests, *, original: bool) -> None:
+        if self._opening.get(oid) is not waiting:  # the transfer that was to fill this segment has failed
+            if fd >= 0:
+                os.close(fd)
+            return
+        del self._opening[oid]
+        view = self._read(place, fd) if fd >= 0 else None
+        if view is None:
+            kind, why = (b"F", FULL_THERE) if fd == NO_ROOM else (b"E", "its node released it, or never had it")
+            for who, _, _, _ in waiting:
+                self._say(who, kind, oid, why.encode())
+            return
+        mapped = Mapped(view, len(view), None, monotonic(), place, original=original)
+        kept = self._objects.setdefault(oid, mapped)
+        for who, offset, length, insist in waiting:
+            self._requested(who, oid, place, offset, length, insist)
+        if len(view) > CHUNK_BYTES:
+            self._served.append((oid, place))
+            if len(self._served) > SERVED_MAPS_MAX:
+                self._unmap_served(*self._served.popleft())
+        elif kept is mapped:
+            del self._objects[oid]
+
+    def _read(self, place: int, fd: int) -> memoryview | None:
+        """Return the bytes of a segment, or None if they cannot be read. Closes the descriptor."""
+        try:
+            size = os.fstat(fd).st_size
+            if size <= CHUNK_BYTES:
+                return memoryview(os.pread(fd, size, 0))
+            known = self._sources.get(place)
+            view = known[0] if known is not None else memoryview(_system.map_shared(fd, size, writable=False))
+        except OSError:
+            return None
+        finally:
             os.close(fd)
-            if not fd_failed:
-                for who, offset, length, insist in waiting:
-                    self._requested(who, oid, place, offset, length, insist)
-                self._served.append((oid, place))
-                if len(self._served) > SERVED_MAPS_MAX:
-                    self._unmap_served(*self._served.popleft())
-                return
-        kind, why = (b"F", FULL_THERE) if fd == NO_ROOM else (b"E", "its node released it, or never had it")
-        for who, _, _, _ in waiting:
-            self._say(who, kind, oid, why.encode())
+        self._sources[place] = (view, monotonic())
+        return view
 
     def _unmap_served(self, oid: ObjectID, place: int) -> None:
         """Drop a mapping that was made to serve an object. A further request maps it again."""
@@ -553,12 +590,12 @@ class Bulk:
         mapped.served += 1
         self.sent_bytes += length
         payload: Any = lz4.block.compress(chunk, store_size=False) if mapped.codec else chunk
-        self._say_to(who, _CHUNK.pack(b"C", oid, offset, mapped.codec), payload)
+        self._say_to(who, _CHUNK.pack(b"C", oid, offset, mapped.codec), payload, copy=mapped.nbytes <= CHUNK_BYTES)
 
     def _say(self, who: bytes, kind: bytes, oid: ObjectID, rest: bytes) -> None:
         self._say_to(who, _WORD.pack(kind, oid) + rest)
 
-    def _say_to(self, who: bytes, *frames: Any) -> None:
+    def _say_to(self, who: bytes, *frames: Any, copy: bool = True) -> None:
         if who[:1] == POST_ID:
             node, letter = who[1:], tuple(map(bytes, frames))  # a copy: the loop thread may be late
             self._answers.put(lambda: self._post(node, letter))
@@ -567,4 +604,15 @@ class Bulk:
             self._router.send(who, _MORE)
             for frame in frames[:-1]:
                 self._router.send(frame, _MORE)
-            self._router.send(frames[-1], _DONTWAIT, copy=len(frames) == 1)
+            self._router.send(frames[-1], _DONTWAIT, copy=copy)
+
+
+def _write(fd: int, data: memoryview) -> None:
+    """Write bytes to the start of a file."""
+    done = 0
+    while done < len(data):
+        done += os.pwrite(fd, data[done:], done)
+
+
+def _no_memory(error: OSError) -> str:
+    return f"this host has no memory for it: {error.strerror}"
