@@ -18,6 +18,7 @@ import json
 import os
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import threading
@@ -27,6 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import zmq
 
 from perf.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
@@ -224,10 +226,36 @@ def tcp_rate(mesh: Mesh, round_trip_s: float, size: int) -> float:
             return size / (time.monotonic() - started)
 
 
+def curve_rate(mesh: Mesh, round_trip_s: float, count: int, size: int) -> float:
+    """Return the same for messages that plain ZeroMQ encrypts, and that are written to new shared memory."""
+    address, data, (public, secret) = mesh.hosts.address(1), os.urandom(size), zmq.curve_keypair()
+    with contextlib.ExitStack() as stack:
+        with mesh.hosts.inside(1):
+            server = stack.enter_context(stack.enter_context(zmq.Context()).socket(zmq.DEALER))
+            server.curve_secretkey, server.curve_server = secret, True
+            relay = stack.enter_context(Relay(address, server.bind_to_random_port(f"tcp://{address}"), address))
+        relay.delay(round_trip_s / 2)
+        with mesh.hosts.inside(0):
+            client = stack.enter_context(stack.enter_context(zmq.Context()).socket(zmq.DEALER))
+            client.curve_serverkey, client.curve_publickey, client.curve_secretkey = public, *zmq.curve_keypair()
+            client.connect(f"tcp://{address}:{relay.port}")
+        server.send(b"ready")
+        client.recv()
+        started = time.monotonic()
+        client.send(b"?")
+        server.recv()
+        for _ in range(count):
+            server.send(data, copy=False)
+        for _ in range(count):
+            stack.callback(os.close, fd := os.memfd_create("array"))
+            os.write(fd, client.recv(copy=False).buffer)
+        return count * size / (time.monotonic() - started)
+
+
 def delay() -> None:
-    """Print how busy the workers of a distant host are, and how fast arrays come from it."""
-    print("| Round trip, ms | Busy with tasks of 50 ms, % | 500 arrays, MB/s | One of 100 MB, MB/s | Plain TCP, MB/s |")
-    print("|---:|---:|---:|---:|---:|")
+    """Print how busy the workers of a distant host are, and how fast arrays come from it: medians of five rounds."""
+    rates = ("500 arrays", "One of 100 MB", "500 messages of plain ZeroMQ", "Plain TCP")
+    rows = [["Round trip, ms", "Busy with tasks of 50 ms, %", *(f"{title}, MB/s" for title in rates)]]
     with Mesh(2, cpus=4) as mesh, contextlib.ExitStack() as stack:
         address = mesh.hosts.address(1)
         with mesh.hosts.inside(1):
@@ -237,10 +265,18 @@ def delay() -> None:
         for round_trip_s in (0.02, 0.08):
             for relay in relays:
                 relay.delay(round_trip_s / 2)
-            rates = [100 / mesh.run(0, "fetch", count, 10**8 // count) for count in (500, 1)]
-            rates.append(tcp_rate(mesh, round_trip_s, 10**8) / 1e6)
-            cells = [1000 * round_trip_s, 100 * mesh.run(0, "busy", 0.05), *rates]
-            print("| " + " | ".join(f"{cell:.0f}" for cell in cells) + " |")
+            rounds = [
+                [
+                    *(100 / mesh.run(0, "fetch", count, 10**8 // count) for count in (500, 1)),
+                    curve_rate(mesh, round_trip_s, 500, 200_000) / 1e6,
+                    tcp_rate(mesh, round_trip_s, 10**8) / 1e6,
+                ]
+                for _ in range(5)
+            ]
+            medians = map(statistics.median, zip(*rounds, strict=True))
+            cells = [1000 * round_trip_s, 100 * mesh.run(0, "busy", 0.05), *medians]
+            rows.append([f"{cell:.0f}" for cell in cells])
+    print(markdown(rows))
 
 
 def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:

@@ -8,6 +8,8 @@ from typing import Any
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 
+MERGED_OBJECTS_MAX = 256
+
 
 @dataclass(slots=True)
 class Send:
@@ -15,6 +17,16 @@ class Send:
 
     to: PeerID
     message: Any
+
+    @staticmethod
+    def merge(effects: list[Any], to: PeerID, message: Any) -> None:
+        """Send a message whose only field is `objects`, as part of the previous effect if that is of the same kind."""
+        last = effects[-1] if effects else None
+        alike = type(last) is Send and last.to == to and type(last.message) is type(message)
+        if last is not None and alike and len(last.message.objects) < MERGED_OBJECTS_MAX:
+            last.message.objects += message.objects
+        else:
+            effects.append(Send(to, message))
 
 
 @dataclass(slots=True)

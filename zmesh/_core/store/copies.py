@@ -97,7 +97,7 @@ class Copies:
         if peer == self._node:
             self._copied(oid, copy.value[1] if copy.status == ERROR else "")
         else:
-            self._effects.append(Send(peer, Pulled([(oid, copy.status, copy.value)])))
+            Send.merge(self._effects, peer, Pulled([(oid, copy.status, copy.value)]))
 
     def _lost(self, copy: HostCopy, oid: ObjectID, why: str, name: str = "ObjectLostError") -> None:
         copy.status = ERROR

@@ -41,7 +41,7 @@ class Pulls:
             if self.lost is not None:
                 copy.status, copy.value = ERROR, self.lost
             else:
-                self._effects.append(Send(self._node, Pull([(oid, location[0], location[1], location[2])])))
+                Send.merge(self._effects, self._node, Pull([(oid, location[0], location[1], location[2])]))
         copy.users += 1
         return copy
 
@@ -57,7 +57,7 @@ class Pulls:
         if not copy.users:
             if self._copies.get(copy.oid) is copy:
                 del self._copies[copy.oid]
-            self._effects.append(Send(self._node, ReleaseCopies([(copy.oid, True)])))
+            Send.merge(self._effects, self._node, ReleaseCopies([(copy.oid, True)]))
 
     def pulled(self, objects: list[Any]) -> None:
         """The node has copies, or says why not."""

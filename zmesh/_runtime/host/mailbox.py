@@ -8,7 +8,7 @@ from zmesh import _system
 
 
 class Mailbox:
-    """Calls for one thread. Any thread may call `put`; the other methods are for that one thread."""
+    """Calls for one thread. Any thread may call `put`, `stage` and `flush`; the rest is for that one."""
 
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -18,6 +18,15 @@ class Mailbox:
         """Let the thread make this call, after earlier ones."""
         self._calls.put(call)
         _system.send_wakeup(self._fd, 1)
+
+    def stage(self, call: Callable[[], None]) -> None:
+        """Do the same, but wake the thread only with `flush`: a wake-up costs more than most calls."""
+        self._calls.put(call)
+
+    def flush(self) -> None:
+        """Wake the thread if there are calls."""
+        if not self._calls.empty():
+            _system.send_wakeup(self._fd, 1)
 
     def fileno(self) -> int:
         """Return the descriptor that is readable when there are calls."""

@@ -268,6 +268,7 @@ class Bulk:
                     looked_s = now
                     self._look(now)
                 self._carry_out()
+                self._answers.flush()
         for oid in list(self._objects):
             self._forget(oid)
         for link in self._links.values():
@@ -454,7 +455,7 @@ class Bulk:
                 self._say(request[0], b"E", oid, error.encode())
         elif mapped is not None:
             mapped.here = None
-        self._answers.put(lambda: self._arrived(oid, error, effect.full))
+        self._answers.stage(lambda: self._arrived(oid, error, effect.full))
 
     def _forget_place(self, place: int) -> None:
         self._places.pop(place, None)
@@ -476,7 +477,7 @@ class Bulk:
         for segment in closed:
             self._sources.pop(segment, None)
             self._places.pop(segment, None)
-        self._answers.put(lambda: then(closed, list(busy)))
+        self._answers.stage(lambda: then(closed, list(busy)))
 
     def _drop(self, oid: ObjectID) -> None:
         self._receiver.stop(oid, monotonic())
@@ -508,7 +509,7 @@ class Bulk:
             waiting = self._opening.get(oid)
             if waiting is None:
                 first = self._opening[oid] = [(who, offset, length, insist)]
-                self._answers.put(lambda: self._open(oid, segment, first))
+                self._answers.stage(lambda: self._open(oid, segment, first))
             else:
                 waiting.append((who, offset, length, insist))
             return
@@ -598,7 +599,7 @@ class Bulk:
     def _say_to(self, who: bytes, *frames: Any, copy: bool = True) -> None:
         if who[:1] == POST_ID:
             node, letter = who[1:], tuple(map(bytes, frames))  # a copy: the loop thread may be late
-            self._answers.put(lambda: self._post(node, letter))
+            self._answers.stage(lambda: self._post(node, letter))
             return
         with contextlib.suppress(zmq.ZMQError):
             self._router.send(who, _MORE)
