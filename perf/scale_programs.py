@@ -137,8 +137,10 @@ def fetch(count: int, size: int) -> float:
     refs = [make.remote(size) for _ in range(count)]
     zmesh.wait(refs, num_returns=count, fetch_local=False)
     started = time.monotonic()
-    assert sum(map(len, zmesh.get(refs))) == count * size
-    return time.monotonic() - started
+    arrays = zmesh.get(refs)
+    took_s = time.monotonic() - started
+    assert sum(map(len, arrays)) == count * size
+    return took_s
 
 
 def compete(from_s: float, until_s: float) -> int:

@@ -80,12 +80,16 @@ class Channel:
         return self._request(verb, subject, fd)
 
     def _request(self, verb: str, subject: Any, fd: int = -1) -> tuple[list[Any], list[int]]:
-        import socket
-
         number = next(self._numbers)
         self._answers[number] = None
         try:
-            socket.send_fds(self.socket, [msgpack.packb([number, verb, subject])], [] if fd < 0 else [fd])
+            request = msgpack.packb([number, verb, subject])
+            if fd < 0:
+                self.socket.send(request)
+            else:
+                import socket
+
+                socket.send_fds(self.socket, [request], [fd])
             while self._answers[number] is None:
                 self._wait(number)
             facts, fds = self._answers[number]
