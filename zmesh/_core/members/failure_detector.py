@@ -114,7 +114,7 @@ class FailureDetector:
     def silent(self, now: float) -> list[NodeID]:
         """Return the members to ping: those silent for longer than usual."""
         limits = self._limits
-        found, factor = [], self.slowness(now)
+        found, factor = [], self.timeout_factor(now)
         for node, pulse in self.pulses.items():
             patience = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
             # The first message of a publisher comes only after a handshake, which is slow when many nodes join.
@@ -143,7 +143,7 @@ class FailureDetector:
         self.change_health(1)
         self._lags.append(now)
 
-    def slowness(self, now: float) -> int:
+    def timeout_factor(self, now: float) -> int:
         """Return the factor by which this node waits longer for a heartbeat, or for the reply to a ping."""
         return max(1 + self.health, self.patience(now))
 

@@ -62,7 +62,7 @@ class Suspicions:
                 self._detector.change_health(1)
                 self.accuse(node, then, refused=False)
 
-        self._timers.set(now + self._limits.ping_s * self._detector.slowness(now), unanswered)
+        self._timers.set(now + self._limits.ping_s * self._detector.timeout_factor(now), unanswered)
 
     def _ping(self, node: NodeID, number: int, accused: int) -> None:
         self._sender.say_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
@@ -82,11 +82,11 @@ class Suspicions:
     def accused(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
         """A member, maybe this node, says that another one is dead."""
         detector = self._detector
-        hearsay = accuser != self._members.me.node and not refused
-        if hearsay and detector.fresh(row.node, seq, now):
+        second_hand = accuser != self._members.me.node and not refused
+        if second_hand and detector.fresh(row.node, seq, now):
             self.vouch(row.node, now)
             return
-        if hearsay and self._is_echo(row.node, seq, now):
+        if second_hand and self._is_stale(row.node, seq, now):
             return
         suspicion = detector.suspicions.get(row.node)
         if suspicion is None or suspicion.inc < row.inc:
@@ -103,7 +103,7 @@ class Suspicions:
         rumour = [ROW, row.at(row.inc, SUSPECT).packed(), accuser, seq, refused]
         self._sender.spread(DOUBT, (row.node, accuser), rumour, now)
 
-    def _is_echo(self, node: NodeID, seq: int, now: float) -> bool:
+    def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
         """Whether an accusation is older than a recent acquittal. Late copies would otherwise be flooded again."""
         alive_seq, then = self._acquitted.get(node, (0, now))
         return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.patience(now)
