@@ -26,3 +26,25 @@ def test_a_result_does_not_wait_for_a_later_call_that_blocks():
         assert all(zmesh.get(refs[:500], timeout=60))
         gate.open.remote()
         assert all(zmesh.get(refs, timeout=60))
+
+
+def test_every_place_has_a_thread_while_others_report_results():
+    """Calls that meet at a barrier hang if one of them waits for a thread."""
+
+    @zmesh.remote(max_concurrency=8, concurrency_groups={"other": 4})
+    class Meeting:
+        def __init__(self):
+            self.barrier = threading.Barrier(8)
+
+        def meet(self, number):
+            self.barrier.wait(60)
+            return number
+
+        @zmesh.method(concurrency_group="other")
+        def echo(self, number):
+            return number
+
+    with zmesh.init("local", num_cpus=1):
+        meeting = Meeting.remote()
+        refs = [method.remote(number) for number in range(4000) for method in (meeting.meet, meeting.echo)]
+        assert zmesh.get(refs, timeout=120) == [number // 2 for number in range(8000)]

@@ -13,6 +13,7 @@ import queue
 import sys
 import threading
 import traceback
+from collections import deque
 from math import inf
 from time import monotonic
 from types import CoroutineType, FrameType
@@ -103,6 +104,8 @@ class ActorProcess:
         self.loop: ActorLoop | None = None
         self._threads_lock = threading.Lock()
         self._threads: dict[str, list[Any]] = {}  # {group: [its queue, number of threads]}
+        self._finished: deque[tuple[Running, Outcome, float]] = deque()  # (call, outcome, when), not yet reported
+        self._reporting = threading.Lock()  # held by the thread that reports them
         self.serving = False
         self.checkpoints: Checkpoints | None = None
 
@@ -368,7 +371,7 @@ class ActorProcess:
             group = self._threads.get(name)
             if group is None:
                 group = self._threads[name] = [queue.SimpleQueue(), 0]
-            more = group[1] < self._core.server.groups[name].busy
+            more = self._lacks_thread(name)
             group[1] += more
         if more:
             title = f"zmesh-{name or self.name}"
@@ -381,29 +384,52 @@ class ActorProcess:
             if call is None:
                 call = waiting.get()
             entered(call)
-            call = self._go_on(call, self.run(call), group)
+            call.started = monotonic()  # waits for a thread or for the lock must not make a short method seem long
+            self._finished.append((call, self.run(call), monotonic()))
+            call = self._go_on(group)
 
-    def _go_on(self, call: Running, outcome: Outcome, group: str) -> Running | None:
-        """Send a result, and return the next call of the group, which this thread can run without waking another."""
+    def _go_on(self, group: str) -> Running | None:
+        """Report finished calls unless another thread does, and return a call of the group for this thread.
+
+        This is flat combining. Threads that queued for the lock instead would switch at every call.
+        """
+        own = None
+        while self._finished and self._reporting.acquire(blocking=False):
+            try:
+                following = self._report() if own is None else [own, *self._report()]
+            finally:
+                self._reporting.release()
+            own = None
+            if following and following[-1].spec.options.get("group", "") == group and not self._lacks_thread(group):
+                own = following.pop()
+            for call in following:
+                self._hand_over(call)
+        return own
+
+    def _lacks_thread(self, group: str) -> bool:
+        return bool(self._threads[group][1] < self._core.server.groups[group].busy)
+
+    def _report(self) -> list[Running]:
+        """Send the results of finished calls, and return the calls that start in their places."""
         reactor, core = self._reactor, self._core
+        following: list[Running] = []
         with reactor.lock:
             reactor.holder = threading.get_ident()
-            now = monotonic()
-            soonest_s = core.timers.soonest_s
-            core.call_finished(call, *outcome, now)
-            following = None
-            if self.failure is None:
-                following, self._next = self._next, None  # the main thread has taken it, and is about to wake another
-                if following is None:
-                    following = self.next_call(now)
-            if following is None or not core.server.hold_results(following, core.timers, now):
+            now, soonest_s, hold = monotonic(), core.timers.soonest_s, True
+            while self._finished:
+                call, outcome, ended_s = self._finished.popleft()
+                core.call_finished(call, *outcome, ended_s)
+                one = None
+                if self.failure is None:
+                    one, self._next = self._next or self.next_call(now), None  # the main thread may have taken one
+                if one is not None:
+                    following.append(one)
+                hold = hold and one is not None and core.server.hold_results(one, core.timers, now)
+            if not hold:
                 core.server.flush()
-            if core.effects or core.timers.soonest_s != soonest_s or following is None:
+            if core.effects or core.timers.soonest_s != soonest_s or not following:
                 reactor.send_out(now)
             reactor.holder = 0
-        if following is not None and following.spec.options.get("group", "") != group:
-            self._hand_over(following)
-            following = None
         if self.failure is not None:
             reactor.nudge()
         return following
