@@ -99,7 +99,6 @@ class NodeStatus:
             "held": natural(self._resources.held),
             "workers": len(self._matchmaking.workers),
             "store": list(self._store[:2]),
-            "objects": len(self._directory),
             "work": self._work([one for load in guests for one in load.get("work", ())]),
             "groups": [
                 *self._groups.coordinator.waiting(),
