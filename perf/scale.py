@@ -33,6 +33,7 @@ import zmq
 from perf.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.relay import Relay
+from zmesh._core.scheduling.memory_monitor import STEADY_AT
 
 PROGRAMS = str(Path(__file__).with_name("scale_programs.py"))
 PROGRAM_S = 300.0
@@ -301,7 +302,9 @@ def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:
 
 def envelope() -> None:
     """Print how long large numbers of tasks, actors, placement groups and readers take."""
-    processes = min(10_000, psutil.virtual_memory().available // WORKER_BYTES // 500 * 500)
+    memory = psutil.virtual_memory()
+    room = STEADY_AT * memory.total - (memory.total - memory.available)  # beyond that, nodes start no workers
+    processes = min(10_000, int(room) // WORKER_BYTES // 500 * 500)
     print("| | Hosts | Seconds |\n|---|---:|---:|")
     for hosts, name, amount, title in (
         (8, "queued", 1_000_000, "queued tasks"),

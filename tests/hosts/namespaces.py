@@ -46,7 +46,7 @@ PREFIX = "zmt-"  # of namespaces and directories; then the pid of the test, then
 
 _HOSTS_MAX = 200  # of a /24
 _TOOL_S = 20.0  # for one call of ip or tc
-_END_S = 5.0  # for killed processes to be gone
+_END_S = 30.0  # for killed processes to be gone, of which there may be thousands
 _UPTIME_S = 100_000  # by which each host runs longer than the one before
 _OPEN_FILES = (1024, 524_288)  # soft and hard, as systemd gives them to a login
 _CHECKOUT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
