@@ -3,6 +3,7 @@
 import json
 import os
 import socket
+import statistics
 import sys
 import time
 import urllib.request
@@ -99,10 +100,15 @@ def efficiency() -> dict[str, float]:
     warm_up()
     found = {"busy": 6.0 / wave(6 * cpus(), 1.0)[0], "stage_s": wave(cpus() // 2, 1.0, num_cpus=2)[0]}
     warm_up()
-    used_s, count = time.process_time(), 20 * cpus()
-    wave(count, 0.05)
-    found["task_cpu_s"] = (time.process_time() - used_s) / count
+    found["task_cpu_s"] = statistics.median(driver_cpu_s(20 * cpus()) for _ in range(3))
     return found | noops()
+
+
+def driver_cpu_s(count: int) -> float:
+    """Run tasks of 50 ms, and return the driver's CPU time for one."""
+    used_s = time.process_time()
+    wave(count, 0.05)
+    return (time.process_time() - used_s) / count
 
 
 def noops(**options: Any) -> dict[str, float]:

@@ -19,7 +19,7 @@ from zmesh._runtime.network.link_frames import ack_head, parcel_head, read_ack, 
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIRECT_LINK_ID, Dialled
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, send, take_edge, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, receive, send, take_edge, tune
 from zmesh._wire.ids import NodeID
 from zmesh.exceptions import ConfigError
 
@@ -143,7 +143,7 @@ class DirectSockets:
         node, token = effect.node, effect.token
         item = [(dialled.socket, _IN)]
         while not dialled.socket.closed and _readable(item, 0):
-            frames = dialled.socket.recv_multipart(_DONTWAIT)
+            frames, _ = receive(dialled.socket)
             if (parcel := read_parcel(frames)) is not None:
                 self._core.parcel(node, token, parcel, monotonic())
             elif (word := read_ack(frames)) is not None:

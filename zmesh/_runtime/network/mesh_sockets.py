@@ -45,6 +45,7 @@ from zmesh._runtime.network.tcp import (
     listen,
     readable,
     rebind,
+    receive,
     send,
     take_edge,
     tune,
@@ -62,7 +63,6 @@ NO_HANDSHAKE = "it accepted the connection, but did not complete the handshake: 
 SHUT_OUT = 3  # after this number of failed handshakes in a row, the key is wrong
 LATER_MAX = 4  # membership messages that wait for a connection; they are repeated anyway
 
-_recv = zmq.backend.Socket.recv  # without the checks for draft sockets that zmq.Socket adds
 ROUTING_ID = b"\x01"  # precedes a NodeID, as a routing ID must not begin with a zero
 # Random bytes after the NodeID, so that each connection of a node has an ID of its own. If two had the same, the ROUTER
 # would stop reading the first, and libzmq would never close its descriptor if data is left on it.
@@ -414,7 +414,7 @@ class MeshSockets:
         for _ in range(DRAIN_FRAMES_MAX):
             if not readable(item, 0):
                 return False
-            frames, last = _receive(self._router)
+            frames, last = receive(self._router)
             if self._gate.admits(last):
                 self._received(frames)
         return True
@@ -455,7 +455,7 @@ class MeshSockets:
         for _ in range(DRAIN_FRAMES_MAX):
             if dialled.socket.closed or not readable(item, 0):
                 return False
-            frames, _ = _receive(dialled.socket)
+            frames, _ = receive(dialled.socket)
             if len(frames) == 1 and len(frames[0]) > NODE_ID_BYTES:
                 self._heard.word(frames[0][:NODE_ID_BYTES], frames[0][NODE_ID_BYTES:])
         return True
@@ -555,13 +555,3 @@ class MeshSockets:
                 self._hang_up(table, key)
         self._router.close(linger=0)
         self._pub.close(linger=0)
-
-
-def _receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
-    """Return the parts of a waiting message, and its last frame. This costs less than `recv_multipart`."""
-    frame = _recv(socket, DONTWAIT, False)
-    frames = [frame.bytes]
-    while frame.more:
-        frame = _recv(socket, DONTWAIT, False)
-        frames.append(frame.bytes)
-    return frames, frame

@@ -30,6 +30,7 @@ POLLIN = int(zmq.POLLIN)
 readable = zmq.backend.zmq_poll  # also consumes the event of the socket's descriptor
 _MORE = int(zmq.SNDMORE | zmq.DONTWAIT)
 _send = zmq.backend.Socket.send
+_recv = zmq.backend.Socket.recv  # without the checks for draft sockets that zmq.Socket adds
 
 
 def send(socket: Any, *frames: bytes) -> None:
@@ -41,6 +42,16 @@ def send(socket: Any, *frames: bytes) -> None:
     for frame in frames[:-1]:
         _send(socket, frame, _MORE)
     _send(socket, frames[-1], DONTWAIT)
+
+
+def receive(socket: zmq.Socket[bytes]) -> tuple[list[bytes], zmq.Frame]:
+    """Return the parts of a waiting message, and its last frame. This costs less than `recv_multipart`."""
+    frame = _recv(socket, DONTWAIT, False)
+    frames = [frame.bytes]
+    while frame.more:
+        frame = _recv(socket, DONTWAIT, False)
+        frames.append(frame.bytes)
+    return frames, frame
 
 
 def take_edge(socket: Any) -> bool:
