@@ -342,7 +342,7 @@ class Actor:
         self.specs: dict[int, ref[Spec]] = {}  # {spec index: it} that `peer` has, as long as this process does
         self.how = ""  # `peer` has died, or the one before
         self.last = 0  # seq of the last call of this process that began there; 0: not known
-        self.burst = 0  # calls made since burst_s, a moment ago
+        self.burst = 0.0  # level of the leaky bucket of recent calls, as of burst_s
         self.burst_s = 0.0
         self.gathering = False  # a timer is about to send what is queued
         self.together = False  # the calls that are being made leave in one message

@@ -6,7 +6,7 @@ import pytest
 
 from zmesh._core.actors.caller import RETIRE_S
 from zmesh._core.actors.directory import ActorDirectory
-from zmesh._core.actors.outgoing import BURST_S, SENT_MAX, SENT_SINGLY_MAX
+from zmesh._core.actors.outgoing import SENT_MAX, SENT_SINGLY_MAX, SINGLY_PER_S
 from zmesh._core.actors.server import GONE_MAX, STALL_S, ActorServer
 from zmesh._core.effects import Connect, Disconnect, Effect, Interrupt, Send
 from zmesh._core.records import Entry, Handle, Inputs, Task
@@ -164,7 +164,7 @@ def test_a_burst_of_calls_to_an_actor_with_many_places_gathers_until_the_timer_f
     assert [len(c.calls) for c in driver.said(a.Call, W)] == [1] * SENT_SINGLY_MAX + [256]
     driver.pass_time(0.0)
     assert [len(c.calls) for c in driver.said(a.Call, W)] == [44], "it waited for no result and for no time"
-    driver.pass_time(BURST_S)
+    driver.pass_time(2 * SENT_SINGLY_MAX / SINGLY_PER_S)
     driver.call(handle)
     assert [len(c.calls) for c in driver.said(a.Call, W)] == [1]
 
@@ -180,7 +180,7 @@ def test_calls_of_one_round_of_an_event_loop_leave_in_one_message(driver: Driver
         assert driver.said(a.Call) == []
         end()
         assert [len(c.calls) for c in driver.said(a.Call, W)] == [SENT_SINGLY_MAX // 2]
-    driver.pass_time(BURST_S)
+    driver.pass_time(2 * SENT_SINGLY_MAX / SINGLY_PER_S)
     driver.call(handle)
     assert len(driver.said(a.Call, W)) == 1 - ordered, "an ordered actor has which is its limit have"
 

@@ -15,7 +15,7 @@ from zmesh._wire.messages.actors import Call
 
 SENT_MAX = 512  # to an actor that runs one call at a time: a batch running and a batch waiting
 SENT_SINGLY_MAX = 16  # of those that go as they are made; more wait until results come
-BURST_S = 0.001  # to others so many go as they are made in each such time; more when the timer fires
+SINGLY_PER_S = 8000  # to others so many go at once, and further ones at this rate; the rest when the timer fires
 
 
 class OutgoingCalls:
@@ -46,9 +46,8 @@ class OutgoingCalls:
 
     def _gathers(self, actor: Actor, now: float) -> bool:
         """Whether a call is one of so many made at once that it waits to leave with them; never for another's end."""
-        if now - actor.burst_s >= BURST_S:
-            actor.burst, actor.burst_s = 0, now
-        actor.burst += 1
+        drained = (now - actor.burst_s) * SINGLY_PER_S  # a leaky bucket
+        actor.burst, actor.burst_s = max(0.0, min(actor.burst, 2 * SENT_SINGLY_MAX) - drained) + 1, now
         if actor.burst <= SENT_SINGLY_MAX or len(actor.queue) >= BATCH_TASKS_MAX:
             return False
         if not actor.gathering:
