@@ -83,7 +83,7 @@ class Groups:
         relay = self._session.information.get("relay")
         if not relay:
             return self._core.node[:NODE_ID_BYTES]
-        members = self._session.status()["members"]
+        members = self._session.status(brief=True)["members"]
         living = [one["node"] for one in members if one["total"] and one["state"] == "alive"]
         return bytes.fromhex(relay if relay in living or not living else living[0])
 
