@@ -15,7 +15,7 @@ from zmesh._wire.messages.actors import Call
 
 SENT_MAX = 512  # to an actor that runs one call at a time: a batch running and a batch waiting
 SENT_SINGLY_MAX = 16  # of those that go as they are made; more wait until results come
-SINGLY_PER_S = 8000  # to others so many go at once, and further ones at this rate; the rest when the timer fires
+SINGLY_PER_S = 8000  # to an actor that runs several, calls beyond this rate wait for the timer
 
 
 class OutgoingCalls:

@@ -109,7 +109,10 @@ class DeadHolders:
             for dead in others:
                 self._confirmed(client, dead)
 
-        self._timers.set(0.0, lambda now: self._timers.set(now + seconds, part))
+        def begin(now: float) -> None:
+            self._timers.set(now + seconds, part)
+
+        self._timers.set(0.0, begin)
 
     def far_client_died(self, client: PeerID, borrowers: dict[PeerID, int]) -> None:
         """Its node says that a client is dead, and waits until the clients of this node have handled that."""
