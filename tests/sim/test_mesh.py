@@ -252,6 +252,41 @@ def all_know(mesh, cpus):
     return loads == [{"available": {"CPU": cpus}}] * (len(mesh.nodes) * (len(mesh.nodes) - 1))
 
 
+def seconds_until_all_know(change, base):
+    """Return how long it takes until all of 40 members know that the load of each has changed."""
+    mesh = ready(15, 40)
+    for load in (base, base | change):
+        mesh.run(10)
+        for node in mesh.nodes:
+            node.core.set_load(load, mesh.now, urgent=False)
+        seconds = mesh.until(
+            lambda load=load: all(one.load == load for node in mesh.nodes for one in node.core.members.values()), 250.0
+        )
+    return seconds
+
+
+QUIET_LOAD = {"available": {"CPU": 2.0}, "workers": 0, "busy": 0, "store": (0, 1 << 30)}
+WORK = {"work": (({"CPU": 1}, 3, 1.5),)}
+
+
+def test_minor_changes_of_loads_reach_all_members_at_a_low_rate():
+    assert seconds_until_all_know({"workers": 3, "store": (1000, 1 << 30), "busy": 2, **WORK}, QUIET_LOAD) > 100
+
+
+@pytest.mark.parametrize(
+    ("change", "base"),
+    [
+        ({"held": {"CPU": 1.0}}, QUIET_LOAD),
+        ({"store": (1 << 20, 1 << 30)}, QUIET_LOAD),
+        ({"pools": True}, QUIET_LOAD),
+        ({"busy": 2}, QUIET_LOAD | {"pools": True}),
+        (WORK, QUIET_LOAD | {"pools": True}),
+    ],
+)
+def test_changes_of_loads_that_decisions_depend_on_reach_all_members_soon(change, base):
+    assert seconds_until_all_know(change, base) < 15
+
+
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 def test_free_resources_reach_members_that_do_not_subscribe(loss):
     mesh = ready(15, 40)

@@ -294,6 +294,13 @@ def test_work_that_waits_behind_other_work_gets_hosts(holder, waiting, hosts):
     assert hosts_for_stalls(sim) == hosts
 
 
+def test_the_load_of_a_node_says_whether_the_mesh_has_a_pool():
+    sim = Simulation(0, 1)
+    assert "pools" not in sim.node.status.load()
+    sim.node.pools.known["spot"] = Pool(**POOL)
+    assert parse_load(sim.node.status.load(), 600)["pools"] is True
+
+
 def test_a_queue_that_moves_is_not_stalled():
     sim = Simulation(0, 1)
     driver = sim.driver("d")

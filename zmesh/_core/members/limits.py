@@ -24,6 +24,7 @@ class GossipLimits:
     backlog_repeat_s: float = 3.0  # a backlog is flooded again so often: a node that could serve it may have come
     backlogs_passed_on: int = 3  # at a time by one node, of members that lack the same for the same program
     load_floods: int = 2  # times that such a change is flooded, as PUB may drop one
+    minor_change_turns: int = 32  # a node floods a minor change of its load in only one of this many turns
 
     # The partial view.
     view_all: int = 12  # up to this many members, each subscribes to all others

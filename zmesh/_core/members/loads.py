@@ -1,7 +1,8 @@
 """The load of each member, which it reports with every heartbeat, and immediately if it is urgent.
 
 A heartbeat reaches the subscribers of a node. Where those are not all members, loads are flooded too: the start and the
-end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat.
+end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat. Flooding a change of
+every member costs the square of their number, so *minor* changes, on which no decision depends, wait much longer.
 
 Under a program with nested tasks, most members have a backlog. A node passes on only a few of each program and shape at
 a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh. Only the
@@ -18,6 +19,17 @@ from zmesh._core.shapes import shape_key
 from zmesh._core.timers import Timers
 from zmesh._wire.gossip import packed_bytes, parse_load
 from zmesh._wire.ids import NodeID
+
+SCHEDULING_FIELDS = ("backlog", "available", "held")
+AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # unused unless the mesh has a pool
+
+
+def _major_part(load: dict[str, Any]) -> list[Any]:
+    """Return the part of a load that other nodes base decisions on, and the used MiB of the store."""
+    part = [load.get("store", [0])[0] >> 20, *map(load.get, SCHEDULING_FIELDS)]
+    if load.get("pools"):
+        part += [not load.get("busy"), *map(load.get, AUTOSCALING_FIELDS)]
+    return part
 
 
 class Loads:
@@ -62,7 +74,9 @@ class Loads:
         # urgent, or receivers would flood them like any other change, beyond the limited rate.
         self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
         self._floods_due = 0  # of our own load
+        self._has_changed = False  # since it was last flooded
         self._next_flood_s: float | None = None
+        self._turn = 0
 
     def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
         """Take our own load; too large a one is cut down to what others act on."""
@@ -78,7 +92,9 @@ class Loads:
         if packed_bytes(load) > limits.load_bytes_max:
             load = {}
         if load != self.own:
-            self._floods_due = limits.load_floods
+            self._has_changed = True
+            if _major_part(load) != _major_part(self.own):
+                self._floods_due = limits.load_floods
         self.own = load
         if urgent and not self._timer:
             at = max(now + limits.coalesce_s / 2, self._told_s + limits.load_news_s / 5)
@@ -103,11 +119,13 @@ class Loads:
         # Members take turns, as a program changes the loads of all at the same moment.
         period_s = self._members.living / limits.load_changes_per_s
         if self._next_flood_s is None:
-            self._next_flood_s = now + self._rng.uniform(0.0, period_s)
+            phase = self._rng.random()
+            self._next_flood_s, self._turn = now + phase * period_s, int(phase * limits.minor_change_turns)
         if now >= self._next_flood_s:
             self._next_flood_s = now + period_s * self._rng.uniform(0.75, 1.25)
-            if self._floods_due:
-                self._floods_due -= 1
+            self._turn = (self._turn + 1) % limits.minor_change_turns
+            if self._floods_due or (self._has_changed and not self._turn):
+                self._floods_due, self._has_changed = max(0, self._floods_due - 1), False
                 self._pass_on(self._members.me.node, seq, self.own, False, now)
         for node, rumour in self._batch.items():
             self._pass_on(node, *rumour, now)

@@ -124,6 +124,7 @@ class NodeCore:
             groups=self.groups,
             directory=self.directory,
             copies=self.copies,
+            has_pools=lambda: bool(self.pools.known),
         )
         self.foreign_work = ForeignWork(
             host,

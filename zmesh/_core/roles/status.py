@@ -54,6 +54,7 @@ class NodeStatus:
         groups: NodeGroups,
         directory: Directory,
         copies: Copies,
+        has_pools: Callable[[], bool],
     ) -> None:
         self._node = node
         self._host = host
@@ -66,6 +67,7 @@ class NodeStatus:
         self._groups = groups
         self._directory = directory
         self._copies = copies
+        self._has_pools = has_pools
         self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
@@ -92,7 +94,7 @@ class NodeStatus:
         backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
         guests = list(self._host.guests().values())  # for their work, too, hosts of pools are started
         stalled = self._stalled([one for load in guests for one in load.get("stalled", ())])
-        rare = {"stalled": stalled, "kept": natural(self._kept())}
+        rare = {"stalled": stalled, "kept": natural(self._kept()), "pools": self._has_pools()}
         return {name: value for name, value in rare.items() if value} | {
             "backlog": backlog[:BACKLOG_SHAPES_MAX],
             "available": natural(self._resources.available),
