@@ -184,6 +184,32 @@ def test_a_connection_through_which_nothing_comes_is_made_anew_ever_more_rarely(
     assert redials == [3.5, 15.5, 39.5, 63.5, 87.5]
 
 
+def resends_until_acknowledged(side, node, sent_s, delay_s):
+    """Send one frame, acknowledge it after a delay, and return how often it was retransmitted."""
+    before = side.links.resends
+    side.links.send(node, FROM, TO, b"frame", sent_s)
+    seq = side.effects[-1].seq
+    while (deadline := side.timers.next_deadline()) < sent_s + delay_s:
+        side.timers.tick(deadline)
+    side.links.acknowledged(node, 0, seq, False, sent_s + delay_s)
+    return side.links.resends - before
+
+
+@pytest.mark.parametrize("delay_s", [0.6, 1.2, 1.9])
+def test_late_acknowledgements_on_some_links_lengthen_the_timeout_of_all(delay_s):
+    side = Side()
+    resends = [resends_until_acknowledged(side, b"%8d" % number, 10.0 * number, delay_s) for number in range(20)]
+    assert resends[0] > 0
+    assert resends[5:] == [0] * 15
+
+
+def test_the_timeout_shrinks_again_when_acknowledgements_are_prompt():
+    side = Side()
+    for number, delay_s in enumerate([60.0] * 10 + [0.02] * 30):
+        resends_until_acknowledged(side, B, 100.0 * number, delay_s)
+    assert resends_until_acknowledged(side, B, 10_000.0, 0.6) == 1
+
+
 def test_a_large_frame_travels_in_fragments() -> None:
     pair = Pair(loss=0.2)
     large = random.Random(1).randbytes(3 * links.FRAGMENT_BYTES + 17)

@@ -4,8 +4,8 @@ A TCP connection may be cut at any moment, and what was on it is lost silently. 
 they are acknowledged, and sent again. Everything above sees FIFO links that lose nothing, as on one host. A link ends
 only with the death of the member; one that comes back gets a new link, of a higher epoch, on which nothing old counts.
 
-Sources: go-back-N with cumulative acknowledgement, RFC 793; the doubling of the pause, RFC 6298; the youngest parcel as
-a probe, tail loss probes of RFC 8985.
+Sources: go-back-N with cumulative acknowledgement, RFC 793; a timeout that follows the round trip and doubles,
+RFC 6298; the youngest parcel as a probe, tail loss probes of RFC 8985.
 """
 
 import itertools
@@ -24,8 +24,10 @@ CONGESTED_BYTES = 32 * 1024 * 1024  # waiting to be sent: no further work is tak
 ACK_DELAY_S = 0.02  # an answer mostly carries the acknowledgement; this is for when there is none
 ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
-RESEND_S = 0.5  # without progress; doubles up to RESEND_MAX_S
+RESEND_S = 0.5  # without progress, at least; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
+RESEND_ROUND_TRIPS = 8  # an overloaded mesh acknowledges late, and retransmissions would add to its load
+ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 # After this many resends without progress the connection is suspected. As the other side may merely be overloaded, and
 # a handshake adds to that, the number doubles each time.
 REDIAL_RESENDS = 3
@@ -65,7 +67,7 @@ class Link:
     ack_timer: int = 0
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
     progress_s: float = 0.0  # since when the same parcel has been the oldest one
-    pause_s: float = RESEND_S
+    backoff_s: float = 0.0  # the timeout after a retransmission, until the next progress
     resends: int = 0  # since the last progress or redial
     redial_after: int = REDIAL_RESENDS
 
@@ -86,6 +88,7 @@ class Links:
         self._timers = timers
         self._known = known
         self.resends = 0  # how often something was sent again
+        self._round_trip_s = 0.0  # smoothed over all links, as most of them carry too little for an estimate
         self._links: dict[NodeID, Link] = {}
         self._closed: dict[NodeID, bool] = {}  # {node: True} of links that ended, the first to end first
         self._early: dict[NodeID, bool] = {}  # {node not known yet: True} of which something was not taken; old first
@@ -124,7 +127,10 @@ class Links:
             link.unacked_bytes += len(parcel.frame)
             self._post(link, parcel)
         if link.unacked and not link.resend_timer:
-            link.resend_timer = self._timers.set(now + link.pause_s, lambda then: self._overdue(link, then))
+            link.resend_timer = self._timers.set(now + self._timeout_s(link), lambda then: self._overdue(link, then))
+
+    def _timeout_s(self, link: Link) -> float:
+        return min(max(RESEND_S, RESEND_ROUND_TRIPS * self._round_trip_s, link.backoff_s), RESEND_MAX_S)
 
     def _post(self, link: Link, parcel: Parcel) -> None:
         link.told = link.delivered
@@ -136,7 +142,7 @@ class Links:
     def _overdue(self, link: Link, now: float) -> None:
         """No progress for long: send the first again, and the last, which shows the other side what is missing."""
         link.resend_timer = 0
-        due = link.progress_s + link.pause_s
+        due = link.progress_s + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
             # There was progress since the timer was set: setting one anew for each parcel would cost more than this.
             link.resend_timer = self._timers.set(due, lambda then: self._overdue(link, then))
@@ -146,7 +152,7 @@ class Links:
             if link.resends >= link.redial_after:
                 link.resends, link.redial_after = 0, min(2 * link.redial_after, REDIAL_RESENDS_MAX)
                 self._effects.append(Redial(link.node))
-            link.pause_s = min(2 * link.pause_s, RESEND_MAX_S)
+            link.backoff_s = 2 * self._timeout_s(link)
             link.progress_s = now
             for parcel in itertools.islice(link.unacked, RESEND_FRAMES):
                 self._post(link, parcel)
@@ -226,12 +232,15 @@ class Links:
             link.unacked_bytes -= len(link.unacked.popleft().frame)
             progress = True
         if progress:
+            # A retransmission restarted the clock, after half of `backoff_s`.
+            waited_s = min(now - link.progress_s + link.backoff_s / 2, RESEND_MAX_S)
+            self._round_trip_s += ROUND_TRIP_GAIN * (waited_s - self._round_trip_s)
             link.progress_s = now
             link.resends = 0
-            if link.pause_s == RESEND_S:
+            if not link.backoff_s:
                 link.redial_after = REDIAL_RESENDS
             else:
-                link.pause_s = RESEND_S
+                link.backoff_s = 0.0
                 self._timers.cancel(link.resend_timer)
                 link.resend_timer = 0
             self._pump(link, now)
