@@ -326,7 +326,8 @@ def is_draining() -> bool:
 
 def _members() -> tuple[list[str], bool]:
     """Return the IDs of the nodes that can serve, and whether more can join. A private node stays alone."""
-    return cluster.compatible_node_ids(), cluster.nodes()[0]["NodeManagerPort"] != 0
+    hosts = cluster.compatible_node_ids()
+    return hosts, len(hosts) > 1 or cluster.nodes()[0]["NodeManagerPort"] != 0
 
 
 async def _respond(connection: socket.socket, response: bytes, http: HTTPOptions) -> None:
