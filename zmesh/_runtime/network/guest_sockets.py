@@ -28,7 +28,7 @@ from zmesh._runtime.network.link_frames import (
 )
 from zmesh._runtime.network.mesh_sockets import CONTROL_BYTES_MAX, DIAL_BYTES, GUEST_ID, OTHER_KEY, SHUT_OUT, Dialled
 from zmesh._runtime.network.monitors import read_event
-from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, send, take_edge, tune
+from zmesh._runtime.network.tcp import CONNECT_MS, endpoint, receive, send, take_edge, tune
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
 
 TRY_S = 3.0  # time for a member to answer before the next one is tried
@@ -220,7 +220,7 @@ class GuestSockets:
         self._events(uplink)
         item = [(uplink.socket, _IN)]
         while self._uplink is uplink and _readable(item, 0):
-            head, *frames = uplink.socket.recv_multipart(_DONTWAIT)
+            (head, *frames), _ = receive(uplink.socket)
             ids = read_letter(head)
             if ids is None:
                 self._heard.bad(f"a header of {len(head)} bytes from the relay")
