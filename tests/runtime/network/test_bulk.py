@@ -284,5 +284,9 @@ def test_the_empty_segment_of_a_failed_transfer_is_never_served(sides: list[Side
     c.fetch(b, nbytes)
     assert select.select([b.bulk.fileno()], [], [], HANGS_S)[0]  # the request waits for the loop thread of b
     b.fetch(a, nbytes)  # fails, as b does not know a
-    turn([b, c], lambda: c.ended)
+    turn([c], lambda: c.ended)
     assert "gone" in c.ended[0][1]
+    turn([b], lambda: b.ended)  # only now is the segment opened for the request
+    b.bulk.unmap([], lambda *_: b.ended.clear())  # answered after the bulk thread has got that segment
+    turn([b], lambda: not b.ended)
+    assert b.bulk.sent_bytes == 0
