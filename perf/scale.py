@@ -280,24 +280,37 @@ def delay() -> None:
     print(markdown(rows))
 
 
+@contextlib.contextmanager
+def busy_loops(count: int) -> Iterator[None]:
+    """Keep processes spinning, each in its own session like a node, as Linux shares the CPUs between sessions."""
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            argv = [sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]
+            stack.callback(stack.enter_context(subprocess.Popen(argv, start_new_session=True)).kill)
+        yield
+
+
 def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:
     """Print what each {title: (program, arguments...)} costs on 8 and on 32 hosts, beyond what an idle mesh does.
 
-    The programs of each argument get a new mesh.
+    The programs of each argument get a new mesh. 32 hosts overload the machine, which adds retransmissions and periodic
+    messages. So 8 hosts are also measured beside busy loops, which on two cores make them about as slow.
     """
+    columns = {"8 hosts": (8, 0), "8 hosts and 12 busy loops": (8, 12), "32 hosts": (32, 0)}
     rows: dict[str, list[str]] = {}
-    for hosts, programs in itertools.product((8, 32), meshes):
+    for (hosts, loops), programs in itertools.product(columns.values(), meshes):
         with Mesh(hosts, cpus=2) as mesh:
             mesh.join_all()
             idle = mesh.idle_rates()
             for title, program in programs.items():
                 before, started = mesh.usage(), time.monotonic()
-                mesh.run(0, *program)
+                with busy_loops(loops):
+                    mesh.run(0, *program)
                 after, took_s = mesh.usage(), time.monotonic() - started
                 cpu_s, sent = (new - old - rate * took_s for new, old, rate in zip(after, before, idle, strict=True))
-                rows.setdefault(title, []).extend(map(format_number, (cpu_s, sent / 1e6)))
-    header = ["", "8 hosts, CPU s", "8 hosts, MB sent", "32 hosts, CPU s", "32 hosts, MB sent"]
-    print(markdown([header, *([title, *cells] for title, cells in rows.items())]))
+                for unit, figure in (("s", took_s), ("CPU s", cpu_s), ("MB sent", sent / 1e6)):
+                    rows.setdefault(f"{title}, {unit}", []).append(format_number(figure))
+    print(markdown([["", *columns], *([title, *cells] for title, cells in rows.items())]))
 
 
 def envelope() -> None:
