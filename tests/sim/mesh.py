@@ -40,6 +40,7 @@ class Node:
         self.up: dict[bytes, bool] = {}  # {member: True} by MemberUp and MemberDown
         self.downs: list[tuple[float, bytes, str]] = []
         self.sent_bytes = 0
+        self.subscribed = 0  # subscriptions that it has opened
         self.sent_s, self.jitter_s = -1.0, 0.0  # of the last frame
 
     @property
@@ -228,6 +229,7 @@ class Mesh:
                 if target is not None and self._passes(node, target):
                     self._send(node, target, GOSSIP_CODEC.encode(effect.message))
             case fx.Subscribe():
+                node.subscribed += 1
                 self.subscribers.setdefault(effect.node, {})[node.name] = self.now + SUBSCRIBE_S
             case fx.Unsubscribe():
                 self.subscribers.get(effect.node, {}).pop(node.name, None)

@@ -61,6 +61,44 @@ def test_one_more_is_known_to_all_within_a_second(size: int) -> None:
     assert newcomer.joined
 
 
+@pytest.mark.parametrize("size", [40, 128])
+def test_a_joining_node_opens_only_the_subscriptions_that_it_keeps(size):
+    mesh = ready(2, size)
+    newcomer = mesh.add([mesh.nodes[3]])
+    mesh.until(mesh.agree, 5)
+    assert newcomer.subscribed == len(newcomer.core.view)
+
+
+def test_nodes_that_join_together_get_about_as_many_subscribers_as_the_others():
+    mesh = ready(2, 50)
+    for _ in range(50):
+        mesh.add([mesh.nodes[3]])
+    mesh.until(mesh.agree, 10)
+    counts = [len(mesh.subscribers[node.name]) for node in mesh.nodes]
+    assert 0.7 < sum(counts[50:]) / sum(counts[:50]) < 1.4
+    assert min(counts) >= 3
+
+
+@pytest.mark.parametrize("stall_after_s", [0.003, 2.0, 15.0])
+def test_a_node_that_stalls_after_joining_a_large_mesh_is_not_declared_dead(stall_after_s):
+    mesh = ready(2, 100)
+    newcomer = mesh.add([mesh.nodes[3]])
+    mesh.run(stall_after_s)
+    mesh.pause(newcomer, 30.0)
+    mesh.run(40.0)
+    assert not mesh.false_deaths()
+    assert mesh.agree()
+
+
+@pytest.mark.parametrize(("size", "closed_port", "most_s"), [(8, False, 9), (128, False, 63), (128, True, 2)])
+def test_a_node_that_dies_after_joining_is_declared_dead(size, closed_port, most_s):
+    mesh = ready(2, size)
+    newcomer = mesh.add([mesh.nodes[3]])
+    mesh.run(2.0)
+    mesh.crash(newcomer, closed_port=closed_port)
+    mesh.until(mesh.agree, most_s)
+
+
 @pytest.mark.parametrize("size", [1, 3, 40])
 def test_a_guest_is_known_to_all_and_outlives_its_relay(size: int) -> None:
     mesh = ready(4, size + 1)
@@ -242,14 +280,18 @@ def test_loads_are_heard_and_urgent_ones_at_once() -> None:
     assert max(heard.values()) - start < 0.5
 
 
-def set_available(mesh, cpus):
+def set_loads(mesh, load):
     for node in mesh.nodes:
-        node.core.set_load({"available": {"CPU": cpus}}, mesh.now, urgent=False)
+        node.core.set_load(load, mesh.now, urgent=False)
 
 
-def all_know(mesh, cpus):
+def all_know(mesh, load):
     loads = [member.load for node in mesh.nodes for member in node.core.members.values()]
-    return loads == [{"available": {"CPU": cpus}}] * (len(mesh.nodes) * (len(mesh.nodes) - 1))
+    return loads == [load] * (len(mesh.nodes) * (len(mesh.nodes) - 1))
+
+
+def free(cpus):
+    return {"available": {"CPU": cpus}}
 
 
 def seconds_until_all_know(change, base):
@@ -257,11 +299,8 @@ def seconds_until_all_know(change, base):
     mesh = ready(15, 40)
     for load in (base, base | change):
         mesh.run(10)
-        for node in mesh.nodes:
-            node.core.set_load(load, mesh.now, urgent=False)
-        seconds = mesh.until(
-            lambda load=load: all(one.load == load for node in mesh.nodes for one in node.core.members.values()), 250.0
-        )
+        set_loads(mesh, load)
+        seconds = mesh.until(lambda load=load: all_know(mesh, load), 250.0)
     return seconds
 
 
@@ -292,17 +331,17 @@ def test_free_resources_reach_members_that_do_not_subscribe(loss):
     mesh = ready(15, 40)
     mesh.loss = loss
     for cpus in (0.0, 2.0):
-        set_available(mesh, cpus)
-        mesh.until(lambda cpus=cpus: all_know(mesh, cpus), 15.0)
+        set_loads(mesh, free(cpus))
+        mesh.until(lambda cpus=cpus: all_know(mesh, free(cpus)), 15.0)
 
 
 def test_a_newcomer_learns_the_loads_of_idle_members_and_then_the_floods_end():
     mesh = ready(15, 40)
-    set_available(mesh, 2.0)
+    set_loads(mesh, free(2.0))
     mesh.run(15)
     mesh.add([mesh.nodes[0]])
-    set_available(mesh, 2.0)
-    mesh.until(lambda: all_know(mesh, 2.0), 15.0)
+    set_loads(mesh, free(2.0))
+    mesh.until(lambda: all_know(mesh, free(2.0)), 15.0)
     mesh.run(15)
     before = [node.core._sender.seq for node in mesh.nodes]
     mesh.run(10)

@@ -115,6 +115,7 @@ class Membership:
         self._seeds: list[Address] = []
         self._gone = False
         self._push_pulls: dict[NodeID, bool] = {}  # {node that has just been sent the table: True}
+        self._newcomers: list[NodeID] = []  # of the message that is being handled
         self._warned: dict[str, bool] = {}
         self._inputs: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Heartbeat: self._heartbeat,
@@ -273,6 +274,9 @@ class Membership:
             self._refuse(message, "it belongs to another mesh: import this mesh's key with `zmesh key import`")
         elif message.cluster == self._cluster and not malformed(message) and message.node == sender != self.me.node:
             self._inputs[type(message)](sender, message, now)
+            if self._newcomers:
+                self.view.welcome(self._newcomers, now)
+                self._newcomers = []
         elif message.node != self.me.node:
             self._warn(type(message).__name__)
 
@@ -359,7 +363,9 @@ class Membership:
             if row.relay:
                 self.detector.watch_guest(row.node, now, ours=row.relay == self.me.node)
             elif not was_alive:
-                self.view.welcome(row.node, now)
+                self._newcomers.append(row.node)
+                if known is None:
+                    self._accusations.joined(row.node, now)
             if not was_alive:
                 self._anti_entropy.sync_soon(now)
                 self.loads.member_joined()

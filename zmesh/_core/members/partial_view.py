@@ -104,13 +104,20 @@ class PartialView:
     def _drop_one(self) -> None:
         self.drop(self._rng.choice([node for node in self._nodes if node != self._ring]))
 
-    def welcome(self, node: NodeID, now: float) -> None:
-        """Consider a new member: about as many shall subscribe to it as to any other, without waiting for shuffles."""
-        size = self.size
-        partial = size < self._members.living and node not in self._nodes
-        if partial and len(self._nodes) >= size and self._rng.random() < size / self._members.living:
-            self._drop_one()
-            self._add(node, now)
+    def welcome(self, nodes: list[NodeID], now: float) -> None:
+        """Consider new members: about as many shall subscribe to each as to any other, without waiting for shuffles.
+
+        They are drawn together. One at a time, most subscriptions would be closed again as soon as they were opened.
+        """
+        size, living = self.size, self._members.living
+        if 0 < size < living:
+            fresh = [node for node in dict.fromkeys(nodes) if self._members[node].alive and self._new(node)]
+            drawn = [node for node in fresh if self._rng.random() < size / living]
+            drawn = self._rng.sample(drawn, min(len(drawn), size - 1))  # one slot is for the ring
+            while len(self._nodes) + len(drawn) > size:
+                self._drop_one()
+            for node in drawn:
+                self._add(node, now)
         self.fit(now)
 
     def shuffle(self, now: float) -> None:

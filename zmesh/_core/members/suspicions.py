@@ -45,6 +45,11 @@ class Suspicions:
         self._pings = 0
         self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
         self._acquitted: dict[NodeID, tuple[int, float]] = {}  # {member: (seq that showed it alive, when)}
+        self._joined_s: dict[NodeID, float] = {}  # {member: when this node first heard of it}
+
+    def joined(self, node: NodeID, now: float) -> None:
+        """Note a new member. It may be silent for a while, as it takes in the table and opens its connections."""
+        self._joined_s[node] = now
 
     def probe(self, node: NodeID, now: float) -> None:
         """Ask a silent member whether it is there."""
@@ -117,16 +122,20 @@ class Suspicions:
     def _expired(self, node: NodeID, suspicion: Suspicion, now: float) -> None:
         if self._detector.suspicions.get(node) is not suspicion:
             return
-        if not suspicion.refused and not (self._detector.may_accuse(now) and self._is_due(suspicion, now)):
+        if not suspicion.refused and not (self._detector.may_accuse(now) and self._is_due(node, suspicion, now)):
             suspicion.timer = self._timers.set(now + 1.0, lambda then: self._expired(node, suspicion, then))
             return
         silent_s = now - suspicion.since_s
         why = "its port is closed" if suspicion.refused else f"silent, for {silent_s:.1f} s after the alarm"
         self._died(self._members[node].row, now, why)
 
-    def _is_due(self, suspicion: Suspicion, now: float) -> bool:
-        """Whether a suspicion whose time is over has also lasted long enough for an overloaded mesh."""
-        usual_s = self._detector.deadline(suspicion, self._members.living + 1) - suspicion.since_s
+    def _is_due(self, node: NodeID, suspicion: Suspicion, now: float) -> bool:
+        """Whether a suspicion whose time is over has also lasted long enough for a new member or an overloaded mesh."""
+        members = self._members.living + 1
+        grace_s = min(self._limits.grace_max_s, members * self._limits.grace_per_member_s)
+        if node in self._joined_s and now - self._joined_s[node] < grace_s:
+            return False
+        usual_s = self._detector.deadline(suspicion, members) - suspicion.since_s
         patience = self._detector.patience(now)
         return patience == 1 or now - suspicion.since_s >= patience * usual_s
 
@@ -171,3 +180,4 @@ class Suspicions:
         """That node is not heard of any more."""
         self._vouched.pop(node, None)
         self._acquitted.pop(node, None)
+        self._joined_s.pop(node, None)
