@@ -4,7 +4,7 @@ The receiver asks for a window of chunks at a time, which bounds the flow. It as
 at another node if need be. A chunk is written in place, so a second arrival changes nothing. A node sends an object to
 FANOUT receivers and refers others to those: each receiver serves what it has so far. So a broadcast becomes a tree, in
 which all links are busy at once. While a source delivers fast, the window widens, and chunks are spread over several
-connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets and the memory.
+connections, each with its own thread for encryption. _runtime/network/bulk.py has the sockets.
 
 Source: pipelined trees for broadcast, e.g. Johnsson and Ho 1989; receiver-driven flow as in NDP, SIGCOMM 2017.
 """

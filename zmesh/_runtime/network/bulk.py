@@ -1,7 +1,6 @@
 """Transfers the data of objects between hosts. It has a thread and sockets of its own, so that control never waits.
 
-It sends slices of a mapped segment with copy=False, and receives directly into the destination. An object of one chunk
-is read and written through its descriptor instead, which costs less than mapping it.
+It sends slices of a mapped segment with copy=False, and receives directly into one; bulk_segments.py has the mappings.
 _core/store/object_transfer.py decides which node is asked for which chunk, _core/store/copies.py what happens to an
 object that arrived. The loop thread and this thread exchange calls through two queues.
 
@@ -17,9 +16,7 @@ import contextlib
 import os
 import struct
 import threading
-from collections import deque
 from collections.abc import Callable
-from dataclasses import field
 from time import monotonic
 from typing import Any
 
@@ -27,10 +24,10 @@ import lz4.block
 import zmq
 
 from zmesh import _system
-from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Address
 from zmesh._core.store.object_transfer import CHUNK_BYTES, Ask, Finished, Receiver, Server
 from zmesh._runtime.host.mailbox import Mailbox
+from zmesh._runtime.network.bulk_segments import Mapped, Segments
 from zmesh._runtime.network.curve import CurveKeys, Gate, secure_client, secure_server
 from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled
@@ -40,11 +37,6 @@ from zmesh._wire.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, NodeID, ObjectID
 
 FRAME_BYTES_MAX = 2 * CHUNK_BYTES
 LOOK_S = 1.0
-KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
-SERVED_MAPS_MAX = 256  # limit on these mappings, as each takes a file descriptor
-# It counts as in use only for this time, and may then be moved to disk. If it counted longer, served objects would fill
-# the store, and no other could be read from disk to be served.
-IN_USE_S = 0.1
 SAMPLE_BYTES = 32 * 1024
 SAMPLE_EVERY = 16  # chunks
 PAYS_BELOW = 0.6  # compress if a sample shrinks below this share; lz4 is as fast as the encryption that it saves
@@ -92,22 +84,6 @@ class Posted:
         return len(self.frames)
 
 
-@dataclass(slots=True, eq=False)
-class Mapped:
-    """An object's bytes in this thread: being received, or served."""
-
-    view: memoryview
-    nbytes: int
-    here: dict[int, bool] | None  # {offset: True} received so far; None: all there is
-    used_s: float
-    place: int  # the segment of this host it lies in
-    parked: list[tuple[bytes, int, int]] = field(default_factory=list)  # (client, offset, length) asked for too early
-    codec: int = 0
-    served: int = 0  # chunks
-    original: bool = False  # it was made here, so this node knows all that fetch it
-    fd: int = -1  # of the segment, until the only chunk of a small object has arrived; `view` is not that segment
-
-
 class Bulk:
     """The bulk socket of one node, and its thread.
 
@@ -150,12 +126,7 @@ class Bulk:
         self._receiver = Receiver(self._effects, reachable=self._addresses.__contains__, lanes=lanes)
         self._server = Server()
         self._links: dict[tuple[NodeID, int], Dialled] = {}  # {(node, lane): connection}
-        self._objects: dict[ObjectID, Mapped] = {}
-        # Mapped pages are what costs: a fresh mapping of touched memory takes in 2.5 GB/s, an old one 11.
-        self._places: dict[int, memoryview] = {}  # {segment of ours: its bytes, writable}
-        self._sources: dict[int, tuple[memoryview, float]] = {}  # {segment of a client: (its bytes, when last used)}
-        self._buffer = memoryview(bytearray(CHUNK_BYTES))  # holds a small object until it is written to its segment
-        self._served: deque[tuple[ObjectID, int]] = deque()  # (object, segment) in the order they were mapped
+        self._segments = Segments()
         self._opening: dict[ObjectID, Requests] = {}  # requests that wait for the loop thread
         self._running = True
         self._changed = True  # the list of sockets is not what it was
@@ -194,8 +165,12 @@ class Bulk:
         self._answers.empty()
 
     def member(self, node: NodeID, address: Address, key_id: str, *, guest: bool = False) -> None:
-        """Note the base address and server key of a node, or that it is a guest."""
-        self._orders.put(lambda: self._know(node, address, key_id, guest or not self._port))
+        """Note the base address and server key of a node, or that it is a guest.
+
+        This does not wake the thread, which would stall a node that joins a large mesh. The thread reads its orders
+        before it does anything else, and at least every LOOK_S during a transfer.
+        """
+        self._orders.stage(lambda: self._know(node, address, key_id, guest or not self._port))
 
     def heard(self, node: NodeID, frames: list[bytes]) -> None:
         """Pass on a message from the bulk thread of a node that came over the control sockets."""
@@ -215,7 +190,7 @@ class Bulk:
 
     def forget(self, place: int) -> None:
         """Unmap a segment of this node that was dropped."""
-        self._orders.put(lambda: self._forget_place(place))
+        self._orders.put(lambda: self._segments.forget_place(place))
 
     def unmap(self, segments: list[int], then: Callable[[list[int], list[int]], None]) -> None:
         """Unmap segments. `then` is called in the loop thread with (unmapped, still in use)."""
@@ -253,7 +228,7 @@ class Bulk:
                 poller.register(one, zmq.POLLIN)
             self._changed = False
             while self._running and not self._changed:
-                busy = self._receiver.transfers or self._objects or self._sources
+                busy = self._receiver.transfers or self._segments.can_expire
                 self._gate.serve()
                 ready = poller.poll(int(LOOK_S * 1000) if busy else None)
                 self._orders.empty()
@@ -269,8 +244,8 @@ class Bulk:
                     self._look(now)
                 self._carry_out()
                 self._answers.flush()
-        for oid in list(self._objects):
-            self._forget(oid)
+        for oid in list(self._segments.objects):
+            self._segments.forget(oid)
         for link in self._links.values():
             link.close()
         self._router.close(linger=0)
@@ -289,12 +264,7 @@ class Bulk:
     def _look(self, now: float) -> None:
         self._receiver.look(now)
         self._server.look(now)
-        for oid, mapped in list(self._objects.items()):
-            if mapped.here is None and now - mapped.used_s > KEEP_MAPPED_S:
-                del self._objects[oid]
-        for segment, (_, used_s) in list(self._sources.items()):
-            if now - used_s > 2 * KEEP_MAPPED_S:
-                del self._sources[segment]
+        self._segments.expire(now)
 
     def _know(self, node: NodeID, address: Address, key_id: str, by_post: bool) -> None:
         if by_post:
@@ -335,20 +305,12 @@ class Bulk:
     # Receiving.
 
     def _start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, fd: int, size: int, place: int) -> None:
-        if size <= CHUNK_BYTES:
-            self._objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), place, fd=fd)
+        try:
+            self._segments.expect(oid, nbytes, fd, size, place)
+        except OSError as error:
+            self._finished(Finished(oid, _no_memory(error)))
         else:
-            try:
-                if place not in self._places:
-                    _system.allocate(fd, 0, size)
-                    self._places[place] = memoryview(_system.map_shared(fd, size))
-            except OSError as error:
-                self._finished(Finished(oid, _no_memory(error)))
-                return
-            finally:
-                os.close(fd)
-            self._objects[oid] = Mapped(self._places[place][:nbytes], nbytes, {}, monotonic(), place)
-        self._receiver.start(oid, segment, nbytes, origin, monotonic())
+            self._receiver.start(oid, segment, nbytes, origin, monotonic())
 
     def _ask(self, ask: Ask) -> None:
         request = _REQUEST.pack(b"R", ask.oid, ask.segment, ask.offset, ask.length, ask.insist)
@@ -402,7 +364,7 @@ class Bulk:
 
     def _take(self, node: NodeID, socket: Any, oid: ObjectID, offset: int, codec: int) -> None:
         """Write one chunk in place. What was not asked for, or has the wrong length, is dropped."""
-        mapped = self._objects.get(oid)
+        mapped = self._segments.objects.get(oid)
         if mapped is None or mapped.here is None or offset in mapped.here or not 0 <= offset < mapped.nbytes:
             return
         if offset % CHUNK_BYTES:
@@ -419,12 +381,11 @@ class Bulk:
             place[:] = data
         elif socket.recv_into(place, flags=_DONTWAIT) != length:
             return
-        if mapped.fd >= 0:
-            try:
-                _write(mapped.fd, place)
-            except OSError as error:
-                self._receiver.stop(oid, monotonic(), _no_memory(error))
-                return
+        try:
+            mapped.store()
+        except OSError as error:
+            self._receiver.stop(oid, monotonic(), _no_memory(error))
+            return
         self.received_bytes += length
         mapped.here[offset] = True
         self._receiver.arrived(node, oid, offset, monotonic())
@@ -434,12 +395,7 @@ class Bulk:
             for who, at, size in ready:
                 self._send_chunk(who, oid, mapped, at, size)
         if mapped.fd >= 0:
-            self._forget(oid)
-
-    def _forget(self, oid: ObjectID) -> None:
-        mapped = self._objects.pop(oid, None)
-        if mapped is not None and mapped.fd >= 0:
-            os.close(mapped.fd)
+            self._segments.forget(oid)
 
     def _watch(self, node: NodeID, link: Dialled) -> None:
         was_connected = link.connected  # until the first handshake, requests wait in the socket
@@ -448,40 +404,22 @@ class Bulk:
 
     def _finished(self, effect: Finished) -> None:
         oid, error = effect.oid, effect.error
-        mapped = self._objects.get(oid)
+        mapped = self._segments.objects.get(oid)
         if error:
-            self._forget(oid)
+            self._segments.forget(oid)
             for request in (*self._opening.pop(oid, ()), *(mapped.parked if mapped is not None else ())):
                 self._say(request[0], b"E", oid, error.encode())
         elif mapped is not None:
             mapped.here = None
         self._answers.stage(lambda: self._arrived(oid, error, effect.full))
 
-    def _forget_place(self, place: int) -> None:
-        self._places.pop(place, None)
-
     def _unmap(self, segments: list[int], then: Callable[[list[int], list[int]], None]) -> None:
-        now = monotonic()
-        busy: dict[int, bool] = {}
-        idle: list[ObjectID] = []
-        for oid, mapped in self._objects.items():
-            if mapped.place in segments:
-                if mapped.here is not None or mapped.parked or (mapped.served and now - mapped.used_s < IN_USE_S):
-                    busy[mapped.place] = True
-                else:
-                    idle.append(oid)
-        for oid in idle:
-            if self._objects[oid].place not in busy:
-                del self._objects[oid]
-        closed = [segment for segment in segments if segment not in busy]
-        for segment in closed:
-            self._sources.pop(segment, None)
-            self._places.pop(segment, None)
-        self._answers.stage(lambda: then(closed, list(busy)))
+        closed, busy = self._segments.unmap(segments)
+        self._answers.stage(lambda: then(closed, busy))
 
     def _drop(self, oid: ObjectID) -> None:
         self._receiver.stop(oid, monotonic())
-        self._forget(oid)
+        self._segments.forget(oid)
 
     # Serving.
 
@@ -504,7 +442,7 @@ class Bulk:
                 self._requested(who, oid, segment, offset, length, insist)
 
     def _requested(self, who: bytes, oid: ObjectID, segment: int, offset: int, length: int, insist: bool) -> None:
-        mapped = self._objects.get(oid)
+        mapped = self._segments.objects.get(oid)
         if mapped is None:
             waiting = self._opening.get(oid)
             if waiting is None:
@@ -543,43 +481,17 @@ class Bulk:
                 os.close(fd)
             return
         del self._opening[oid]
-        view = self._read(place, fd) if fd >= 0 else None
+        view = self._segments.read(place, fd) if fd >= 0 else None
         if view is None:
             kind, why = (b"F", FULL_THERE) if fd == NO_ROOM else (b"E", "its node released it, or never had it")
             for who, _, _, _ in waiting:
                 self._say(who, kind, oid, why.encode())
             return
         mapped = Mapped(view, len(view), None, monotonic(), place, original=original)
-        kept = self._objects.setdefault(oid, mapped)
+        self._segments.objects.setdefault(oid, mapped)
         for who, offset, length, insist in waiting:
             self._requested(who, oid, place, offset, length, insist)
-        if len(view) > CHUNK_BYTES:
-            self._served.append((oid, place))
-            if len(self._served) > SERVED_MAPS_MAX:
-                self._unmap_served(*self._served.popleft())
-        elif kept is mapped:
-            del self._objects[oid]
-
-    def _read(self, place: int, fd: int) -> memoryview | None:
-        """Return the bytes of a segment, or None if they cannot be read. Closes the descriptor."""
-        try:
-            size = os.fstat(fd).st_size
-            if size <= CHUNK_BYTES:
-                return memoryview(os.pread(fd, size, 0))
-            known = self._sources.get(place)
-            view = known[0] if known is not None else memoryview(_system.map_shared(fd, size, writable=False))
-        except OSError:
-            return None
-        finally:
-            os.close(fd)
-        self._sources[place] = (view, monotonic())
-        return view
-
-    def _unmap_served(self, oid: ObjectID, place: int) -> None:
-        """Drop a mapping that was made to serve an object. A further request maps it again."""
-        self._sources.pop(place, None)
-        if oid in self._objects and self._objects[oid].view.readonly:
-            del self._objects[oid]
+        self._segments.served(oid, mapped)
 
     def _send_chunk(self, who: bytes, oid: ObjectID, mapped: Mapped, offset: int, length: int) -> None:
         chunk = mapped.view[offset : offset + length]
@@ -606,13 +518,6 @@ class Bulk:
             for frame in frames[:-1]:
                 self._router.send(frame, _MORE)
             self._router.send(frames[-1], _DONTWAIT, copy=copy)
-
-
-def _write(fd: int, data: memoryview) -> None:
-    """Write bytes to the start of a file."""
-    done = 0
-    while done < len(data):
-        done += os.pwrite(fd, data[done:], done)
 
 
 def _no_memory(error: OSError) -> str:
