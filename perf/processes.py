@@ -1,4 +1,4 @@
-"""Reads the descendants, memory and context switches of processes from Linux, and ends leftover processes.
+"""Reads the descendants, memory and context switches of processes, ends leftover processes, and adds load.
 
 Reads /proc only; a process that ends while it is looked at counts as nothing.
 Source: proc(5); prctl(2), PR_SET_CHILD_SUBREAPER.
@@ -9,8 +9,10 @@ import ctypes
 import os
 import pathlib
 import signal
+import subprocess
+import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 _PR_SET_CHILD_SUBREAPER = 36
 _PROC = pathlib.Path("/proc")
@@ -129,3 +131,13 @@ def _reap() -> None:
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
+
+
+@contextlib.contextmanager
+def busy_loops(count: int, *, own_sessions: bool = True) -> Iterator[None]:
+    """Keep processes spinning. Linux shares the CPUs between sessions first, and a node has its own."""
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            argv = [sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]
+            stack.callback(stack.enter_context(subprocess.Popen(argv, start_new_session=own_sessions)).kill)
+        yield

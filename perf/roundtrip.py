@@ -7,8 +7,6 @@ between sessions first.
 """
 
 import dataclasses
-import subprocess
-import sys
 from time import perf_counter
 from typing import Any
 
@@ -16,6 +14,7 @@ import harness
 import workloads
 from contenders import Contender
 from harness import Question
+from processes import busy_loops
 
 QUESTION = Question(
     function="measure",
@@ -28,11 +27,8 @@ QUESTION = Question(
 def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float]:
     """Run task after task and take the time of each."""
     times: list[float] = []
-    loop = [sys.executable, "-c", "while True: pass"]
-    alone = not parameters["together"]
-    # Before the contender starts, which may change how its children are scheduled.
-    others = [subprocess.Popen(loop, start_new_session=alone) for _ in range(parameters["busy"])]
-    with contender:
+    # The loops start before the contender, which may change how its children are scheduled.
+    with busy_loops(parameters["busy"], own_sessions=not parameters["together"]), contender:
         warm_until = perf_counter() + parameters["warm_up_s"]
         contender.run(workloads.nothing)
         while perf_counter() < warm_until:
@@ -42,9 +38,6 @@ def measure(contender: Contender, parameters: dict[str, Any]) -> dict[str, float
             started = perf_counter()
             contender.run(workloads.nothing)
             times.append(perf_counter() - started)
-    for other in others:
-        other.kill()
-        other.wait()
     return {"p50_s": harness.quantile(times, 0.5), "p99_s": harness.quantile(times, 0.99)}
 
 

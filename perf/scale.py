@@ -30,6 +30,7 @@ from typing import Any
 import psutil
 import zmq
 
+from perf.processes import busy_loops
 from perf.table import format_number, markdown
 from tests.hosts.cluster import ZMESH, Cluster
 from tests.relay import Relay
@@ -278,16 +279,6 @@ def delay() -> None:
             cells = [1000 * round_trip_s, 100 * mesh.run(0, "busy", 0.05), *medians]
             rows.append([f"{cell:.0f}" for cell in cells])
     print(markdown(rows))
-
-
-@contextlib.contextmanager
-def busy_loops(count: int) -> Iterator[None]:
-    """Keep processes spinning, each in its own session like a node, as Linux shares the CPUs between sessions."""
-    with contextlib.ExitStack() as stack:
-        for _ in range(count):
-            argv = [sys.executable, "-c", f"import os\nwhile os.getppid() == {os.getpid()}: pass"]
-            stack.callback(stack.enter_context(subprocess.Popen(argv, start_new_session=True)).kill)
-        yield
 
 
 def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:
