@@ -170,7 +170,7 @@ class Reasons:
             then(Reason(f"{self.of(task)}, and run other calls of it"), now)
         else:
             what = f"{'actor ' if type(task) is Creation else ''}{spec.name} waits for {Victim.describe(spec.shape)}"
-            busy = f"{len(queue.thieves)} workers are busy with {', '.join(dict.fromkeys(running))}" if running else ""
+            busy = f"the workers that could run it are busy with {', '.join(dict.fromkeys(running))}" if running else ""
             _Survey(self, what, spec.shape, spec.job, then, now, busy=busy)
 
     def _explain_group(self, group: bytes, what: str, then: Then, now: float) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from zmesh._base.plural import plural
 from zmesh.data._engine.blocks import check_names
 from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -95,7 +96,7 @@ class Materialized:
     def name(self) -> str:
         """What `explain` shows of it."""
         columns = ", ".join(next((block.schema.names for block in self.blocks if len(block.schema)), ()))
-        return f"{sum(block.rows for block in self.blocks):,} rows: {columns}"
+        return f"{plural(sum(block.rows for block in self.blocks), 'row')}: {columns}"
 
 
 @dataclass(frozen=True)
@@ -346,7 +347,7 @@ def explain_lines(node: Node, depth: int = 0) -> list[str]:
             least, most = node.resources.pool
             text += f" in {least} actors" if least == most else f" in {least} to {most or 'all CPUs'} actors"
         if node.resources.limit:
-            text += f" in up to {node.resources.limit} tasks"
+            text += f" in up to {plural(node.resources.limit, 'task')}"
         text += "".join(f", {name}={value}" for name, value in node.resources.options)
     elif isinstance(node, Limit):
         text = f"limit({node.rows})"

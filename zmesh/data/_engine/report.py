@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh.data._engine.chain import TaskResult
 from zmesh.data._engine.task_context import SKIPPED_MAX, WARNINGS_MAX, collect_diagnostics
@@ -167,7 +168,8 @@ class RunStats:
     def text(self) -> str:
         """Return a paragraph for each chain."""
         paragraphs = [
-            f"Operator {number} {one.name}: {one.tasks} tasks, {one.rows:,} rows, {one.bytes / 1e6:,.1f} MB\n"
+            f"Operator {number} {one.name}: {plural(one.tasks, 'task')}, {plural(one.rows, 'row')}, "
+            f"{one.bytes / 1e6:,.1f} MB\n"
             f"* task time: {one.seconds:.3f} s total, {one.seconds / max(one.tasks, 1):.3f} s mean, "
             f"{one.longest:.3f} s max{one.largest()}"
             for number, one in enumerate(self.operators)

@@ -4,6 +4,7 @@ import time
 from math import inf
 from numbers import Real
 
+from zmesh._base.plural import plural
 from zmesh._base.status_line import StatusLine
 from zmesh._runs.metrics import flat
 from zmesh.train._execution.gang import Gang
@@ -49,14 +50,10 @@ class Progress:
     def _line(self) -> str:
         reports = self._gang.trial.rows
         seconds = time.monotonic() - self._started_at
-        line = f"{_count(self._gang.size, 'rank')}, {_count(len(reports), 'report')}, {seconds:.0f} s"
+        line = f"{plural(self._gang.size, 'rank')}, {plural(len(reports), 'report')}, {seconds:.0f} s"
         metrics = [
             f"{name} {value:.4g}" if isinstance(value, float) else f"{name} {value}"
             for name, value in flat(reports[-1][3] if reports else {}).items()
             if isinstance(value, Real)
         ]
         return f"{line}; {', '.join(metrics[:MAX_METRICS])}" if metrics else line
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
