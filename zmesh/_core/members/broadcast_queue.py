@@ -50,7 +50,7 @@ class BroadcastQueue:
                 size, rumour = queue.pop(next(reversed(queue)))
                 self._count -= 1
                 self._tokens -= 1.0
-                if size > room:
+                if not frames or size > room:
                     frames.append([])
                     room = limits.frame_bytes_max - _FRAME_OVERHEAD
                 frames[-1].append(rumour)

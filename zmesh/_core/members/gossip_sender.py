@@ -7,7 +7,7 @@ from zmesh._core.members.broadcast_queue import BroadcastQueue
 from zmesh._core.members.limits import GossipLimits
 from zmesh._core.members.member_table import Members
 from zmesh._core.timers import Timers
-from zmesh._wire.gossip import ROW, Heartbeat, News, Row, packed_bytes
+from zmesh._wire.gossip import DEPTH_MAX, ROW, Heartbeat, News, Row, packed_bytes
 from zmesh._wire.ids import NodeID
 
 
@@ -47,7 +47,7 @@ class GossipSender:
 
     def spread(self, urgency: int, key: Any, rumour: Any, now: float) -> None:
         """Have a rumour published with others that come in the next moment."""
-        self._rumours.add(urgency, key, rumour, packed_bytes(rumour))
+        self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))  # it wraps a row or a load
         if not self._timer:
             self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
 
