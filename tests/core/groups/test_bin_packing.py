@@ -1,5 +1,8 @@
 """Where bundles go: what each strategy wants, what it must not do, and when it is certain that there is no way."""
 
+import itertools
+import random
+
 import pytest
 
 from zmesh._core.groups import bin_packing as packing
@@ -77,7 +80,50 @@ def test_a_thousand_bundles_are_placed_in_one_go() -> None:
     found, _ = plan("SPREAD", many(1000), free, [])
     assert found is not None
     assert len(found) == 1000
-    assert packing.STEPS_MAX > 1000
+
+
+def test_more_bundles_than_steps_are_placed():
+    found, _ = plan("PACK", many(packing.STEPS_MAX + 1), cpus(4000, 4000), [])
+    assert len(found) == packing.STEPS_MAX + 1
+
+
+def named_nodes(count, cpus):
+    return {bytes([index]) * 8: {"CPU": cpus * UNIT, f"node:{index}": UNIT} for index in range(count)}
+
+
+@pytest.mark.parametrize("count", [4, 18, 200])
+@pytest.mark.parametrize("strategy", packing.STRATEGIES)
+def test_one_bundle_too_many_is_certain_not_to_fit(strategy, count):
+    for cpus_each, bundles in ((2, many(2 * count + 1)), (3, many(count + 1, CPU=2))):
+        assert plan(strategy, bundles, named_nodes(count, cpus_each), []) == (None, True)
+    mixed = many(count + 1, CPU=2) | {count + 1: CPU}
+    assert plan(strategy, mixed, named_nodes(count, 3), []) == (None, True)
+
+
+def test_strict_spread_is_certain_to_lack_a_node_for_bundles_of_different_sizes():
+    bundles = {index: {"CPU": UNIT + index} for index in range(19)}
+    assert plan("STRICT_SPREAD", bundles, named_nodes(18, 8), []) == (None, True)
+
+
+def test_counting_rules_out_nothing_that_fits():
+    rng = random.Random(0)
+    for _ in range(400):
+        free = {node: {"CPU": rng.randint(-1, 6), "memory": rng.randint(0, 6)} for node in (A, B, C)}
+        names = rng.choice([("CPU",), ("CPU", "memory")])
+        bundles = {index: {name: rng.randint(1, 3) for name in names} for index in range(rng.randint(1, 4))}
+        ways = [
+            nodes
+            for nodes in itertools.product(free, repeat=len(bundles))
+            if all(
+                sum(bundles[index][name] for index, one in enumerate(nodes) if one == node) <= free[node][name]
+                for node in nodes
+                for name in names
+            )
+        ]
+        sizes = {len(set(nodes)) for nodes in ways}
+        fits = {"PACK": ways, "SPREAD": ways, "STRICT_PACK": 1 in sizes, "STRICT_SPREAD": len(bundles) in sizes}
+        for strategy, expected in fits.items():
+            assert (plan(strategy, bundles, free, [])[0] is not None) == bool(expected), (strategy, bundles, free)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import pytest
 
 from zmesh._core.actors.names import SURE_S
 from zmesh._core.effects import Effect, KillProcess, Send, Spawn
+from zmesh._core.groups import bin_packing
 from zmesh._core.groups.coordinator import ANSWER_S, ENDED_MAX
 from zmesh._core.groups.participant import GroupParticipant
 from zmesh._core.host_calls import HostCalls
@@ -615,3 +616,14 @@ def test_a_group_spreads_over_the_nodes_that_a_removed_group_has_just_released()
     net.say(DRIVER, g.RemoveGroup(8, GROUP))
     net.create(*[CPU] * 4, strategy="SPREAD", group=second)
     assert len(set(coordinator.describe()[second.hex()]["bundles_to_node_id"].values())) == 4
+
+
+def test_a_group_that_waits_does_not_repeat_its_search(monkeypatch):
+    net = Net()
+    net.create(CPU, group=NODES[0] + b"first...")
+    searches, plan = [], bin_packing.plan
+    monkeypatch.setattr(bin_packing, "plan", lambda *arguments: searches.append(arguments) or plan(*arguments))
+    net.create(*[CPU] * 6)
+    net.run(30.0)
+    assert net.state() == "PENDING"
+    assert 0 < len(searches) <= 5

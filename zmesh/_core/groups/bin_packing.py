@@ -3,19 +3,24 @@
     PACK            few nodes, as far as they have room         STRICT_PACK     one node, or nowhere
     SPREAD          many nodes, as far as they have room        STRICT_SPREAD   a node for each, or nowhere
 
-Bin packing is hard, so the search gives up after a number of steps, and reports that: then it is not known whether a
-placement exists. Knows amounts only; _core/groups/coordinator.py reserves them.
+Counting rules out most groups that do not fit. Bin packing is hard, so the search for the others gives up after a
+number of steps, and reports that: then it is not known whether a placement exists. Knows amounts only;
+_core/groups/coordinator.py reserves them.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 
 from zmesh._core.scheduling.resources import SHARES_MAX, assign_gpus
+from zmesh._core.shapes import shape_key
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 STEPS_MAX = 5000  # bundles put somewhere and taken back again, before it gives up
+STEP_NODES = 10  # a step looks at every node: with more nodes than this, there are proportionally fewer steps
+
+Outcome = tuple[dict[int, NodeID] | None, bool]
 
 
 def plan(
@@ -24,7 +29,7 @@ def plan(
     free: dict[NodeID, Shape],
     placed: list[NodeID],
     totals: dict[NodeID, Shape] | None = None,
-) -> tuple[dict[int, NodeID] | None, bool]:
+) -> Outcome:
     """Find a node for each bundle.
 
     Args:
@@ -36,9 +41,34 @@ def plan(
     Returns:
         ({index: node}, True); or (None, whether it is certain that there is no way).
     """
-    search = _Search(strategy, bundles, free, placed, totals or free)
+    # Without the resources that no bundle needs, such as the name of each node, more nodes are alike.
+    names = {name for shape in bundles.values() for name in shape}
+    usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
+    if not _may_fit(strategy, list(bundles.values()), usable, placed):
+        return None, True
+    search = _Search(strategy, bundles, usable, placed, totals or free)
     found = search.run()
-    return found, found is not None or search.steps < STEPS_MAX
+    return found, found is not None or search.steps_left > 0
+
+
+def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], placed: list[NodeID]) -> bool:
+    """Return False if the bundles need more in all than is free, or if those of one shape outnumber their places."""
+    needed: Shape = {}
+    for shape in bundles:
+        _add(needed, shape, 1)
+    if strategy == "STRICT_PACK":
+        return any(_fits(needed, shape) for shape in free.values())
+    apart = strategy == "STRICT_SPREAD"
+    nodes = [shape for node, shape in free.items() if not (apart and node in placed)]
+    if apart and len(bundles) > len(nodes):
+        return False
+    if any(amount > sum(max(0, shape.get(name, 0)) for shape in nodes) for name, amount in needed.items()):
+        return False
+    for key, count in Counter(map(shape_key, bundles)).items():
+        places = (min(max(0, shape.get(name, 0)) // amount for name, amount in key) for shape in nodes)
+        if count > sum(min(one, 1) if apart else one for one in places):
+            return False
+    return True
 
 
 class _Search:
@@ -68,7 +98,7 @@ class _Search:
         size = {i: max(a / max(1, most.get(name, 0)) for name, a in shape.items()) for i, shape in bundles.items()}
         self._order = sorted(bundles, key=lambda index: (-size[index], index))
         self._room = {node: self._fit(dict(shape)) for node, shape in free.items()}
-        self.steps = 0
+        self.steps_left = STEPS_MAX * STEP_NODES // max(STEP_NODES, len(free))
 
     def _fit(self, free: Shape) -> int:
         """Return how many of the bundles a node could take."""
@@ -86,11 +116,11 @@ class _Search:
         while levels:
             if len(chosen) == len(levels):
                 self._put(self._order[len(chosen) - 1], chosen.pop(), back=True)
-            node = next(levels[-1], None) if self.steps < STEPS_MAX else None
+                self.steps_left -= 1
+            node = next(levels[-1], None) if self.steps_left > 0 else None
             if node is None:
                 levels.pop()
                 continue
-            self.steps += 1
             self._put(self._order[len(chosen)], node)
             chosen.append(node)
             if len(chosen) == len(self._order):

@@ -47,6 +47,7 @@ RETRY_MAX_S = 1.0
 ANSWER_S = 10.0  # beyond its patience, a node that has not answered is asked anew
 GRACE_S = 1.0  # what no members could hold is called infeasible after this time, so that one may still join
 WAITING_MAX = 4  # groups that gossip tells of, for which hosts may be started
+SEARCHES_KEPT = 5  # for each group: as many as one attempt makes
 ENDED_MAX = 100  # groups that were removed, kept for the table
 
 PENDING, CREATED, RESCHEDULING = "PENDING", "CREATED", "RESCHEDULING"
@@ -75,6 +76,7 @@ class Group:
     timer: int = 0  # until the next attempt, or until this one takes too long
     grace_timer: int = 0
     watchers: dict[PeerID, bool] = field(default_factory=dict)  # {client: True}
+    searches: list[tuple[Any, packing.Outcome]] = field(default_factory=list)  # (input, outcome), the latest last
 
 
 class GroupCoordinator:
@@ -305,14 +307,13 @@ class GroupCoordinator:
         lost = {index: group.bundles[index] for index, node in enumerate(group.nodes) if not node}
         if not lost or group.asked or group.state == REMOVED:
             return
-        placed = [node for node in group.nodes if node]
-        views, totals = self._views(), self._totals()
+        views = self._views()
         found = None
         # A node that refused just now is asked again only if there is no way without it.
         for view in [{n: free for n, free in one.items() if n not in group.refused} for one in views] + views:
-            found = found or packing.plan(group.strategy, lost, view, placed, totals)[0]
+            found = found or self._search(group, lost, view)[0]
         if found is None:
-            self._judge(group, lost, placed, now)
+            self._judge(group, lost, now)
             self._again(group, RETRY_MAX_S / 2, now)
             return
         self._possible(group)
@@ -328,6 +329,16 @@ class GroupCoordinator:
             for _, shape in bundles:  # so that the next group's plan does not count on the same
                 available |= {name: available.get(name, 0) - amount for name, amount in shape.items()}
 
+    def _search(self, group: Group, lost: dict[int, Shape], free: dict[NodeID, Shape]) -> packing.Outcome:
+        """Look for a plan. A group that waits tries often, so a recent search is not repeated."""
+        asked = (list(group.nodes), free)
+        outcome = next((known for earlier, known in group.searches if earlier == asked), None)
+        if outcome is None:
+            outcome = packing.plan(group.strategy, lost, free, [node for node in group.nodes if node], self._totals())
+        others = [one for one in group.searches if one[0] != asked]
+        group.searches = [*others, (asked, outcome)][-SEARCHES_KEPT:]
+        return outcome
+
     def _give_up(self, group: Group, now: float) -> None:
         """An attempt failed: the nodes that did not refuse give back."""
         for node in group.asked:
@@ -341,9 +352,9 @@ class GroupCoordinator:
         at = now + pause_s * (0.5 + self._rng.random() / 2)
         group.timer = self._timers.set(at, lambda then: self._try(group, then))
 
-    def _judge(self, group: Group, lost: dict[int, Shape], placed: list[NodeID], now: float) -> None:
+    def _judge(self, group: Group, lost: dict[int, Shape], now: float) -> None:
         """There is no plan: find out whether there will ever be one."""
-        found, certain = packing.plan(group.strategy, lost, self._totals(), placed)
+        found, certain = self._search(group, lost, {node: dict(total) for node, total in self._totals().items()})
         if found is not None or not certain:
             self._possible(group)
         elif not group.grace_timer and group.state != INFEASIBLE:
@@ -395,6 +406,7 @@ class GroupCoordinator:
         group.state, group.text = state, text
         if state in (CREATED, REMOVED):
             self._incomplete.pop(group.id, None)
+            group.searches = []
         else:
             self._incomplete[group.id] = group
         self._effects += [Send(peer, self._state_of(group)) for peer in group.watchers]
