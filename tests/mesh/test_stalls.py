@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.until import until
 from zmesh._core.waiting import stalls
 
 LINE = "short waits for CPU 1: 1 of 1 CPUs are held by actors Holder (1)"
@@ -76,6 +77,15 @@ def test_each_way_to_wait_tells_what_holds_the_cpus(caplog: pytest.LogCaptureFix
         zmesh.get(refs, timeout=1.0)
     zmesh.kill(holder)
     assert zmesh.get(refs) == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_a_pending_group_names_the_actors_of_its_own_program_as_such():
+    holder = Holder.remote()
+    zmesh.get(holder.there.remote())
+    group = zmesh.util.placement_group([{"CPU": 1}])
+    ready = group.ready()
+    until(lambda: "held by actors Holder (1). An actor holds them" in zmesh.explain(ready))
 
 
 async def _value(ref: Any) -> Any:

@@ -55,6 +55,18 @@ def test_actors_that_hold_all_cpus_are_named_with_the_way_out(sim: Simulation) -
     assert "num_cpus=0" in told
 
 
+def test_in_a_large_mesh_the_explanation_says_that_it_counts_only_some_nodes():
+    sim = Simulation(0, hosts=10, cpus=1)
+    sim.warnings = []
+    driver = sim.driver("d")
+    actors = [sim.create(driver, program("actor", lends=False)) for _ in range(10)]
+    sim.run_until(lambda: all(handle.actor.peer for handle in actors), 15.0)
+    wait(sim, driver, sim.submit(driver, named(driver, "short", {"CPU": m.UNIT}), program("work")))
+    sim.run(sim.now + 2 * LONG_S)
+    (told,) = sim.warnings
+    assert "short waits for CPU 1: on 8 of 10 nodes, 8 of 8 CPUs are held by actors" in told
+
+
 def test_a_task_behind_a_long_one_is_told_of_it_but_not_one_of_many_alike(sim: Simulation) -> None:
     driver = sim.driver("d")
     long = [sim.submit(driver, sim.spec(driver), program("work", seconds=200.0)) for _ in range(4)]

@@ -165,7 +165,7 @@ class Reasons:
         if impossible:
             then(Reason(f"{spec.name} cannot run: {impossible[1]}", STUCK, queue.key), now)
         elif group and not self._groups.is_there(group):
-            self._explain_group(group, f"{spec.name} waits for its placement group: ", then, now)
+            self._explain_group(group, f"{spec.name} waits for its placement group: ", spec.job, then, now)
         elif spec.name in running:
             then(Reason(f"{self.of(task)}, and run other calls of it"), now)
         else:
@@ -173,13 +173,13 @@ class Reasons:
             busy = f"the workers that could run it are busy with {', '.join(dict.fromkeys(running))}" if running else ""
             _Survey(self, what, spec.shape, spec.job, then, now, busy=busy)
 
-    def _explain_group(self, group: bytes, what: str, then: Then, now: float) -> None:
+    def _explain_group(self, group: bytes, what: str, job: PeerID, then: Then, now: float) -> None:
         text = f"{what}{self._groups.describe(group)}"
         bundles = self._groups.bundles(group)
         if not bundles:
             then(Reason(text, STUCK, group), now)
         else:  # what it lacks is most likely what its largest bundle needs
-            _Survey(self, text, max(bundles, key=lambda shape: sum(shape.values())), b"", then, now)
+            _Survey(self, text, max(bundles, key=lambda shape: sum(shape.values())), job, then, now)
 
     # Actors.
 
@@ -222,7 +222,7 @@ class Reasons:
     def _explain_foreign(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         group = self._groups.awaited_by(entry)
         if group:
-            self._explain_group(group, "", then, now)
+            self._explain_group(group, "", self.me, then, now)
         elif entry in self._places.coming:
             self._explain_bytes(self._places.coming[entry], then, now)
         elif entry.share is not None and entry.share.oid is not None:
@@ -307,7 +307,9 @@ class _Survey:
         group, victim = group_of(shape), reasons._victim
         fit = [
             total for total in victim.totals if group or all(amount_of(n, total) >= a for n, a in self._needs.items())
-        ][:NODES_MAX]
+        ]
+        self._sample = f"on {NODES_MAX} of {len(fit)} nodes, " if len(fit) > NODES_MAX and not group else ""
+        fit = fit[:NODES_MAX]
         self._totals = [victim.groups[group]] if group else fit
         self._rows: list[Row] = []
         self._why = ""
@@ -324,7 +326,8 @@ class _Survey:
             self._why = self._why or answer.why
         if self._open:
             return
-        text = self._why or describe(self._needs, self._totals, self._rows, self._job) or self._busy
+        users = describe(self._needs, self._totals, self._rows, self._job)
+        text = self._why or (users and self._sample + users) or self._busy
         if text:
             soon = not self._why and moves(self._needs, self._totals, self._rows)
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
