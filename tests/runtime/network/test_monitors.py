@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import zmq
+
+from zmesh._runtime.network.monitors import open_monitor
+
 UNDER_SIGNALS = """
 import signal, zmq
 from zmesh._runtime.network.monitors import open_monitor
@@ -21,3 +25,12 @@ with zmq.Context() as context:
 def test_a_signal_does_not_stop_a_monitor_from_opening():
     done = subprocess.run([sys.executable, "-c", UNDER_SIGNALS], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_the_monitor_of_an_earlier_socket_with_the_same_descriptor_is_not_in_the_way():
+    with zmq.Context() as context, context.socket(zmq.DEALER) as socket, context.socket(zmq.PAIR) as earlier:
+        earlier.bind(f"inproc://monitor.s-{socket.FD}")  # the address that pyzmq would choose
+        with open_monitor(socket, zmq.EVENT_LISTENING) as monitor:
+            socket.bind("tcp://127.0.0.1:*")
+            assert monitor.poll(60_000)
+            socket.disable_monitor()
