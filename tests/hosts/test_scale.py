@@ -1,9 +1,11 @@
-"""Sixteen real nodes, which have partial views: the counts of perf/scale.py. Its times are not asserted."""
+"""Real nodes with partial views: the counts of perf/scale.py, without its times; placement groups; key rotation."""
 
 import pytest
 
-from perf.scale import ROWS, measure
+from perf.scale import ROWS, Mesh, measure
+from tests.hosts.cluster import ZMESH
 from tests.hosts.namespaces import why_not
+from tests.until import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 
@@ -13,3 +15,32 @@ def test_all_hosts_join_stay_alive_and_are_shared():
     assert found.keys() == ROWS.keys()
     assert (found["failed"], found["false_deaths"], found["reach"]) == (0, 0, 100)
     assert 25 <= found["share"] <= 75
+
+
+TOO_LARGE = """
+group = zmesh.util.placement_group([{"CPU": 1}] * 41)
+try:
+    zmesh.get(group.ready(), timeout=40)
+except zmesh.exceptions.PlacementGroupUnschedulableError as error:
+    print(json.dumps(str(error)))
+"""
+
+
+def test_twenty_hosts_refuse_a_group_that_is_too_large_and_survive_key_rotations():
+    with Mesh(20, cpus=2) as mesh:
+        assert not mesh.join_all()
+        assert "the mesh has 20 nodes" in mesh.ask(0, TOO_LARGE)
+        assert mesh.run(1, "reach") == mesh.count  # which opens connections
+
+        def keys_in_use(host):
+            return {member["key"] for member in mesh.status(host)["members"]}
+
+        rotate, finish = [ZMESH, "key", "rotate"], [ZMESH, "key", "rotate", "--finish"]
+        for commands in ([rotate, finish], [rotate]):  # the hosts share one key file
+            old = keys_in_use(0)
+            for command in commands:
+                assert mesh.hosts.run(0, command, timeout=60).returncode == 0
+            for host in range(mesh.count):
+                until(lambda host=host, old=old: not keys_in_use(host) & old)
+        assert mesh.run(1, "reach") == mesh.count
+        assert mesh.deaths() == 0

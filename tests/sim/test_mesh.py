@@ -335,6 +335,30 @@ def test_free_resources_reach_members_that_do_not_subscribe(loss):
         mesh.until(lambda cpus=cpus: all_know(mesh, free(cpus)), 15.0)
 
 
+def test_a_load_with_a_pending_placement_group_reaches_all_members():
+    mesh = ready(15, 20)
+    load = {"groups": ((("a" * 32), "PACK", (({"CPU": 1}, 41),)),), "pools": True}
+    set_loads(mesh, load)
+    mesh.until(lambda: all_know(mesh, load), 15.0)
+
+
+def test_the_most_deeply_nested_row_is_passed_on():
+    mesh = ready(15, 20)
+    mesh.add([mesh.nodes[0]], nested=[[[[1]]]])
+    mesh.until(mesh.agree, 2.0)
+
+
+def test_a_member_that_stalls_after_changing_its_key_is_not_declared_dead():
+    mesh = ready(2, 60)
+    node = mesh.nodes[3]
+    node.core.set_meta(node.core.me.meta | {"key": "new"}, mesh.now)
+    mesh.carry_out_all(node)
+    mesh.run(0.3)
+    mesh.pause(node, 20.0)
+    mesh.run(30.0)
+    assert not mesh.false_deaths()
+
+
 def test_a_newcomer_learns_the_loads_of_idle_members_and_then_the_floods_end():
     mesh = ready(15, 40)
     set_loads(mesh, free(2.0))

@@ -549,3 +549,17 @@ def test_a_seed_with_another_key_is_not_waited_for(peers):
     until(lambda: a.sockets.shut_out([b.address]), a, b)
     assert not a.sockets.seed_is_connected()
     assert a.sockets.state_of([b.address]) == mesh_sockets.OTHER_KEY
+
+
+def test_members_meet_again_if_the_old_key_is_retired_before_they_announce_the_new_one(peers):
+    old, new = new_keys("old"), new_keys("new")
+    a, b = peers(A, old), peers(B, old)
+    a.sockets.knows(B, b.address, old.id)
+    a.sockets.tell(B, b.address, b"hello")
+    until(lambda: a.has("up"), a, b)
+    for peer in (a, b):
+        peer.gate.accept([new])
+        peer.sockets.take_keys([new])
+    quiet(a, b)
+    b.sockets.rekey(new)
+    until(lambda: len(a.has("up")) == 2, a, b)

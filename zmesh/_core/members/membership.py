@@ -364,8 +364,8 @@ class Membership:
                 self.detector.watch_guest(row.node, now, ours=row.relay == self.me.node)
             elif not was_alive:
                 self._newcomers.append(row.node)
-                if known is None:
-                    self._accusations.joined(row.node, now)
+            if old is None or old.meta.get("key") != row.meta.get("key"):
+                self._accusations.connecting(row.node, now)
             if not was_alive:
                 self._anti_entropy.sync_soon(now)
                 self.loads.member_joined()

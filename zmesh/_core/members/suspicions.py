@@ -45,11 +45,11 @@ class Suspicions:
         self._pings = 0
         self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
         self._acquitted: dict[NodeID, tuple[int, float]] = {}  # {member: (seq that showed it alive, when)}
-        self._joined_s: dict[NodeID, float] = {}  # {member: when this node first heard of it}
+        self._connecting_s: dict[NodeID, float] = {}  # {member: when it joined, or changed its key}
 
-    def joined(self, node: NodeID, now: float) -> None:
-        """Note a new member. It may be silent for a while, as it takes in the table and opens its connections."""
-        self._joined_s[node] = now
+    def connecting(self, node: NodeID, now: float) -> None:
+        """Note that a member is new, or has a new key. It may be silent for a while, as it opens its connections."""
+        self._connecting_s[node] = now
 
     def probe(self, node: NodeID, now: float) -> None:
         """Ask a silent member whether it is there."""
@@ -133,7 +133,7 @@ class Suspicions:
         """Whether a suspicion whose time is over has also lasted long enough for a new member or an overloaded mesh."""
         members = self._members.living + 1
         grace_s = min(self._limits.grace_max_s, members * self._limits.grace_per_member_s)
-        if node in self._joined_s and now - self._joined_s[node] < grace_s:
+        if node in self._connecting_s and now - self._connecting_s[node] < grace_s:
             return False
         usual_s = self._detector.deadline(suspicion, members) - suspicion.since_s
         patience = self._detector.patience(now)
@@ -180,4 +180,4 @@ class Suspicions:
         """That node is not heard of any more."""
         self._vouched.pop(node, None)
         self._acquitted.pop(node, None)
-        self._joined_s.pop(node, None)
+        self._connecting_s.pop(node, None)

@@ -192,8 +192,16 @@ class MeshSockets:
         self.changed = True
 
     def take_keys(self, keys: list[CurveKeys]) -> None:
-        """Replace the keys of the mesh."""
+        """Replace the keys of the mesh.
+
+        Connections with a retired key are made again with the newest one. Otherwise they would wait for the member to
+        announce its new key, which it cannot do over them.
+        """
+        retired = self._keys.keys() - {key.id for key in keys}
         self._keys = {key.id: key for key in keys}
+        for node, address in list(self._addresses.items()):
+            if self._known_by.get(node) in retired:
+                self.knows(node, address, keys[0].id)
 
     def rekey(self, key: CurveKeys) -> None:
         """Use another server key on the same ports. All connections are made again; links lose nothing."""

@@ -43,6 +43,7 @@ KEYRING_LOOK_S = 2.0
 PROBE_S = 0.5
 KEY_CHOICE_S = 0.05  # members that come within this time lead to one choice of a key, as each choice reads all members
 KEY_NOTICE_S = 0.3  # between the announcement of this node's next key and its first use
+KEY_SWITCH_S = 30.0  # after this node has changed its key, the others have done so too
 LOAD_S = 0.5  # the load in heartbeats is at most so old
 
 
@@ -94,6 +95,7 @@ class Mesh:
         self._keys = keys = _curve(keyring)
         self._key = keys[0]  # by which other nodes know this one
         self._key_timer = 0
+        self._switching_until_s = 0.0
         self._context = new_context(io_threads=1)
         self._gate = Gate(self._context, keys)
         self._seeds: list[Address] = [(seed_host, seed_port) for seed_host, seed_port in settings.get("join") or ()]
@@ -345,7 +347,7 @@ class Mesh:
         key = (shared or self._keys)[0]
         if key.id != self._key.id:
             # Announced before the switch: afterwards only members that know the new key can hear this node.
-            self._key = key
+            self._key, self._switching_until_s = key, now + KEY_SWITCH_S
             self._tell_keys(now)
             self._timers.set(now + KEY_NOTICE_S, lambda then: self._switch(key, then))
 
@@ -363,7 +365,11 @@ class Mesh:
         self._core.links.reconnected(node, monotonic())
 
     def _down(self, node: NodeID, refused: bool) -> None:
-        self.membership.link_down(node, refused, monotonic())
+        # All members change their key at about the same time, and close their ports for a moment to do so.
+        now = monotonic()
+        self._look_at_keyring(now)  # that member may have read its own first
+        switching = self._key.id != self._keys[0].id or now < self._switching_until_s
+        self.membership.link_down(node, refused and not switching, now)
 
     def _bad(self, what: str) -> None:
         say(f"zmesh node: ignored an invalid message: {what}")
