@@ -42,7 +42,7 @@ def plan(
         ({index: node}, True); or (None, whether it is certain that there is no way).
     """
     # Without the resources that no bundle needs, such as the name of each node, more nodes are alike.
-    names = {name for shape in bundles.values() for name in shape}
+    names = dict.fromkeys(name for shape in bundles.values() for name in shape)
     usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
     if not _may_fit(strategy, list(bundles.values()), usable, placed):
         return None, True
