@@ -327,7 +327,8 @@ def run(name: str, settings: dict[str, Any], announce: Callable[[RunningNode], N
         announce(node)
         pidfd = processes.open_pidfd(node.pid)
         if pidfd is not None:
-            processes.wait_exit(pidfd, None)
+            while not processes.wait_exit(pidfd, 0.5):  # a signal that comes just before a wait does not interrupt it
+                pass
             os.close(pidfd)
     except KeyboardInterrupt:
         with contextlib.suppress(NotRunningError):

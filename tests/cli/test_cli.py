@@ -295,6 +295,23 @@ def test_a_node_in_the_foreground_ends_with_ctrl_c(number: int) -> None:
     assert zmesh("status").returncode == 1
 
 
+SIGNAL_TO_ANOTHER_THREAD = """
+import signal, threading
+from zmesh import lifecycle
+
+def announce(node):
+    threading.Timer(0.3, lambda: signal.pthread_kill(threading.get_ident(), signal.{})).start()
+
+print(lifecycle.run("default", dict(num_cpus=1), announce).name)
+"""
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP"])
+def test_a_node_in_the_foreground_notices_a_signal_that_does_not_interrupt_its_wait(name):
+    argv = [sys.executable, "-c", SIGNAL_TO_ANOTHER_THREAD.format(name)]
+    assert subprocess.run(argv, capture_output=True, text=True, timeout=60).stdout == "default\n"
+
+
 @pytest.mark.slow
 def test_a_node_in_the_foreground_ends_when_it_is_stopped_elsewhere_or_killed() -> None:
     process = _in_the_foreground()
