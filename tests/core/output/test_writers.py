@@ -1,5 +1,7 @@
 """Who gets a result hears which workers wrote something by then."""
 
+import pytest
+
 from zmesh._core.output.writers import KNOWN_MAX, Writers
 
 ME, OTHER, A, B = b"me", b"other", b"a", b"b"
@@ -7,20 +9,46 @@ ME, OTHER, A, B = b"me", b"other", b"a", b"b"
 
 def test_every_victim_hears_once_of_each_time_something_was_written() -> None:
     writers = Writers(ME)
-    assert writers.news_for(A) == []
+    assert writers.news_for(A) == {}
     writers.note()
-    assert writers.news_for(A) == [ME]
-    assert writers.news_for(A) == []
-    assert writers.news_for(B) == [ME]
-    writers.add([OTHER])
-    assert writers.news_for(B) == [OTHER]
+    assert writers.news_for(A) == {ME: 1}
+    assert writers.news_for(A) == {}
+    assert writers.news_for(B) == {ME: 1}
+    writers.add([OTHER], [7])
+    assert writers.news_for(B) == {OTHER: 7}
     writers.note()
-    assert writers.news_for(A) == [OTHER, ME]
+    assert writers.news_for(A) == {OTHER: 7, ME: 2}
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("count", [2, 3, 10])
+def test_news_goes_around_a_cycle_of_actors_once(count, flushes):
+    ring = [Writers(b"%d" % number) for number in range(count)]
+    ring[0].note()
+    messages = 0
+    for _ in range(20):
+        for actor, caller in zip(ring, ring[1:] + ring[:1], strict=True):
+            if news := actor.news_for(caller.me):
+                messages += 1
+                caller.add(list(news), list(news.values()))
+            if flushes:
+                actor.take()
+    assert messages == count
+
+
+def test_only_a_later_or_unknown_version_needs_another_flush():
+    writers = Writers(ME)
+    writers.add([A, B, OTHER], [2, 2, 2])
+    writers.take()
+    writers.add([A, B], [1, 2])
+    assert not writers.unseen
+    writers.add([A, B, OTHER], [2, 3])
+    assert writers.take() == [B, OTHER]
 
 
 def test_what_was_taken_is_seen() -> None:
     writers = Writers(ME)
-    writers.add([A, B])
+    writers.add([A, B], [1, 1])
     assert writers.unseen
     assert writers.take() == [A, B]
     assert not writers.unseen
@@ -29,7 +57,8 @@ def test_what_was_taken_is_seen() -> None:
 def test_only_what_can_matter_is_remembered() -> None:
     writers = Writers(ME)
     for number in range(KNOWN_MAX + 1):
-        writers.add([number.to_bytes(2, "big")])
+        writers.add([number.to_bytes(2, "big")], [1])
         writers.news_for(number.to_bytes(2, "big"))
     assert len(writers.take()) == KNOWN_MAX
+    assert len(writers._versions) == KNOWN_MAX
     assert len(writers._told) <= KNOWN_MAX

@@ -645,7 +645,7 @@ def test_a_worker_says_that_something_was_written_before_the_result(worker: Work
     worker.run()
     worker.core.next(worker.now)
     wrote, done = worker.said(D)
-    assert wrote == Wrote([W])
+    assert wrote == Wrote([W], [1])
     assert len(done.results) == 2
 
 

@@ -50,5 +50,5 @@ class OutputReader:
 
     handles: ClassVar[Handles] = {
         Log: log,
-        Wrote: lambda self, peer, message, now: self._writers.add(message.workers),
+        Wrote: lambda self, peer, message, now: self._writers.add(message.workers, message.versions),
     }

@@ -81,7 +81,7 @@ class WorkerCore(ClientCore):
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
             if wrote:
-                self.effects.append(Send(victim, Wrote(wrote)))
+                self.effects.append(Send(victim, Wrote(list(wrote), list(wrote.values()))))
         return [] if self.borrowed.nothing else self.borrowed.keys_for(victim)
 
     # From the worker's main thread.

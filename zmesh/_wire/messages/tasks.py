@@ -1,5 +1,6 @@
 """Messages between a worker (the thief) and the client whose tasks it runs (the victim)."""
 
+from dataclasses import field
 from typing import Annotated, Any
 
 from zmesh._wire.ids import ObjectID, PeerID
@@ -152,6 +153,10 @@ class Taken:
 
 @message(110)
 class Wrote:
-    """Thief to victim, before a Done: these workers have printed something since the last such message."""
+    """Thief to victim, before a Done: these workers have printed something since the last such message.
+
+    `versions` has a number for each worker, which grows with its output. The victim ignores a version that it knows.
+    """
 
     workers: list[PeerID]
+    versions: list[int] = field(default_factory=list)
