@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from zmesh._jobs.job_table import JobTable, Member, Run
+from zmesh._jobs.job_table import IDLE_PROBES, JobTable, Member, Run
 from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Order, Record, merged, ranked
 
 HOSTS = ["a", "b", "c", "d", "e"]
@@ -292,3 +292,27 @@ def test_only_a_message_without_news_is_a_probe():
     assert not JobTable(second).is_probe([record], first)
     table.reset_peer(first)
     assert not table.is_probe([record], first)
+
+
+@pytest.mark.parametrize("count", [5, 30])
+def test_peers_that_share_only_finished_jobs_are_probed_in_turn(count):
+    hosts = [f"host{number}" for number in range(count)]
+    mesh = Mesh(1, hosts, loss=0.0)
+    for number in range(100):
+        mesh.submit(f"job{number}", num_cpus=0)
+    for _ in range(20):
+        mesh.step()
+    me = ranked("running", hosts)[0]
+    table = mesh.tables[me]
+    peers = {one for job in table.records for one in ranked(job, hosts)[:COPIES]} - {me}
+    assert len(peers) > IDLE_PROBES
+    rounds = [table.probes(hosts) for _ in range(count // IDLE_PROBES)]
+    assert {len(probes) for probes in rounds} == {IDLE_PROBES}
+    assert set().union(*rounds) >= peers
+
+    mesh.seconds = 1000
+    mesh.submit("running")
+    mesh.run_until("running", RUNNING)
+    mesh.step()
+    for _ in range(count):
+        assert table.probes(hosts).keys() >= set(ranked("running", hosts)[1:COPIES])

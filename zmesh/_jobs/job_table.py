@@ -14,6 +14,7 @@ from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEE
 
 KEPT_MAX = 1000  # jobs
 KEPT_S = 7 * 86400.0  # after they finish
+IDLE_PROBES = 2  # at a time, of the peers that share only finished jobs with this host
 
 _NAMES = {"CPU": "CPUs", "GPU": "GPUs", "memory": "bytes of memory"}
 
@@ -69,6 +70,7 @@ class JobTable:
         self._seen: dict[str, dict[str, tuple[object, ...]]] = {}  # {job: {other node: the version it has}}
         self._begins: dict[Run, bool] = {}  # runs to start once all holders have acknowledged that
         self._leavers: set[str] = set()  # nodes that are leaving or have left gracefully
+        self._last_probed = ""  # of the peers with which this host shares only finished jobs
 
     # Replication.
 
@@ -104,13 +106,20 @@ class JobTable:
         return 1 + len(self._seen.get(job_id, ())) if job_id in self.records else 0
 
     def probes(self, members: Iterable[str]) -> dict[str, list[Record]]:
-        """Return {node: a record that it should have}. Its reply reveals whether it has lost its records."""
-        asked: dict[str, list[Record]] = {}
+        """Return {node: a record that it should have}. Its reply reveals whether it has lost its records.
+
+        Peers that share only finished jobs take turns, because in time that is every host of the mesh.
+        """
+        finished: dict[str, Record] = {}
+        asked: dict[str, Record] = {}
         for record in sorted(self.records.values(), key=lambda one: one.order.submitted_s):
             for node, mark in self._seen.get(record.job_id, {}).items():
                 if node in members and mark == _version_of(record):
-                    asked[node] = [replace(_brief(record), output=b"")]
-        return asked
+                    (finished if record.over else asked)[node] = record
+        idle = sorted(finished.keys() - asked.keys(), key=lambda node: (node <= self._last_probed, node))
+        for node in idle[:IDLE_PROBES]:
+            asked[node], self._last_probed = finished[node], node
+        return {node: [replace(_brief(record), output=b"")] for node, record in asked.items()}
 
     def is_probe(self, records: Iterable[Record], sender: str) -> bool:
         """Return whether these records tell nothing new, neither about their jobs nor about what the sender has."""

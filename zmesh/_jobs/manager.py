@@ -77,6 +77,7 @@ class JobManager:
         self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
         self._published: list[Record] = []  # the records last published to monitoring
         self._asked_s = 0.0  # when the peers were last probed
+        self._probes: dict[str, list[Record]] = {}  # {node: its probe}, until the node's manager is found
         self._logs, self._lock = create_log_directory()
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -209,9 +210,10 @@ class JobManager:
                 del self._peers[node]
             if now >= self._asked_s + PROBE_INTERVAL_S:
                 self._asked_s = now
-                actions.send = self._table.probes(members) | actions.send
-            for node, records in actions.send.items():
+                self._probes = self._table.probes(members)
+            for node, records in (self._probes | actions.send).items():
                 self._send(node, records)
+            self._probes = {node: records for node, records in self._probes.items() if node in self._starting_peers}
             self._remove_old_logs()
             records = [record for record in self._table.records.values() if not record.deleted]
             if records != self._published:
@@ -320,7 +322,6 @@ class JobManager:
             self._starting_peers.remove(node)
             if peer is not None:
                 self._peers[node] = peer
-                self._asked_s = 0.0
                 self._wake()
 
 
