@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from zmesh._core.scheduling.resources import SHARES_MAX, assign_gpus
-from zmesh._core.shapes import shape_key
+from zmesh._core.shapes import add_to, shape_key
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
@@ -55,7 +55,7 @@ def _may_fit(strategy: str, bundles: list[Shape], free: dict[NodeID, Shape], pla
     """Return False if the bundles need more in all than is free, or if those of one shape outnumber their places."""
     needed: Shape = {}
     for shape in bundles:
-        _add(needed, shape, 1)
+        add_to(needed, shape)
     if strategy == "STRICT_PACK":
         return any(_fits(needed, shape) for shape in free.values())
     apart = strategy == "STRICT_SPREAD"
@@ -105,7 +105,7 @@ class _Search:
         count = 0
         for index in self._order:
             if _fits(self._bundles[index], free):
-                _add(free, self._bundles[index], -1)
+                add_to(free, self._bundles[index], -1)
                 count += 1
         return count
 
@@ -130,7 +130,7 @@ class _Search:
 
     def _put(self, index: int, node: NodeID, *, back: bool = False) -> None:
         sign = -1 if back else 1
-        _add(self._free[node], self._bundles[index], -sign)
+        add_to(self._free[node], self._bundles[index], -sign)
         self._counts[node] += sign
         self._on_gpus[node][self._bundles[index].get("GPU", 0)] += sign
 
@@ -202,8 +202,3 @@ def _fits_gpus(amounts: Counter[int], count: int) -> bool:
 
 def _fits(shape: Shape, free: Shape) -> bool:
     return all(amount <= free.get(name, 0) for name, amount in shape.items())
-
-
-def _add(target: Shape, shape: Shape, sign: int) -> None:
-    for name, amount in shape.items():
-        target[name] = target.get(name, 0) + sign * amount
