@@ -50,7 +50,7 @@ class GossipLimits:
     false_alarm_s: float = 20.0  # a suspect that turned out to be alive, or a lag, is remembered so long
     false_alarms_per_step: int = 3  # this many add one more timeout period, as the mesh is overloaded
     patience_max: int = 4  # times the usual
-    grace_per_member_s: float = 0.5  # after a join, in which silence is no death. Source: 13 s stalls at 128 nodes
+    grace_per_member_s: float = 0.5  # grace period of a new member. Source: 13 s stalls at 128 nodes
     grace_max_s: float = 60.0
     lag_s: float = 0.25  # of the loop, above which this node doubts itself
 
