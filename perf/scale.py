@@ -4,7 +4,7 @@
     python -m perf.scale --only join --hosts 128
     python -m perf.scale --only driver          no-op tasks on one remote host and on eight
     python -m perf.scale --only delay           two hosts with a round trip of 20 and of 80 ms
-    python -m perf.scale --only serve           CPU time and traffic of starting eight replicas on 8 and on 32 hosts
+    python -m perf.scale --only serve           CPU time and traffic of starting eight replicas on 8 to 32 hosts
     python -m perf.scale --only libraries       the same for Tune, jobs, a shuffle and the dashboard
     python -m perf.scale --only envelope        the limits that Ray publishes, as far as memory allows
 
@@ -282,12 +282,12 @@ def delay() -> None:
 
 
 def growth(*meshes: dict[str, tuple[Any, ...]]) -> None:
-    """Print what each {title: (program, arguments...)} costs on 8 and on 32 hosts, beyond what an idle mesh does.
+    """Print what each {title: (program, arguments...)} costs on 8 to 32 hosts, beyond what an idle mesh does.
 
     The programs of each argument get a new mesh. 32 hosts overload the machine, which adds retransmissions and periodic
     messages. So 8 hosts are also measured beside busy loops, which on two cores make them about as slow.
     """
-    columns = {"8 hosts": (8, 0), "8 hosts and 12 busy loops": (8, 12), "32 hosts": (32, 0)}
+    columns = {"8 hosts": (8, 0), "8 hosts and 12 busy loops": (8, 12), "16 hosts": (16, 0), "32 hosts": (32, 0)}
     rows: dict[str, list[str]] = {}
     for (hosts, loops), programs in itertools.product(columns.values(), meshes):
         with Mesh(hosts, cpus=2) as mesh:
@@ -332,9 +332,9 @@ OTHERS = {
     "libraries": lambda: growth(
         {
             "Dashboard: ten overviews": ("dashboard",),
-            "Jobs: one for each CPU": ("jobs",),
             "Tune: two trials for each CPU": ("tune_trials",),
             "Data: shuffle 1 MB for each host": ("shuffle",),
+            "Jobs: one for each CPU": ("jobs",),  # last, because job managers stay
         }
     ),
     "envelope": envelope,
