@@ -290,3 +290,16 @@ def test_the_empty_segment_of_a_failed_transfer_is_never_served(sides: list[Side
     b.bulk.unmap([], lambda *_: b.ended.clear())  # answered after the bulk thread has got that segment
     turn([b], lambda: not b.ended)
     assert b.bulk.sent_bytes == 0
+
+
+def test_a_transfer_resumes_when_the_key_that_its_origin_announced_arrives(sides):
+    a, b, *_ = sides
+    new, data = new_keys("new"), secrets.token_bytes(1000)
+    a.bulk.take_keys([new])
+    a.bulk.rekey(new)
+    a.offer(data)
+    b.bulk.member(a.me, ("127.0.0.1", a.port), new.id)
+    b.fetch(a, len(data))
+    b.bulk.take_keys([new])
+    turn(sides, lambda: b.ended)
+    assert (b.ended, b.bytes_of()) == ([(OBJECT, "")], data)

@@ -563,3 +563,17 @@ def test_members_meet_again_if_the_old_key_is_retired_before_they_announce_the_n
     quiet(a, b)
     b.sockets.rekey(new)
     until(lambda: len(a.has("up")) == 2, a, b)
+
+
+@pytest.mark.parametrize("keeps_old_key", [False, True])
+def test_a_member_that_announces_a_key_before_this_node_has_it_is_reached_and_heard(peers, keeps_old_key):
+    old, new = new_keys("old"), new_keys("new")
+    a, b = peers(A, old), peers(B, new)
+    a.sockets.knows(B, b.address, new.id)
+    a.sockets.subscribe(B, b.address)
+    a.sockets.tell(B, b.address, b"hello")
+    quiet(a, b)
+    assert not a.has("up")
+    a.sockets.take_keys([new, old] if keeps_old_key else [new])
+    until(lambda: a.has("up"), a, b)
+    until(lambda: b.sockets.publish(b"heartbeat") or a.has("word"), a, b)

@@ -292,8 +292,12 @@ class Bulk:
         self._hang_up(node)
 
     def _take_keys(self, keys: list[CurveKeys]) -> None:
-        self._keys = {one.id: one for one in keys}
+        before, self._keys = self._keys, {one.id: one for one in keys}
         self._gate.accept(keys)
+        for node, key_id in list(self._known_by.items()):
+            if key_id in self._keys and key_id not in before:  # the member announced it before this node had it
+                self._hang_up(node)
+                self._receiver.reconnected(node, monotonic())
 
     def _rekey(self, key: CurveKeys) -> None:
         if key.id != self._key.id:

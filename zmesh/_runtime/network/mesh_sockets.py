@@ -195,13 +195,15 @@ class MeshSockets:
         """Replace the keys of the mesh.
 
         Connections with a retired key are made again with the newest one. Otherwise they would wait for the member to
-        announce its new key, which it cannot do over them.
+        announce its new key, which it cannot do over them. Those to a member that announced a key before this node had
+        it are made again too.
         """
-        retired = self._keys.keys() - {key.id for key in keys}
-        self._keys = {key.id: key for key in keys}
+        before, self._keys = self._keys, {key.id: key for key in keys}
         for node, address in list(self._addresses.items()):
-            if self._known_by.get(node) in retired:
-                self.knows(node, address, keys[0].id)
+            key_id = self._known_by[node]
+            if (key_id in before) != (key_id in self._keys):
+                del self._known_by[node]
+                self.knows(node, address, key_id if key_id in self._keys else keys[0].id)
 
     def rekey(self, key: CurveKeys) -> None:
         """Use another server key on the same ports. All connections are made again; links lose nothing."""
