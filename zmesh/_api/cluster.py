@@ -180,7 +180,7 @@ def available_resources() -> dict[str, float]:
 
     A program keeps its workers for 2 s after their last task, which makes its next call faster. Their resources count
     as reserved during that time, but are released immediately if another program needs them. Figures from other nodes
-    may be up to 1 s old. In a mesh of N nodes, where N is above 12, they may be a few seconds older than N / 8.
+    may be up to 1 s old. Above 12 nodes they may lag by a few seconds, plus one for every eight nodes.
 
     Example:
         >>> zmesh.available_resources()["CPU"] <= zmesh.cluster_resources()["CPU"]
