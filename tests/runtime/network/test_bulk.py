@@ -300,6 +300,7 @@ def test_a_transfer_resumes_when_the_key_that_its_origin_announced_arrives(sides
     a.offer(data)
     b.bulk.member(a.me, ("127.0.0.1", a.port), new.id)
     b.fetch(a, len(data))
+    turn(sides, lambda: b.bulk._links)  # connected with the old key
     b.bulk.take_keys([new])
     turn(sides, lambda: b.ended)
     assert (b.ended, b.bytes_of()) == ([(OBJECT, "")], data)
