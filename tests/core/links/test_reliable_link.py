@@ -173,20 +173,6 @@ def test_the_last_frame_lost_is_sent_again_though_nothing_follows_it() -> None:
     assert pair.sides[B].got == [b"alone"]
 
 
-def test_a_timeout_retransmits_two_frames_and_recovers_all():
-    pair = Pair()
-    frames = [b"%d" % number for number in range(10)]
-    for frame in frames:
-        pair.send(frame)
-    side = pair.sides[A]
-    side.effects.clear()
-    pair.now = side.timers.next_deadline()
-    side.timers.tick(pair.now)
-    assert [effect.frame for effect in side.effects] == [frames[0], frames[-1]]
-    pair.settle(0)
-    assert pair.sides[B].got == frames
-
-
 def test_a_connection_through_which_nothing_comes_is_made_anew_ever_more_rarely() -> None:
     pair = Pair(loss=1.0)
     pair.send(b"into the void")

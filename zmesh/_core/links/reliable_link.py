@@ -8,6 +8,7 @@ Sources: go-back-N with cumulative acknowledgement, RFC 793; a timeout that foll
 RFC 6298; the youngest parcel as a probe, tail loss probes of RFC 8985.
 """
 
+import itertools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import field
@@ -31,6 +32,7 @@ ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 # a handshake adds to that, the number doubles each time.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
+RESEND_FRAMES = 16  # of the oldest, each time, and the youngest
 CLOSED_MAX = 256  # links of dead nodes that are remembered, in case they come back
 
 
@@ -152,8 +154,9 @@ class Links:
                 self._effects.append(Redial(link.node))
             link.backoff_s = 2 * self._timeout_s(link)
             link.progress_s = now
-            self._post(link, link.unacked[0])
-            if len(link.unacked) > 1:
+            for parcel in itertools.islice(link.unacked, RESEND_FRAMES):
+                self._post(link, parcel)
+            if len(link.unacked) > RESEND_FRAMES:
                 self._post(link, link.unacked[-1])
             self._pump(link, now)
 
