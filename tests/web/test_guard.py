@@ -91,3 +91,10 @@ def test_a_malformed_host_is_refused(host):
 @pytest.mark.parametrize("token", ["%ff", "%ed%a0%80", "ÿ"])
 def test_a_token_that_is_not_ascii_is_refused(token):
     assert ask(_guard(once=("secret",)), f"/?token={token}")[0] == 401
+
+
+@pytest.mark.parametrize("query", ["", "?token=", "?token=wrong", "?token=wrong&token=again"])
+def test_a_public_file_does_not_reveal_the_token(query):
+    response = ask(_guard(once=("single-use",)), f"/static/style.css{query}")
+    assert response[0] == 200
+    assert TOKEN not in repr(response)

@@ -75,9 +75,9 @@ class Guard:
                 send, 405, "Read-only", "The dashboard is read-only. It accepts only GET and HEAD requests.", extra
             )
         elif not (
-            scope["path"].startswith("/static/")
-            or self._has_token(given, headers)
-            or self._consume_single_use_token(given)
+            (is_login := hmac.compare_digest(given, self._token) or self._consume_single_use_token(given))
+            or self._has_token(headers)
+            or scope["path"].startswith("/static/")
         ):
             text = (
                 "Open the full URL that zmesh dashboard printed, including the token at the end. The token changes "
@@ -85,7 +85,7 @@ class Guard:
             )
             await _reject(send, 401, "Access token required", text, [*extra, (b"www-authenticate", b"Bearer")])
         else:
-            if given:
+            if is_login:  # the cookie contains the token
                 secure = "; Secure" if scope["scheme"] == "https" else ""
                 cookie = f"{self._cookie}={self._token.decode()}; Path=/; HttpOnly; SameSite=Strict{secure}"
                 extra.append((b"set-cookie", cookie.encode()))
@@ -113,10 +113,10 @@ class Guard:
             return False
         return address.is_loopback or self._anywhere
 
-    def _has_token(self, given: bytes, headers: dict[bytes, bytes]) -> bool:
-        """Return whether a request presents the token."""
+    def _has_token(self, headers: dict[bytes, bytes]) -> bool:
+        """Return whether the headers of a request contain the token."""
         kind, _, bearer = headers.get(b"authorization", b"").partition(b" ")
-        tried = [given, bearer.strip() if kind.lower() == b"bearer" else b""]
+        tried = [bearer.strip() if kind.lower() == b"bearer" else b""]
         for one in headers.get(b"cookie", b"").split(b";"):
             name, _, value = one.strip().partition(b"=")
             if name == self._cookie.encode():
