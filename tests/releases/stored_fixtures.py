@@ -5,8 +5,6 @@
 The commit is taken from the history of this clone, and runs with the other packages of this environment.
 """
 
-import compileall
-import io
 import os
 import shutil
 import signal
@@ -17,8 +15,8 @@ import tempfile
 from pathlib import Path
 
 from tests.releases import stored_cases
+from tests.releases.history import extract_release
 
-ROOT = Path(__file__).resolve().parents[2]
 FIXTURES = Path(__file__).with_name("stored")
 JOBS = "job-records"  # a copy of the folder that nodes keep in their runtime directory
 
@@ -56,11 +54,7 @@ def anonymous(member):
 def record(commit, names):
     with tempfile.TemporaryDirectory(prefix="zmesh-") as top:
         release, cases = Path(top, "release"), Path(top, "cases")
-        archive = subprocess.check_output(["git", "archive", commit, "zmesh", "cli"], cwd=ROOT)
-        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-            tar.extractall(release, filter="data")
-        (release / "cli").rename(release / "zmesh_cli")
-        compileall.compile_dir(release, quiet=1)
+        extract_release(commit, release)
         for name in names:
             (cases / name).mkdir(parents=True)
             run_case("write", name, cases / name, release)

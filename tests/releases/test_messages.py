@@ -44,8 +44,9 @@ def breaks(recorded, current):
     return found
 
 
-def test_no_code_is_reused_and_fields_are_only_appended():
-    assert breaks(json.loads(FILE.read_text()), declared()) == []
+@pytest.mark.parametrize("file", [*sorted(FILE.with_suffix("").glob("*.json")), FILE], ids=lambda file: file.stem)
+def test_no_code_is_reused_and_fields_are_only_appended(file):
+    assert breaks(json.loads(file.read_text()), declared()) == []
 
 
 def test_every_message_is_recorded():

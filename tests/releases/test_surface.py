@@ -9,6 +9,7 @@ import gzip
 import importlib
 import json
 import multiprocessing
+import re
 import subprocess
 import sys
 import tempfile
@@ -122,6 +123,18 @@ def test_a_narrower_signature_is_noticed(replacement, change, monkeypatch):
     assert names.name_change("zmesh:put", names.describe(lambda a, b=1: 0)) == change
 
 
+def record_modules(commit):
+    """Return the text of COMMIT-modules.txt, for the modules that have no underscore at the start of any part."""
+    root = Path(zmesh.__file__).parents[1]
+    lines = [f"# The public modules of {commit}, each with its public classes and functions."]
+    for file in sorted(root.glob("zmesh/**/*.py")):
+        module = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+        if "._" not in module and file.with_name("__init__.py").exists():
+            defined = re.findall(r"^(?:class|def|async def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
+            lines.append(" ".join([module, *sorted(set(defined))]))
+    return "\n".join(lines) + "\n"
+
+
 def record():
     text = names.user_documentation(Path(__file__).resolve().parents[2])
     observations = []
@@ -140,3 +153,4 @@ def record():
 if __name__ == "__main__":
     content = json.dumps(record(), sort_keys=True, indent=1).encode()
     (SNAPSHOTS / f"{sys.argv[1]}.json.gz").write_bytes(gzip.compress(content, mtime=0))
+    (SNAPSHOTS / f"{sys.argv[1]}-modules.txt").write_text(record_modules(sys.argv[1]))

@@ -1,22 +1,21 @@
-"""Real nodes and programs of other releases beside this one: the earlier ones from the history, and a later build."""
+"""Real nodes and programs of earlier releases, taken from the history, beside those of this one."""
 
-import io
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
 import pytest
 
 import zmesh
+from tests.releases.history import ROOT, extract_release
 from tests.until import until
 
-ROOT = Path(__file__).resolve().parents[2]
+SHARE_A_MESH = {"7d573ba2": "0.2.0"}  # {commit: version} of the releases that use the current protocol
 CURRENT = ""  # stands for the directory of this release, which is installed
 BOTH = re.compile(rf"(?s)(?=.*zmesh 0\.1\.0\.dev0)(?=.*zmesh {re.escape(zmesh.__version__)})")
 PROGRAM = "import sys, zmesh; zmesh.init(*sys.argv[1:]); print(zmesh.get(zmesh.remote(abs).remote(-1)))"
@@ -74,14 +73,7 @@ def host():
 
 @pytest.fixture(scope="module", params=["b710b078", "8ba8d941"])
 def earlier(request, tmp_path_factory):
-    folder = tmp_path_factory.mktemp(request.param)
-    archive = subprocess.run(["git", "archive", request.param, "zmesh", "cli"], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip("needs the git history")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
-        tar.extractall(folder, filter="data")
-    (folder / "cli").rename(folder / "zmesh_cli")
-    return folder
+    return extract_release(request.param, tmp_path_factory.mktemp(request.param))
 
 
 def is_refused(done):
@@ -123,26 +115,6 @@ def test_nodes_and_programs_of_an_earlier_release_are_told_both_versions(host, e
     assert len(host.status("default")["members"]) == 1
 
 
-# What the later build adds: (file, text, replacement). It sends its message to all members and with all results.
-LATER = [
-    ("_version.py", zmesh.__version__, "99.0.0"),
-    ("_wire/messages/tasks.py", "\n@message(29)", '    added: str = "field"\n\n\n@message(29)'),
-    ("_wire/messages/tasks.py", "\n@message(29)", "\n@message(999)\nclass Added:\n    pass\n\n\n@message(29)"),
-    ("_wire/gossip.py", "\n@message(1, GOSSIP)", '    added: str = "field"\n\n\n@message(1, GOSSIP)'),
-    (
-        "_runtime/reactor/reactor.py",
-        "        self.sockets.send(effect.to, encode(effect.message))\n",
-        "        self.sockets.send(effect.to, encode(effect.message))\n"
-        '        if type(effect.message).__name__ == "Done":\n'
-        '            self.sockets.send(effect.to, encode(__import__("zmesh").wire.messages.Added()))\n',
-    ),
-    (
-        "_runtime/node/mesh.py",
-        "        if row.relay:  # a guest",
-        '        self._effects.append(fx.Send(node_peer(row.node), __import__("zmesh").wire.messages.Added()))\n'
-        "        if row.relay:  # a guest",
-    ),
-]
 WORK = """
 import os, pathlib, sys, time, numpy, zmesh
 
@@ -172,18 +144,9 @@ print("right")
 """
 
 
-@pytest.fixture
-def later(tmp_path):
-    for source, target in ("zmesh", "zmesh"), ("cli", "zmesh_cli"):
-        shutil.copytree(ROOT / source, tmp_path / target, ignore=shutil.ignore_patterns("__pycache__"))
-    for name, text, replacement in LATER:
-        file = tmp_path / "zmesh" / name
-        assert file.read_text().count(text) == 1, (name, text)
-        file.write_text(file.read_text().replace(text, replacement))
-    return tmp_path
-
-
-def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, later):
+@pytest.mark.parametrize("client", ["released", "current"])
+@pytest.mark.parametrize(("commit", "version"), SHARE_A_MESH.items())
+def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, commit, version, client, tmp_path):
     def wait_for_work_on(name):
         worked = Path(host.home, f"worked-{host.status(name)['node']}")
         until(lambda: worked.exists() or program.poll() is not None)
@@ -192,22 +155,24 @@ def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, later):
     def versions(name):
         return sorted(one["version"] for one in host.status(name)["members"] if one["state"] == "alive")
 
-    address = host.up(CURRENT, "a")
-    host.up(CURRENT, "b", "--join", "a")
+    released = extract_release(commit, tmp_path)
+    address = host.up(released, "a")
+    host.up(released, "b", "--join", "a")
+    assert versions("a") == [version, version]
+    assert host.zmesh(released, "run", "--node", "a", "--", "echo", "before").stdout == "before\n"
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    command = [sys.executable, "-c", WORK, address]
-    with subprocess.Popen(command, cwd=host.home, env=host.environment(CURRENT), **pipes) as program:
+    environment = host.environment(released if client == "released" else CURRENT)
+    with subprocess.Popen([sys.executable, "-c", WORK, address], cwd=host.home, env=environment, **pipes) as program:
         try:
             wait_for_work_on("b")
-            for name, other, expected in ("a", "b", zmesh.__version__), ("b", "a", "99.0.0"):
-                assert host.zmesh(later, "down", "--node", name).returncode == 0
-                host.up(later, name, "--join", other)
+            for name, other, expected in ("a", "b", version), ("b", "a", zmesh.__version__):
+                assert host.zmesh(released, "down", "--node", name).returncode == 0
+                host.up(CURRENT, name, "--join", other)
                 wait_for_work_on(name)
-                assert versions(name) == [expected, "99.0.0"]
-                if name == "a":
-                    assert "code 999 is unknown" in Path(host.home, "run/zmesh/b/log").read_text()
-                    assert host.python(later, "-c", PROGRAM, "b").stdout == "1\n"
-                    assert host.python(CURRENT, "-c", PROGRAM, "a").stdout == "1\n"
+                assert versions(name) == sorted([expected, zmesh.__version__])
+                for release, node in (CURRENT, other), (released, name):
+                    assert host.python(release, "-c", PROGRAM, node).stdout == "1\n"
+                    assert "echo before" in host.zmesh(release, "job", "list", "--node", node).stdout
             Path(host.home, "stop").touch()
             output, errors = program.communicate(timeout=120)
         finally:
