@@ -27,6 +27,7 @@ from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
 from zmesh.data._engine.formats.paths import File, list_files, shuffle_files
+from zmesh.data._engine.formats.sql import read_query
 from zmesh.data._engine.options import check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
 from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
@@ -720,7 +721,11 @@ def read_sql(
     sql_params: Sequence[object] | Mapping[str, object] | None = None,
     **options: Unpack[ReadOptions],
 ) -> Dataset:
-    """Read the result of an SQL query.
+    """Read the result of an SQL query, in one task.
+
+    Rows are fetched in batches, and may be sequences or mappings. With psycopg, a single query runs in a server-side
+    cursor. Some other drivers load the whole result unless told otherwise, such as PyMySQL without
+    `cursorclass=SSCursor`. Times of day with an offset are kept as Python objects.
 
     Args:
         sql: The query.
@@ -728,17 +733,5 @@ def read_sql(
         sql_params: Values for the placeholders in the query.
         options: Options of the read task; see `read_parquet`.
     """
-    piece = Piece(partial(_run_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
+    piece = Piece(partial(read_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
     return _with_read_options(Read("read_sql", lambda *_: [piece]), options)
-
-
-def _run_query(sql: str, params: Any, connection_factory: Callable[[], Any]) -> Iterator[Any]:
-    connection = connection_factory()
-    try:
-        cursor = connection.cursor()
-        cursor.execute(sql, *([] if params is None else [params]))
-        names = blocks.deduplicate_names(one[0] for one in cursor.description)
-        while rows := cursor.fetchmany(10_000):
-            yield from_rows([dict(zip(names, row, strict=True)) for row in rows], "read_sql")
-    finally:
-        connection.close()

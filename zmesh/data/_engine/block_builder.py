@@ -133,12 +133,24 @@ def build_column(values: Any, name: str, caller: str) -> Column:
             names = " and ".join(sorted(kind.__name__ for kind in kinds))
             raise SchemaError(f"{caller}: the column {name!r} cannot hold {names}: {error}") from None
         return object_column(values)
+    if _has_time_offsets(values, array.type):
+        return object_column(values)
     mixture = _coerced(values, array.type)
     if mixture and _has_nan(values):
         return build_column([None if isinstance(one, float) and one != one else one for one in values], name, caller)
     if mixture:
         raise SchemaError(f"{caller}: the column {name!r} cannot hold {mixture}: convert the values to one type")
     return array
+
+
+def _has_time_offsets(values: Iterable[Any], kind: pa.DataType) -> bool:
+    """Return whether there are times of day with an offset, which Arrow drops, also within lists and dicts."""
+    if pa.types.is_list(kind):
+        return _has_time_offsets((item for value in values if value is not None for item in value), kind.value_type)
+    if pa.types.is_struct(kind):
+        dicts = [value for value in values if isinstance(value, dict)]
+        return any(_has_time_offsets((value.get(field.name) for value in dicts), field.type) for field in kind)
+    return pa.types.is_time(kind) and any(getattr(value, "tzinfo", None) is not None for value in values)
 
 
 def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
