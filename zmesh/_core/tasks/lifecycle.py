@@ -7,6 +7,7 @@ A success of any attempt resolves an unresolved task. A failure counts only from
 attempt. _core/tasks/victim.py decides which worker runs what, _core/objects/references.py how long results are kept.
 """
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -69,6 +70,7 @@ class OwnedTasks:
         self.streams = OwnedStreams(effects, timers, references, nested, places)
         # {id() of a pending entry: tasks that wait for it, and others to call}
         self.dependents: dict[int, list[Task | Callable[[float], None]]] = {}
+        self._propagating: deque[Entry] = deque()  # resolved entries whose dependents are being notified
         self.retried: dict[int, Task] = {}  # {seq: task} charged at least once and unresolved
         self.parents: dict[Any, list[Task]] = {}  # {parent task: its unresolved children}, in a worker
         self._oom_kills: dict[int, int] = {}  # {seq of one in `retried`: how often memory ran out while it ran}
@@ -125,9 +127,22 @@ class OwnedTasks:
                 return
 
     def entry_resolved(self, entry: Entry, now: float) -> None:
-        """An entry got its value or error: tasks that waited for it go on."""
-        if not self.dependents:
+        """An entry got its value or error: tasks that waited for it go on.
+
+        A failure resolves the dependent tasks and actors, which calls this method again. Such calls only add to a
+        queue, so the depth of the stack does not depend on the length of the chain.
+        """
+        if id(entry) not in self.dependents:
             return
+        queue = self._propagating
+        queue.append(entry)
+        if len(queue) > 1:
+            return
+        while queue:
+            self._notify_dependents(queue[0], now)
+            queue.popleft()
+
+    def _notify_dependents(self, entry: Entry, now: float) -> None:
         for task in self.dependents.pop(id(entry), ()):
             if not isinstance(task, Task):
                 task(now)

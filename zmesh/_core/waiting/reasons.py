@@ -142,8 +142,11 @@ class Reasons:
 
     def _root(self, entry: Entry) -> Entry:
         """Return the first thing in a chain of arguments that does not itself wait for an argument."""
-        for _ in range(1000):
+        first = entry
+        while True:
             task = self._tasks.maker_of(entry)
+            if entry is not first and type(task) is MethodCall and task.state == QUEUED:
+                task = task.actor.creation  # the chain may continue through the arguments of the constructor
             if task is None or task.state != WAITING or task.inputs is None:
                 break
             pending = next((dep for dep in task.inputs.deps if dep.status == PENDING), None)
