@@ -10,6 +10,7 @@ import pytest
 import zmesh.testing
 from zmesh import tune
 from zmesh._system import linux
+from zmesh.tune._storage import schema
 
 
 def search(folder, space):
@@ -37,5 +38,7 @@ def test_there_is_no_write_ahead_log_on_a_network_disk(tmp_path, monkeypatch, ki
     monkeypatch.setattr(linux, "_MOUNTS", str(tmp_path / "mountinfo"))
     results = search(tmp_path, {"x": 1})
     with contextlib.closing(sqlite3.connect(f"{results.experiment_path}/study.db")) as base:
+        assert base.execute("pragma journal_mode").fetchone() == ("delete",)
+    with contextlib.closing(schema.connect(f"{results.experiment_path}/study.db")) as base:
         assert base.execute("pragma journal_mode").fetchone() == (mode,)
         assert base.execute("select count(*) from report").fetchone() == (1,)

@@ -3,7 +3,7 @@
 import contextlib
 import re
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 # A password may contain an unescaped "/" or "@", as the secret keys of AWS do; a token has no colon.
 # Credentials that were pasted or read from a file may have whitespace. pathlib leaves only one slash of a URL.
@@ -56,6 +56,37 @@ def split_query(url: str) -> tuple[str, str]:
     """Return a URL without its query, and the query with its `?`. A plain path has none."""
     found = re.search(r"\?\w[\w.-]*=", url) if "://" in url else None
     return (url[: found.start()], url[found.start() :]) if found else (url, "")
+
+
+class Url(NamedTuple):
+    """The parts of a URL, none of them decoded. `query` includes its `?`. A plain path has only a `path`."""
+
+    scheme: str
+    user_info: str
+    host: str
+    path: str
+    query: str
+
+    def __str__(self) -> str:
+        authority = f"{self.user_info}@{self.host}" if self.user_info else self.host
+        return f"{self.scheme}://{authority}{self.path}{self.query}" if self.scheme else self.path
+
+
+def split_url(url: str) -> Url:
+    """Split a storage URL. Unlike in `urllib.parse`, there is no fragment, and an S3 secret may contain a slash."""
+    base, query = split_query(url)
+    user_info = r"[^/:@]+:.*?" if url.startswith(("s3://", "s3a://")) else "[^/]*"
+    parts = re.fullmatch(rf"(?s)(\w[\w+.-]+)://(?:({user_info})@)?([^/?#]*)(.*)", base)
+    return Url(parts[1], parts[2] or "", parts[3], parts[4], query) if parts else Url("", "", "", url, "")
+
+
+def without_credentials(url: str) -> str:
+    """Return a URL of the same location without its keys, passwords and tokens."""
+    parts = split_url(url)
+    is_secret = parts.scheme in ("s3", "s3a", "http", "https")  # otherwise it names an account or a container
+    user = "" if is_secret else parts.user_info.partition(":")[0]
+    options = "&".join(option for option in parts.query[1:].split("&") if not _SECRET_OPTION.match(f"&{option}"))
+    return str(parts._replace(user_info=user, query=options and f"?{options}"))
 
 
 def join(url: str, name: str) -> str:

@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import pickle
+import re
 import shutil
 import tempfile
 import uuid
@@ -21,6 +22,7 @@ from typing import Any
 from zmesh import stored
 from zmesh._api import functions as api
 from zmesh._api.internal import has_ray_semantics
+from zmesh._base.files.local import files_below
 from zmesh._base.urls import redact
 from zmesh._runs import scratch
 from zmesh._runs.storage import Storage, is_url
@@ -50,6 +52,14 @@ def rename(folder: str, new: str) -> None:
             one._path = new + one._path.removeprefix(folder)
 
 
+def rename_remote(storage: Storage, ending: str, index: str) -> None:
+    """Like `rename`, for a run's directory in remote storage. See `Storage.rename` for the arguments."""
+    storage.rename(ending, index)
+    for checkpoint in (ref() for ref in _instances.valuerefs()):
+        if checkpoint is not None and checkpoint._storage is not None and checkpoint.is_kept:
+            checkpoint._storage = checkpoint._storage.renamed(storage, ending)
+
+
 def remove_folder(path: str) -> None:
     """Remove a checkpoint directory. It is renamed first, so readers see either all of its files or none."""
     with contextlib.suppress(OSError):
@@ -61,6 +71,31 @@ def remove_folder(path: str) -> None:
 def folder_name(iteration: int) -> str:
     """Return the name of the directory for the checkpoint of a training iteration."""
     return f"checkpoint_{iteration:06d}"
+
+
+def is_checkpoint_folder(name: str) -> bool:
+    """Return whether a name is from `folder_name`, or is that of such a directory while it is written or removed."""
+    return re.fullmatch(r"checkpoint_\d{6,}(\.\w+\.partial)?(\.removed)*", name) is not None
+
+
+def is_lent_path(path: str) -> bool:
+    """Return whether a path is that of a lent checkpoint."""
+    return os.path.basename(os.path.dirname(path)) == LENT_DIR
+
+
+def stored_in(storage: Storage) -> "Checkpoint":
+    """Return the checkpoint in a permanent directory of remote storage."""
+    checkpoint = Checkpoint("")
+    checkpoint._path, checkpoint._storage, checkpoint.is_kept = None, storage, True
+    return checkpoint
+
+
+def linked_copy(source: str, folder: str) -> "Checkpoint":
+    """Hard-link a checkpoint's files into a new subdirectory of `folder`, which lives as long as the result."""
+    checkpoint = Checkpoint(os.path.join(folder, uuid.uuid4().hex))
+    weakref.finalize(checkpoint, shutil.rmtree, checkpoint.path, ignore_errors=True)
+    shutil.copytree(source, checkpoint.path, copy_function=_link)
+    return checkpoint
 
 
 class Checkpoint:
@@ -194,7 +229,7 @@ class Checkpoint:
         path = os.path.join(folder, uuid.uuid4().hex)
         try:
             self._write(Path(path))
-            if not (self._values or has_ray_semantics() or any(files for _, _, files in os.walk(path))):
+            if not (self._values or has_ray_semantics() or any(files_below(path))):
                 raise FileNotFoundError
         except (OSError, shutil.Error) as error:
             shutil.rmtree(path, ignore_errors=True)
@@ -277,7 +312,7 @@ class Checkpoint:
         partial = f"{path}.{uuid.uuid4().hex[:8]}.partial"
         try:
             self._write(Path(partial), _link if self.is_lent else shutil.copy2)
-            shutil.rmtree(path, ignore_errors=True)
+            remove_folder(path)
             os.replace(partial, path)
         except (OSError, ObjectLostError):
             shutil.rmtree(partial, ignore_errors=True)
@@ -347,9 +382,7 @@ def _link(source: str, target: str) -> None:
 
 def _read(root: Path) -> Iterator[tuple[tuple[str, int], Any]]:
     """Yield ((file name, offset), content) for the files in a directory, in chunks of up to PIECE_BYTES."""
-    for file in sorted(root.rglob("*")):
-        if not file.is_file():
-            continue
+    for file in (root / name for name in files_below(root, follow_links=True)):
         size = file.stat().st_size
         with file.open("rb") as source:
             for at in range(0, max(size, 1), PIECE_BYTES):

@@ -1,28 +1,24 @@
 """Remote directories such as `s3://bucket/results`, accessed through fsspec. Local paths do not need fsspec."""
 
 import contextlib
+import copy
 import os
-import re
+import shutil
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from zmesh._base.extras import missing_package
+from zmesh._base.files import operations
+from zmesh._base.files.locations import is_url as is_url
+from zmesh._base.files.locations import path_within, resolve_fsspec
+from zmesh._base.files.locations import plain_path as plain_path
 from zmesh._base.urls import join, redact, redacted_errors, split_query
 from zmesh.exceptions import ConfigError
 
-_OBJECT_STORES = ("s3://", "s3a://", "gs://", "gcs://", "abfs://", "az://")
-_S3_OPTIONS = ("endpoint_override", "scheme", "region", "access_key", "secret_key", "session_token")
-
-
-def is_url(path: str | os.PathLike[str]) -> bool:
-    """Return whether a storage path is a URL other than `file://`."""
-    return re.match(r"(?!file:)\w[\w+.-]+://", os.fspath(path)) is not None
-
-
-def plain_path(path: str | os.PathLike[str]) -> str:
-    """Return an absolute local path, expanding `~` and removing a `file://` prefix."""
-    return os.path.abspath(os.path.expanduser(os.fspath(path).removeprefix("file://")))
+BLOCK_BYTES = 16 << 20  # larger files are streamed
+BLOCKS_MAX = 9000  # S3 accepts 10,000 parts for one object
 
 
 class Storage:
@@ -45,67 +41,115 @@ class Storage:
     def __init__(self, url: str, filesystem: Any = None) -> None:
         base, query = split_query(url)
         self.url, self._filesystem = base.rstrip("/") + query, filesystem
-        self._sent: dict[str, tuple[int, int, int]] = {}  # {file name: (inode, mtime, size) at its last upload}
+        self._sent: dict[str, Any] = {}  # unused, but part of the pickled state and so of memo keys
         try:
             import fsspec
 
             if filesystem is None:
-                plain, options = _for_fsspec(url)
-                with redacted_errors():
-                    self._files, self._root = fsspec.core.url_to_fs(plain, **options)
+                self._files, self._root = resolve_fsspec(url)
             elif isinstance(filesystem, fsspec.AbstractFileSystem):
                 self._files, self._root = filesystem, url
             else:
                 from fsspec.implementations.arrow import ArrowFSWrapper
 
                 self._files, self._root = ArrowFSWrapper(filesystem), url
+            self._at("")  # validates the path
         except (ImportError, ValueError) as error:  # the protocol is unknown or needs another package
             if getattr(error, "name", "") == "fsspec":
                 raise missing_package(f"the URL {redact(url)}", "fsspec") from error
-            raise ConfigError(f"cannot use {redact(url)}: {error}") from error
+            raise ConfigError(redact(f"cannot use {url}: {error}")) from error
 
     @contextlib.contextmanager
     def _connected(self) -> Iterator[Any]:
         """Yield the filesystem with its listing cache cleared, and convert client errors to OSError."""
-        layer = self._files
-        while layer is not None:  # the user's may be a wrapper, of fsspec or of Arrow
-            if hasattr(layer, "invalidate_cache"):
-                layer.invalidate_cache()
-            layer = getattr(layer, "fs", None) or getattr(layer, "handler", None)
+        files = self._files
+        if hasattr(self._filesystem, "type_name"):  # Arrow's may wrap one of fsspec
+            from zmesh._base.files.arrow_handler import as_arrow
+
+            if (literal := as_arrow(self._filesystem)) is not self._filesystem:
+                files = type(files)(literal, skip_instance_cache=True)
+        operations.forget_listings(files)
         with redacted_errors():
             try:
-                yield self._files
+                yield files
             except (OSError, MemoryError):
                 raise
             except Exception as error:
                 raise OSError(f"cannot use {self.url}: {type(error).__name__}: {error}") from error
 
-    def _find(self, name: str, *, withdirs: bool = False) -> dict[str, Any]:
-        """Return {path: details} for everything under a directory. A failed listing raises an error."""
+    def _find(self, name: str) -> dict[str, Any]:
+        """Return {path relative to a directory: details} for the files below it. A failed listing raises an error."""
+        base = self._at(name)
         with self._connected() as files:
-            found: dict[str, Any] = files.find(self._at(name), withdirs=withdirs, detail=True)
-            if not found:  # most filesystems hide the errors of `find`
-                with contextlib.suppress(FileNotFoundError):
-                    files.ls(self._at(name))
-            return found
+            entries = operations.list_tree(files, base)
+        return {
+            os.path.relpath(f"/{path}", f"/{base}"): entry
+            for path, entry in sorted(entries.items())
+            if entry["type"] != "directory"
+        }
 
     def _at(self, name: str) -> str:
-        return f"{self._root.rstrip('/')}/{name}".rstrip("/")
+        root = self._root if self._filesystem is None else path_within(self._filesystem, self._root)
+        return f"{root.rstrip('/')}/{name}".rstrip("/")
 
-    def locate(self, name: str) -> tuple[str, Any]:
-        """Return the (URL, filesystem) arguments for a `Storage` or `Checkpoint` in a subdirectory."""
-        return join(self.url, name), self._filesystem
+    def child(self, name: str) -> "Storage":
+        """Return a subdirectory. Its name is never parsed as part of a URL."""
+        child = copy.copy(self)
+        child.url = join(self.url, name)
+        root = f"{self._root.rstrip('/')}/{name}"
+        child._root = child.url if root == child.url else root  # one string, so it pickles like a new Storage
+        return child
+
+    def renamed(self, parent: "Storage", ending: str) -> "Storage":
+        """Return where this directory is after `parent.rename(ending)`."""
+        (base, query), (top, top_query) = split_query(self.url), split_query(parent.url)
+        if not base.startswith(f"{top}/") or (query, self._filesystem) != (top_query, parent._filesystem):
+            return self
+        return parent.sibling(ending).child(base.removeprefix(f"{top}/"))
+
+    def sibling(self, ending: str) -> "Storage":
+        """Return the directory whose name is that of this one with a suffix."""
+        sibling = copy.copy(self)
+        sibling.url, sibling._root = ending.join(split_query(self.url)), self._root.rstrip("/") + ending
+        return sibling
+
+    @contextlib.contextmanager
+    def _writing(self, name: str) -> Iterator[tuple[Any, str]]:
+        """Yield the filesystem and the path to write a file to, which is temporary if it can be renamed."""
+        path = self._at(name)
+        with self._connected() as files:
+            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            if not operations.can_rename(files):
+                yield files, path
+                return
+            partial = f"{path}.{uuid.uuid4().hex[:12]}.partial"
+            try:
+                yield files, partial
+                files.mv(partial, path)
+            except BaseException:
+                with contextlib.suppress(OSError):
+                    files.rm_file(partial)
+                raise
 
     def write(self, name: str, content: bytes) -> None:
-        """Write a file. On object stores the write is atomic.
+        """Write a file. On object stores, mounted disks and SFTP the write is atomic.
 
         Raises:
             OSError: The file cannot be written.
         """
-        path = self._at(name)
-        with self._connected() as files:
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+        with self._writing(name) as (files, path):
             files.pipe_file(path, content)
+
+    def upload(self, source: str, name: str) -> None:
+        """Copy a local file, holding at most a few blocks of it in memory."""
+        with open(source, "rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            if size <= BLOCK_BYTES:
+                self.write(name, file.read())
+                return
+            block_size = max(BLOCK_BYTES, size // BLOCKS_MAX)
+            with self._writing(name) as (files, path), files.open(path, "wb", block_size=block_size) as target:
+                shutil.copyfileobj(file, target)
 
     def read(self, name: str, nbytes: int | None = None) -> bytes | None:
         """Return the content of a file, or its first `nbytes` bytes. Return None if the file does not exist."""
@@ -117,96 +161,65 @@ class Storage:
 
     def has(self, name: str) -> bool:
         """Return whether a file or directory exists."""
-        try:
-            with self._connected() as files:
-                files.info(self._at(name))  # `exists` would return False for any error
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        return True
+        with self._connected() as files:
+            return operations.details(files, self._at(name)) is not None
 
     def files(self, name: str) -> list[tuple[str, int, float]]:
         """Return (name, size in bytes, modification time as a Unix timestamp) for each file under `name`."""
-        found = self._find(name)
-        root = self._root.strip("/")
         return [
-            (os.path.relpath(path.strip("/"), root), info.get("size") or 0, _written_s(info))
-            for path, info in found.items()
+            (os.path.join(name, path), entry.get("size") or 0, _written_s(entry))
+            for path, entry in self._find(name).items()
         ]
 
-    def send(self, folder: str, name: str) -> None:
-        """Mirror a local directory to the remote directory `name`. Make all calls from the same thread.
-
-        Unchanged files are not uploaded again. Stale files are deleted last, so a complete checkpoint always exists.
-        """
-        files = {f"{name}/{one.relative_to(folder)}": one for one in sorted(Path(folder).rglob("*")) if one.is_file()}
-        for place, file in files.items():
-            with contextlib.suppress(FileNotFoundError):  # of a checkpoint that was removed meanwhile
-                info = file.stat()
-                if self._sent.get(place) != (mark := (info.st_ino, info.st_mtime_ns, info.st_size)):
-                    self.write(place, file.read_bytes())
-                    self._sent[place] = mark
-        wanted = {str(one) for place in map(Path, files) for one in (place, *place.parents)}
-        for path in self._find(name, withdirs=True):
-            if (place := os.path.relpath(path.strip("/"), self._root.strip("/"))) not in wanted:
-                self._sent.pop(place, None)
-                self.remove(place)
-
     def fetch(self, name: str, folder: str) -> None:
-        """Download the files under `name`, if there are any, to a local directory, creating it as needed."""
-        base = self._at(name)
-        for path in self._find(name):
-            inside = Path(os.path.relpath(path, base))
-            if os.pardir in inside.parts:  # object keys can be arbitrary strings
-                raise OSError(f"{path} in {redact(self.url)} would be written outside of {folder}")
-            target = folder / inside
-            target.parent.mkdir(parents=True, exist_ok=True)
-            with self._connected() as files:
-                target.write_bytes(files.cat_file(path))
+        """Download the files under `name` to a local directory, creating it as needed.
 
-    def rename(self, ending: str) -> None:
-        """Append a suffix to the name of this directory."""
+        Raises:
+            FileNotFoundError: There is no such directory.
+        """
+        entries = self._find(name)
+        if not entries:
+            with self._connected() as files:
+                if (operations.details(files, self._at(name)) or {}).get("type") != "directory":
+                    raise FileNotFoundError(f"there is no directory at {join(self.url, name)}")
+        for inside, entry in entries.items():
+            if os.pardir in Path(inside).parts:  # object keys can be arbitrary strings
+                raise OSError(f"{inside} in {redact(self.url)} would be written outside of {folder}")
+            path, target = f"{self._at(name)}/{inside}", Path(folder, inside)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with self._connected() as files, open(target, "wb") as file:
+                if (entry.get("size") or 0) <= BLOCK_BYTES:
+                    file.write(files.cat_file(path))
+                    continue
+                with files.open(path, "rb", block_size=BLOCK_BYTES) as source:
+                    shutil.copyfileobj(source, file)
+
+    def rename(self, ending: str, index: str) -> None:
+        """Append a suffix to the name of this directory.
+
+        Args:
+            index: The file that names the others. It is copied last and removed first, so a directory that has it is
+                complete even if the move is interrupted.
+        """
+        root, names = self._at(""), sorted(self._find(""), key=lambda name: name == index)
         with self._connected() as files:
-            if not files.async_impl:
-                files.mv(self._root, f"{self._root}{ending}", recursive=True)
+            if names and operations.can_rename(files):
+                files.mv(root, root + ending)
                 return
-            # An object store has no folders, and `mv` fails when it tries to copy one.
-            root, paths = self._at(""), list(self._find(""))
-            for path in paths:
-                files.cp_file(path, f"{root}{ending}/{os.path.relpath(path, root)}")
-            for path in paths:
-                files.rm_file(path)
+            for name in names:
+                source, target = f"{root}/{name}", f"{root}{ending}/{name}"
+                files.makedirs(target.rpartition("/")[0], exist_ok=True)
+                try:
+                    files.cp_file(source, target)
+                except NotImplementedError:  # as with FTP, which renames instead
+                    files.mv(source, target)
+        self.remove(index)
+        self.remove("")
 
     def remove(self, name: str) -> None:
         """Remove a file or directory if it exists."""
-        if self.has(name):
-            with contextlib.suppress(FileNotFoundError), self._connected() as files:  # another process was faster
-                files.rm(self._at(name), recursive=True)
-
-
-def _for_fsspec(url: str) -> tuple[str, dict[str, Any]]:
-    """Convert a URL to fsspec's syntax, and return it with the filesystem options.
-
-    Raises:
-        ValueError: An S3 URL has an unknown option.
-    """
-    options: dict[str, Any] = {"use_listings_cache": False} if url.startswith(_OBJECT_STORES) else {}
-    base, query = split_query(url)
-    found = re.fullmatch(r"(s3a?://)(?:([^/:@]+):(.*?)@)?(.*)", base, re.DOTALL)
-    if found is None:
-        return url, options
-    from urllib.parse import parse_qsl, unquote
-
-    given = dict(parse_qsl(query[1:].replace("+", "%2B")))
-    if unknown := given.keys() - _S3_OPTIONS:
-        raise ValueError(f"unknown option {min(unknown)!r}; valid options are {', '.join(_S3_OPTIONS)}")
-    if found[2]:
-        given |= {"access_key": unquote(found[2]), "secret_key": unquote(found[3])}
-    if endpoint := given.get("endpoint_override"):
-        options["endpoint_url"] = endpoint if "://" in endpoint else f"{given.get('scheme', 'https')}://{endpoint}"
-    if "region" in given:
-        options["client_kwargs"] = {"region_name": given["region"]}
-    names = {"access_key": "key", "secret_key": "secret", "session_token": "token"}
-    return found[1] + found[4], options | {names[name]: given[name] for name in names if name in given}
+        with contextlib.suppress(FileNotFoundError), self._connected() as files:  # another process was faster
+            operations.remove_tree(files, self._at(name))
 
 
 def _written_s(info: dict[str, Any]) -> float:

@@ -109,6 +109,7 @@ class DataParallelTrainer:
                 each rank's exception, with the first as its `__cause__`.
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
             ConfigError: Another program is running a run with this name, or the directory is not writable.
+            OSError: At the end, checkpoints could not be written or uploaded.
         """
         name = TrainableSpec(self._function).__name__
         # under torchrun, only rank 0 writes results
@@ -123,12 +124,12 @@ class DataParallelTrainer:
                 value = self._fit_inline(run.name, run.trial.checkpoint, partial(_report_inline, gang, run))
             else:
                 value = self._fit_distributed(gang, run)
-            run.close(finished=True)
         except BaseException as caught:
             run.close(caught)
             if isinstance(caught, KeyboardInterrupt):
                 _log.warning("training was interrupted. To resume it, run it again with RunConfig(name=%r)", run.name)
             raise
+        run.close(finished=True)
         return run.result(value)
 
     def as_trainable(self) -> TrainableSpec:

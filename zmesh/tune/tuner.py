@@ -302,6 +302,7 @@ class Tuner:
                 name has a different search space.
             TaskUnschedulableError: No host has the resources for a trial.
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks of a trainer.
+            OSError: At the end, checkpoints could not be written or uploaded.
             TaskError: A trial failed and `fail_fast` is "raise".
             SerializationError: The trainable cannot be pickled. The message names the object that prevents it.
         """
@@ -335,16 +336,17 @@ class Tuner:
                 progress=Progress(os.path.basename(folder), run.verbose, total, run.progress_reporter),
             ).run()
             db.set_metadata(ended=True)
-        except KeyboardInterrupt:
-            how = (
-                f"run the program again with name={run.name!r}"
-                if run.name
-                else f"call Tuner.restore({folder!r}, {self._called}).fit()"
-            )
-            _log.warning("the experiment was interrupted. To resume it, %s", how)
+        except BaseException as error:
+            if isinstance(error, KeyboardInterrupt):
+                how = (
+                    f"run the program again with name={run.name!r}"
+                    if run.name
+                    else f"call Tuner.restore({folder!r}, {self._called}).fit()"
+                )
+                _log.warning("the experiment was interrupted. To resume it, %s", how)
+            db.close(failure=error)
             raise
-        finally:
-            db.close()
+        db.close()
         errors = [trial.error for trial in study.trials if trial.error is not None]
         if errors and run.failure_config.fail_fast == "raise":
             raise errors[0]

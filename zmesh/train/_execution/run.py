@@ -78,8 +78,14 @@ class RunRecorder:
         storage = config.storage(self.folder)
         is_new = not has_ray_semantics() and archive_finished_run(self.folder, storage)
         self._db = StudyDB(self.folder, storage, is_shared=True, is_new=is_new)
+        try:
+            self._start(config, first)
+        except BaseException as error:
+            self._db.close(forget=False, failure=error)
+            raise
+
+    def _start(self, config: RunConfig, first: Checkpoint | None) -> None:
         if self._db.metadata().setdefault("trainable", KIND) != KIND:
-            self._db.close()
             raise ConfigError(f"{self.folder} contains a Tune experiment. Choose a different name for the training run")
         self._db.set_metadata(trainable=KIND, ended=False, prefix="", checkpoints=asdict(config.checkpoint_config))
         given = get_checkpoint()
@@ -98,6 +104,7 @@ class RunRecorder:
         self._db.save([trial])  # save first, so that the backups reference the objects before they are released
         if checkpoint is not None:
             self._db.persist_checkpoints(trial, last=True)
+            self._db.upload()
             self._context.run_config.checkpoint_config.warn_without_score(metrics[0])
         for callback in self._callbacks:
             callback.after_report(run_context=self._context, metrics=metrics, checkpoint=checkpoint)
@@ -132,7 +139,7 @@ class RunRecorder:
         self.trial.status, self.trial.error = (TERMINATED if finished else ERROR), error
         self._db.save([self.trial])
         self._db.set_metadata(ended=finished)
-        self._db.close()
+        self._db.close(failure=error)
 
     def result(self, value: Any) -> Result:
         """Return the run's result. `value` is the return value of rank 0."""

@@ -5,12 +5,14 @@ import json
 import os
 import pathlib
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from typing import Any
 
 from zmesh import stored
+from zmesh._base.files.local import is_directory
 from zmesh._runs import scratch
-from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name
+from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, is_lent_path, stored_in
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh.tune._storage.schema import (
@@ -41,10 +43,13 @@ def read_trials(folder: str, storage: Storage | None = None) -> tuple[list[Trial
         storage: The remote storage that holds any checkpoints missing from the directory.
     """
     with contextlib.closing(connect_to_read(folder)) as connection:
-        goals = connection.execute("select metric, direction from goal order by number").fetchall()
-        return load_trials(connection, folder, {}, storage), tuple(
-            (metric, direction[:3].lower()) for metric, direction in goals
-        )
+        return load_trials(connection, folder, {}, storage), load_goals(connection)
+
+
+def load_goals(connection: sqlite3.Connection) -> tuple[tuple[str, str], ...]:
+    """Return the (metric, mode) of each objective."""
+    rows = connection.execute("select metric, direction from goal order by number")
+    return tuple((metric, direction[:3].lower()) for metric, direction in rows)
 
 
 def read_checkpoint_config(folder: str) -> CheckpointConfig:
@@ -61,13 +66,22 @@ def load_trials(
     storage: Storage | None,
     *,
     lent: bool = False,
+    is_uploaded: Callable[[int, int, float], bool] | None = None,
 ) -> list[Trial]:
     """Load all trials. Their checkpoints may be in the directory, on another host, or in remote storage.
 
     Args:
         lent: Include the temporary checkpoints of running trials. Only safe if no driver is running the experiment,
             because it would delete them.
+        is_uploaded: Whether the checkpoint of a (trial, iteration, timestamp) is complete in remote storage. Only a
+            database that is ahead of the remote one needs it.
     """
+
+    @cache
+    def remote_folders() -> set[str]:  # databases of earlier releases still name the checkpoints that were dropped
+        files = [] if storage is None else storage.files("")
+        return {str(parent) for name, _, _ in files for parent in pathlib.PurePath(name).parents}
+
     trials = {}
     for number, trial_id, status, state in connection.execute("select number, trial_id, status, state from trial"):
         trials[number] = Trial(number=number, trial_id=trial_id, status=status, **stored.loads(state))
@@ -76,16 +90,17 @@ def load_trials(
         trial = trials[number]
         checkpoint = elsewhere.get((number, iteration))
         place = f"{trial.folder}/{folder_name(iteration)}"
-        if path and os.path.basename(os.path.dirname(path)) == LENT_DIR:
+        if path and is_lent_path(path):
             path = os.path.join(folder, LENT_DIR, os.path.basename(path))
-            if lent and os.path.isdir(path):
+            if lent and is_directory(path):
                 checkpoint = Checkpoint(path)
                 checkpoint.is_lent = True
-        elif path and os.path.isdir(os.path.join(folder, place)):  # the folder may have moved since
+        elif path and is_directory(os.path.join(folder, place)):  # the folder may have moved since
             checkpoint = Checkpoint(os.path.join(folder, place))
             checkpoint.is_kept = True
         elif path and checkpoint is None and storage is not None:
-            checkpoint = Checkpoint(*storage.locate(place))
-            checkpoint.is_kept = True
+            is_complete = is_uploaded is None or is_uploaded(number, iteration, timestamp)
+            if is_complete and os.path.normpath(place) in remote_folders():
+                checkpoint = stored_in(storage.child(place))
         trial.add((iteration, timestamp, seconds, json.loads(metrics), checkpoint))
     return list(trials.values())

@@ -6,10 +6,12 @@ The `trial` and `report` tables hold JSON for other programs. `trial.state` hold
 import contextlib
 import os
 import sqlite3
+from collections.abc import Iterator
 from typing import Any
 
 from zmesh import stored
 from zmesh._base.formats import check_format
+from zmesh._base.urls import without_credentials
 from zmesh.exceptions import TuneError
 from zmesh.tune._storage.backups import without_log
 from zmesh.tune._storage.file_systems import is_on_network
@@ -37,6 +39,14 @@ def connect(path: str) -> sqlite3.Connection:
     return connection
 
 
+def disconnect(connection: sqlite3.Connection) -> None:
+    """Close a database, and leave it without a write-ahead log, which would require readers to create files."""
+    with contextlib.suppress(sqlite3.Error):  # another program is reading it
+        connection.execute("pragma busy_timeout=0")
+        connection.execute("pragma journal_mode=delete")
+    connection.close()
+
+
 def format_version(connection: sqlite3.Connection) -> int:
     """Return the format version of a database."""
     if connection.execute("select 1 from sqlite_master where name = 'zmesh_format'").fetchone() is None:
@@ -54,10 +64,17 @@ def connect_to_read(folder: str) -> sqlite3.Connection:
     return connection
 
 
+@contextlib.contextmanager
+def open_copy(content: bytes) -> Iterator[sqlite3.Connection]:
+    """Open a serialized database in memory."""
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.deserialize(without_log(content))
+        yield connection
+
+
 def check_copy(content: bytes, what: str) -> None:
     """Raise ConfigError if a serialized database has a newer format."""
-    with contextlib.closing(sqlite3.connect(":memory:")) as connection, contextlib.suppress(sqlite3.Error):
-        connection.deserialize(without_log(content))
+    with contextlib.suppress(sqlite3.Error), open_copy(content) as connection:
         check_format(format_version(connection), FORMAT, what)
 
 
@@ -65,7 +82,7 @@ def report_row(number: int, row: Any) -> tuple[Any, ...]:
     """Return the row of the `report` table for a report of trial `number`."""
     iteration, timestamp, seconds, metrics, checkpoint = row
     path = checkpoint.location if checkpoint is not None and (checkpoint.is_kept or checkpoint.is_lent) else None
-    return number, iteration, timestamp, seconds, text(metrics), path
+    return number, iteration, timestamp, seconds, text(metrics), path and without_credentials(path)
 
 
 def pickle_trial(trial: Trial) -> bytes:

@@ -15,7 +15,6 @@ import socket
 import sqlite3
 import time
 from collections.abc import Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import chain, count
 from math import inf
 from operator import is_
@@ -23,14 +22,23 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from zmesh import stored
-from zmesh._base.urls import join, redact
-from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, rename
+from zmesh._base.files.local import exists
+from zmesh._base.urls import join, redact, without_credentials
+from zmesh._runs.checkpoints import (
+    LENT_DIR,
+    Checkpoint,
+    folder_name,
+    is_checkpoint_folder,
+    remove_folder,
+    rename,
+    rename_remote,
+)
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
 from zmesh.tune._storage import optuna_views
-from zmesh.tune._storage.backups import BackupManager, Statement, snapshot
+from zmesh.tune._storage.backups import BackupManager, Statement
 from zmesh.tune._storage.optuna_views import config_text
-from zmesh.tune._storage.reader import load_trials
+from zmesh.tune._storage.reader import load_goals, load_trials
 from zmesh.tune._storage.schema import (
     FILE,
     FORMAT,
@@ -38,19 +46,23 @@ from zmesh.tune._storage.schema import (
     check_copy,
     connect,
     connect_to_read,
+    disconnect,
     format_version,
+    open_copy,
     pickle_trial,
     report_row,
 )
+from zmesh.tune._storage.uploads import Uploader
 from zmesh.tune.experiment import RUNNING, Trial
 
 LOCK = ".lock"
-ORIGIN = ".url"  # records the URL of the remote storage
+ORIGIN = ".url"  # records the URL of the remote storage, without credentials
 CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is written; the rest follow at its end
-TABLES_S = 0.5  # delay from a checkpoint upload to the database upload, which covers all trials
+TABLES_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
 WARN_S = 60.0  # minimum interval between warnings about write errors
+_SET_METADATA = "insert or replace into study values (?, ?)"
 
 
 _log = logging.getLogger("zmesh.tune")
@@ -77,8 +89,12 @@ class StudyDB:
         self.folder = folder
         self._writes_best = False
         self._storage = storage
-        self._uploader = ThreadPoolExecutor(1, "tune-storage") if storage is not None else None
-        self._uploads: list[Future[None]] = []  # pending uploads
+        self._has_started = False  # otherwise the experiment is only being inspected, and nothing is uploaded
+        self._trial_folders: dict[int, str] = {}
+        # {trial: {(iteration, timestamp): path}} of the written checkpoints that the database names
+        self._named: dict[int, dict[tuple[int, float], str]] = {}
+        self._backlog: list[Statement] = []  # statements that failed, and are repeated ahead of the next ones
+        self._unwritten: dict[Trial, OSError] = {}  # trials whose checkpoints could not be written
         self._uploaded_at = time.monotonic()
         self._saved: dict[int, int] = {}  # {trial: how many of its reports are written}
         self._states: dict[int, tuple[Any, tuple[str, bytes]]] = {}  # {trial: (cache key, (config JSON, state))}
@@ -99,16 +115,20 @@ class StudyDB:
             raise ConfigError(
                 f"cannot write the experiment's results: {error}. Choose a different storage_path"
             ) from None
-        self._take_lock()
-        self._check_storage()
-        self._backups = BackupManager(folder) if is_shared else None
         # {(trial, report): checkpoint that other hosts have}
         self._remote_checkpoints: dict[tuple[int, int], Checkpoint] = {}
-        try:
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self._lock.close)
+            self._take_lock()
+            self._check_storage()
+            self._backups = BackupManager(folder) if is_shared else None
+            if self._backups is not None:
+                on_error.callback(self._backups.close, forget=False)
             self._connection = self._open(copy, is_new=is_new)
-        except ConfigError:
-            self._lock.close()
-            raise
+            self._uploader = (
+                None if storage is None else Uploader(folder, storage, copy, self._trial_folders, self._warn)
+            )
+            on_error.pop_all()
 
     def _take_lock(self) -> None:
         try:
@@ -132,28 +152,29 @@ class StudyDB:
         if self._storage is None:
             return
         origin = pathlib.Path(self.folder, ORIGIN)
-        if not origin.exists() and StudyDB.exists_in(self.folder) and self._storage.has(FILE):
-            self._lock.close()
+        if not exists(origin) and StudyDB.exists_in(self.folder) and self._storage.has(FILE):
             url = redact(self._storage.url)
             raise ConfigError(
                 f"{self.folder} is needed for the local copy of {url} but contains a different run. Rename the "
                 "directory"
             )
-        if not origin.exists():
-            origin.write_text(self._storage.url)
-        elif (url := origin.read_text()) != self._storage.url:
-            self._lock.close()
+        url, location = origin.read_text() if exists(origin) else "", without_credentials(self._storage.url)
+        if url and without_credentials(url) != location:
             raise ConfigError(
                 f"{self.folder} already contains the local copy of {redact(url)}. Remove the directory or choose a "
                 "different name"
             )
+        if url != location:
+            _replace_file(str(origin), location.encode())
 
     def _open(self, copy: bytes | None, *, is_new: bool) -> sqlite3.Connection:
         """Open the local database, first replacing it with a newer backup if the experiment continued elsewhere.
 
-        Copies are ordered by creation time (`application_id`), then by the number of starts (`user_version`).
+        Copies are ordered by creation time (`application_id`), then by the number of starts (`user_version`), and
+        then by their latest report.
         """
         path = os.path.join(self.folder, FILE)
+        has_history = bool(copy) or (exists(path) and os.path.getsize(path) > 0)
         try:
             connection = connect(path)
             ours = tuple(
@@ -164,17 +185,19 @@ class StudyDB:
                 copies.append((copy, {}))
             for content, checkpoints in [] if is_new else copies:
                 version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
-                if version > ours:
+                if version > ours or (version == ours and _is_ahead(content, connection)):
                     connection.close()
                     check_copy(content, f"another host's copy of {path}")
                     for ending in ("-wal", "-shm"):
                         pathlib.Path(path + ending).unlink(missing_ok=True)
-                    pathlib.Path(path).write_bytes(content)
+                    _replace_file(path, content)
                     connection, ours = connect(path), version
                 if version == ours:
                     for trial, kept in checkpoints.items():
                         self._remote_checkpoints |= {(trial, at): one for at, one in kept.items()}
         except sqlite3.Error as error:  # the disk is full, or has no locks
+            if has_history:  # starting afresh would replace its checkpoints
+                raise ConfigError(f"cannot open {path} to resume the run: {error}") from error
             self._warn(error)
             connection, ours = connect(":memory:"), (0, 0)
         if not any(ours):
@@ -194,11 +217,12 @@ class StudyDB:
         """Count a new start of the experiment, so that this copy supersedes any that have diverged."""
         (version,) = self._connection.execute("pragma user_version").fetchone()
         self._connection.execute(f"pragma user_version={version + 1}")
+        self._has_started = True
 
     @staticmethod
     def exists_in(folder: str) -> bool:
         """Return whether a directory contains a database."""
-        return os.path.exists(os.path.join(folder, FILE))
+        return exists(os.path.join(folder, FILE))
 
     @property
     def location(self) -> str:
@@ -210,50 +234,70 @@ class StudyDB:
         """The number of hosts that the experiment can use."""
         return 1 if self._backups is None else self._backups.hosts
 
-    def close(self, *, forget: bool = True) -> None:
-        """Finish uploads, close the database and release the lock.
+    def close(self, *, forget: bool = True, failure: BaseException | None = None) -> None:
+        """Repeat failed writes, finish uploads, close the database and release the lock.
 
         Args:
             forget: Whether to discard the backups on other hosts.
+            failure: The exception that ends the run. It gets a note instead of being replaced by an OSError.
+
+        Raises:
+            OSError: Checkpoints could not be written, or uploads are missing. The run then counts as interrupted.
         """
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(self._lock.close)
+            cleanup.callback(disconnect, self._connection)
+            if self._backups is not None:  # otherwise it was only inspected
+                cleanup.callback(self._backups.close, forget=forget)
+                cleanup.callback(self._remove_work_folders)
+            if self._uploader is not None:
+                cleanup.callback(self._uploader.close)
+            error = self._flush()
+            if error is None:
+                return
+            self.set_metadata(ended=False)
+        message = redact(
+            f"the run was not completely saved to {self.location}: {error}. What could be written is in {self.folder}. "
+            f"To save the rest, run it again on this host with the name {os.path.basename(self.folder)!r}"
+        )
+        if failure is None:
+            raise OSError(message) from error
+        failure.add_note(message)
+
+    def _flush(self) -> BaseException | None:
+        """Write and upload what is outstanding. Return the error that prevents it, if there is one."""
+        for trial in list(self._unwritten):
+            self.persist_checkpoints(trial, last=True)
+        error: BaseException | None = next(iter(self._unwritten.values()), None)
+        if error is not None:
+            self.set_metadata(ended=False)
+        is_written = not self._backlog or self._write([])
+        if self._uploader is None or not self._has_started:
+            return error
+        if not is_written:
+            error = OSError(f"cannot write {FILE}")
+        return self._uploader.finish(self._connection) or error
+
+    def _remove_work_folders(self) -> None:
         with contextlib.suppress(OSError):  # a missing or read-only directory must not lose the results
-            # otherwise it was only inspected
-            for entry in os.scandir(self.folder) if self._backups is not None else ():
+            for entry in list(os.scandir(self.folder)):
                 if entry.name.startswith(".work-"):  # where trials of this host have worked
                     shutil.rmtree(entry.path) if entry.is_dir() else os.unlink(entry.path)
-        if self._uploader is not None:
-            self._upload()
-            self._uploader.shutdown()
-            self._collect_uploads()
-        if self._backups is not None:
-            self._backups.close(forget=forget)
-        self._connection.close()
-        self._lock.close()
 
     def maintain(self) -> None:
-        """Maintain the backups and upload the database if that is due. Call this periodically."""
+        """Maintain the backups and start an upload if one is due. Call this periodically."""
         if self._backups is not None:
             self._backups.maintain(self._connection)
-        if self._uploader is not None and time.monotonic() - self._uploaded_at > CHECKPOINT_INTERVAL_S:
-            self._upload()
+        if time.monotonic() - self._uploaded_at > CHECKPOINT_INTERVAL_S:
+            self.upload()
 
-    def _upload(self, folder: str = "") -> None:
-        """Queue the upload of a subdirectory, or of the database by default. One thread uploads in order."""
-        storage, sender = self._storage, self._uploader
-        if storage is None or sender is None:
-            return
-        if folder:
-            self._uploads.append(sender.submit(storage.send, os.path.join(self.folder, folder), folder))
-        else:
-            self._uploaded_at = time.monotonic()
-            self._uploads.append(sender.submit(storage.write, FILE, snapshot(self._connection)))
-        self._collect_uploads()
-
-    def _collect_uploads(self) -> None:
-        for one in [one for one in self._uploads if one.done()]:
-            self._uploads.remove(one)
-            error = one.exception()
-            if error is not None:
+    def upload(self) -> None:
+        """Start to upload the current state, if there is remote storage."""
+        self._uploaded_at = time.monotonic()
+        if self._uploader is not None:
+            try:
+                self._uploader.submit(self._connection)
+            except (OSError, sqlite3.Error) as error:
                 self._warn(error)
 
     def metadata(self) -> dict[str, Any]:
@@ -276,7 +320,12 @@ class StudyDB:
             Exception: A value cannot be pickled.
         """
         rows = [(key, stored.cloud_dumps(value)) for key, value in facts.items()]
-        self._write([("insert or replace into study values (?, ?)", rows)])
+        self._backlog = [  # a searcher's state can be large, and is saved often
+            (statement, earlier)
+            for statement, earlier in self._backlog
+            if statement != _SET_METADATA or any(key not in facts for key, _ in earlier)
+        ]
+        self._write([(_SET_METADATA, rows)])
 
     def save_checkpoint_config(self, config: dict[str, Any]) -> None:
         """Store the CheckpointConfig fields. With a score metric, running trials persist all retained checkpoints."""
@@ -300,16 +349,19 @@ class StudyDB:
             trials: The trials to save.
             goals: The (metric, mode) of each objective.
         """
-        rows, reports, repeated, saved = [], [], [], {}
+        rows, reports, repeated = [], [], []
         checkpoints: dict[int, dict[int, Checkpoint]] = {}
         for trial in trials:
             first = 0 if trial.repeats else self._saved.get(trial.number, 0)
+            self._trial_folders[trial.number] = trial.folder
+            new = [report_row(trial.number, row) for row in trial.rows[first:]]
             if trial.repeats:
                 repeated.append((trial.number,))
-            reports += [report_row(trial.number, row) for row in trial.rows[first:]]
+                new = self._with_written_checkpoints(trial, new)
+            reports += new
             facts = optuna_views.outcome(trial, goals)
             rows.append((trial.number, trial.trial_id, trial.status, *self._config_and_state(trial), *facts))
-            saved[trial.number] = len(trial.rows)
+            self._saved[trial.number] = len(trial.rows)
             trial.repeats = False
             if self._backups is not None and trial.kept:
                 checkpoints[trial.number] = _backup_checkpoints(trial)
@@ -321,8 +373,15 @@ class StudyDB:
         if goals != self._goals:
             statements.append(("insert or replace into goal values (?, ?, ?, ?)", optuna_views.goal_rows(goals)))
             self._goals = goals
-        if self._write(statements, checkpoints):
-            self._saved |= saved  # after a failed write, these reports are written again next time
+        self._write(statements, checkpoints)
+
+    def _with_written_checkpoints(self, trial: Trial, reports: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Keep naming checkpoints that retention has dropped, but whose successors have not been written yet."""
+        named = self._named.get(trial.number, {})
+        return [
+            (number, iteration, timestamp, seconds, metrics, path or named.get((iteration, timestamp)))
+            for number, iteration, timestamp, seconds, metrics, path in reports
+        ]
 
     def _config_and_state(self, trial: Trial) -> tuple[str, bytes]:
         """Return (config as JSON, pickled state). They are cached, because most trials finish with both unchanged."""
@@ -345,23 +404,23 @@ class StudyDB:
             self._backups.write(statements, checkpoints or {})
         try:
             self._connection.execute("begin")
-            try:
-                for statement, rows in statements:
-                    self._connection.executemany(statement, rows)
-            except sqlite3.Error:
-                with contextlib.suppress(sqlite3.Error):
-                    self._connection.execute("rollback")
-                raise
+            for statement, rows in chain(self._backlog, statements):
+                self._connection.executemany(statement, rows)
             self._connection.execute("commit")
         except sqlite3.Error as error:
+            with contextlib.suppress(sqlite3.Error):
+                self._connection.rollback()
+            if isinstance(error, sqlite3.OperationalError):  # the disk may recover, whereas a value stays too large
+                self._backlog += [(statement, rows) for statement, rows in statements if rows]
             self._warn(error)
             return False
+        self._backlog = []
         return True
 
     def _warn(self, error: BaseException) -> None:
         if time.monotonic() - self._warned_at > WARN_S:
             self._warned_at = time.monotonic()
-            _log.warning("cannot save the run to %s; continuing anyway: %s", self.folder, error)
+            _log.warning("cannot save the run to %s; continuing anyway: %s", redact(self.location), error)
 
     def persist_checkpoints(self, trial: Trial, *, last: bool) -> None:
         """Write a trial's checkpoints to disk: all retained ones if `last`, otherwise the latest periodically."""
@@ -369,42 +428,54 @@ class StudyDB:
         now = time.monotonic()
         if kept and (last or now - self._written.setdefault(trial.number, now) >= CHECKPOINT_INTERVAL_S):
             self._written[trial.number] = now
+            self._unwritten.pop(trial, None)
             try:
                 self._write_checkpoints(trial, kept, last=last)
-            except (OSError, ObjectLostError) as error:
+            except OSError as error:
+                self._unwritten[trial] = error
                 self._warn(error)
-        if last and self._storage is not None and os.path.isdir(os.path.join(self.folder, trial.folder)):
-            self._upload(trial.folder)
+        if last and self._uploader is not None:
+            self._uploader.add_artifacts(trial)
 
     def _write_checkpoints(self, trial: Trial, kept: list[tuple[Checkpoint, int]], *, last: bool) -> None:
+        """Write new checkpoints, then record them, and only then delete those that retention has dropped."""
         folder = os.path.join(self.folder, trial.folder)
         os.makedirs(folder, exist_ok=True)
-        paths = {}  # {path: number of the report}
+        named = self._named.setdefault(trial.number, {})
+        changes: list[tuple[str | None, int, int, float]] = []
+        failure: Exception | None = None
         for checkpoint, index in kept if last or self._writes_best else kept[-1:]:
-            path = os.path.join(folder, folder_name(trial.rows[index][0]))
-            is_new = checkpoint.location != path
+            report = trial.rows[index][:2]
+            if report in named and checkpoint.is_kept:  # possibly in remote storage only
+                continue
+            path = os.path.join(folder, folder_name(report[0]))
             if self._holders.get(path, checkpoint) is not checkpoint:  # the trial resumed from an earlier iteration
                 self._remove(path)
-            checkpoint.keep(path)
-            self._holders[path] = checkpoint
-            paths[path] = trial.rows[index][0]
-            if is_new and not last:
-                self._upload(os.path.relpath(path, self.folder))
-        update = "update report set checkpoint = ? where trial = ? and iteration = ?"
-        self._write([(update, [(path, trial.number, iteration) for path, iteration in paths.items()])])
-        if last:
-            if self._backups is not None:  # the backups must reference the objects before the driver releases them
-                self._backups.write([], {trial.number: _backup_checkpoints(trial)})
-            for checkpoint, _ in kept:
-                checkpoint.release()
-        else:
-            # save before deleting, so that the database always names an existing checkpoint
-            self.save([trial], self._goals)
-            self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + TABLES_S)
-        wanted = {folder_name(trial.rows[index][0]) for _, index in kept}
-        for name in os.listdir(folder):
-            if name.startswith("checkpoint_") and name not in wanted:
-                self._remove(os.path.join(folder, name))
+            try:
+                checkpoint.keep(path)
+            except (OSError, ObjectLostError) as error:
+                self._warn(error)
+                failure = failure if isinstance(failure, OSError) else error
+                continue
+            self._holders[path], named[report] = checkpoint, path
+            changes.append((path, trial.number, *report))
+        self.save([trial], self._goals)  # the backups must reference the objects before the driver releases them
+        retained = {trial.rows[index][:2] for _, index in kept}
+        for report in named.keys() - retained if failure is None else ():
+            del named[report]
+            changes.append((None, trial.number, *report))
+        update = "update report set checkpoint = ? where trial = ? and iteration = ? and timestamp = ?"
+        is_recorded = self._write([(update, changes)])
+        self._uploaded_at = min(self._uploaded_at, time.monotonic() - CHECKPOINT_INTERVAL_S + TABLES_S)
+        for checkpoint, _ in kept if last else ():
+            checkpoint.release()
+        if isinstance(failure, OSError):
+            raise failure
+        if is_recorded and failure is None:
+            wanted = {folder_name(iteration) for iteration, _ in retained}
+            for name in os.listdir(folder):
+                if name not in wanted and is_checkpoint_folder(name):
+                    self._remove(os.path.join(folder, name))
 
     def _remove(self, path: str) -> None:
         """Remove a checkpoint directory, moving it aside if another trial may still resume from it."""
@@ -412,11 +483,24 @@ class StudyDB:
         if holder is not None:
             with contextlib.suppress(OSError):
                 holder.step_aside(os.path.join(self.folder, LENT_DIR))
-        shutil.rmtree(path, ignore_errors=True)
+        remove_folder(path)
 
     def load(self) -> list[Trial]:
         """Return all trials as they were last saved."""
-        trials = load_trials(self._connection, self.folder, self._remote_checkpoints, self._storage, lent=True)
+        is_uploaded = None if self._uploader is None else self._uploader.has
+        trials = load_trials(
+            self._connection, self.folder, self._remote_checkpoints, self._storage, lent=True, is_uploaded=is_uploaded
+        )
+        self._goals = load_goals(self._connection)
+        for trial in trials:
+            self._trial_folders[trial.number] = trial.folder
+            self._named[trial.number] = {
+                trial.rows[at][:2]: os.path.join(self.folder, trial.folder, folder_name(trial.rows[at][0]))
+                for checkpoint, at in trial.checkpoints()
+                if checkpoint.is_kept
+            }
+        if self._uploader is not None:
+            self._uploader.add_missing(trials)
         self._saved = {trial.number: len(trial.rows) for trial in trials}
         kept = (one for trial in trials for one, _ in trial.checkpoints() if one.is_kept)
         self._holders.update({str(one.location): one for one in kept})
@@ -441,18 +525,31 @@ class StudyDB:
 def archive_finished_run(folder: str, storage: Storage | None) -> bool:
     """Rename the directory of a finished run so that its name can be reused. Return whether there was one."""
     if StudyDB.exists_in(folder) or (storage is not None and storage.read(FILE)):
-        db = StudyDB(folder, storage)
-        ended = db.metadata().get("ended")
-        db.close()
+        with contextlib.closing(StudyDB(folder, storage)) as db:
+            ended = db.metadata().get("ended")
         if ended:
             when = time.strftime("_until_%Y-%m-%d_%H-%M-%S", time.localtime(os.path.getmtime(folder)))
             endings = chain([when], (f"{when}_{number}" for number in count(2)))  # others may have ended in that second
-            ending = next(one for one in endings if not os.path.exists(folder + one))
-            rename(folder, folder + ending)
+            ending = next(
+                one for one in endings if not (exists(folder + one) or (storage and storage.sibling(one).has("")))
+            )
             if storage is not None:
-                storage.rename(ending)
+                rename_remote(storage, ending, FILE)
+            rename(folder, folder + ending)
             return True
     return False
+
+
+def _replace_file(path: str, content: bytes) -> None:
+    pathlib.Path(f"{path}.partial").write_bytes(content)
+    os.replace(f"{path}.partial", path)
+
+
+def _is_ahead(content: bytes, connection: sqlite3.Connection) -> bool:
+    """Return whether a copy has later reports, as it does if the database was downloaded while the run continued."""
+    latest = "select coalesce(max(timestamp), 0) from report"
+    with open_copy(content) as copy:
+        return bool(copy.execute(latest).fetchone() > connection.execute(latest).fetchone())
 
 
 def _backup_checkpoints(trial: Trial) -> dict[int, Checkpoint]:

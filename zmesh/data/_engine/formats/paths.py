@@ -13,6 +13,8 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from zmesh._base.files.locations import check_url as check_url
+from zmesh._base.files.locations import resolve_arrow
 from zmesh._base.urls import redact, redacted_errors
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
@@ -21,7 +23,6 @@ from zmesh.data._types import (
     Paths,
 )
 from zmesh.exceptions import ConfigError
-from zmesh.util._private_api import private_api
 
 HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"  # of a column in the name of a directory, as Arrow, polars and Spark have it
 COMPRESSED = (".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip")
@@ -176,7 +177,7 @@ class Partitioning:
         """Return {column: value} for the rows of a file."""
         folder = os.path.dirname(path)
         if self.base_dir:
-            base = resolve_path(self.base_dir, self.filesystem)[1].rstrip("/")
+            base = resolve_arrow(self.base_dir, self.filesystem, for_reading=True)[1].rstrip("/")
             if not f"{folder}/".startswith(f"{base}/"):
                 return {}
             folder = folder[len(base) :]
@@ -270,7 +271,7 @@ def list_files(
     missing = 0
     given = [paths] if isinstance(paths, str | os.PathLike) else list(paths)
     for one in given:
-        space, path = resolve_path(os.fspath(one), filesystem)
+        space, path = resolve_arrow(os.fspath(one), filesystem, for_reading=True)
         info, shown = space.get_file_info(path), redact(os.fspath(one))
         if info.type == fs.FileType.NotFound:
             if not ignore_missing:
@@ -348,36 +349,9 @@ def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: s
             )
 
 
-def check_url(path: str) -> None:
-    """Raise a ValueError if a URL has lost a slash, and would be taken for a local path."""
-    if re.match(r"(s3a?|gc?s|abfss?|az|hdfs|https?|s?ftp):/(?!/)", path):
-        raise ValueError(f"{redact(path)} is not a valid URL; pass it as a string, since pathlib turns '//' into '/'")
-
-
-@redacted_errors()
 def resolve_path(path: str, filesystem: Any = None) -> tuple[Any, str]:
-    """Return the pyarrow filesystem of a path or URL, and the path within it."""
-    check_url(path)
-    if filesystem is not None:
-        if not isinstance(filesystem, fs.FileSystem):
-            with private_api("fsspec", "2026.9"):
-                path = filesystem._strip_protocol(path)
-            return fs.PyFileSystem(fs.FSSpecHandler(filesystem)), path
-        if re.match(r"(?s)\w+://[^/]*:.*@", path):  # the credentials would become the name of a bucket
-            raise ValueError(f"pass the credentials of {redact(path)} to filesystem=, not in the URL")
-        return filesystem, path.partition("://")[2] or path
-    if "://" not in path:
-        return fs.LocalFileSystem(), os.path.abspath(os.path.expanduser(path))
-    try:
-        space, place = fs.FileSystem.from_uri(path)
-    except pa.ArrowInvalid:
-        if re.match(r"(?s)s3://([^/]*:.*@|.*\?\w+=)", path):  # s3fs would quote the credentials as a bucket's name
-            raise
-        import fsspec
-
-        other, place = fsspec.core.url_to_fs(path)
-        return fs.PyFileSystem(fs.FSSpecHandler(other)), place
-    return space, place
+    """Return the pyarrow filesystem of a path or URL that may be written to, and the path within it."""
+    return resolve_arrow(path, filesystem)
 
 
 def shuffle_files(files: list[File], shuffle: Any) -> list[File]:

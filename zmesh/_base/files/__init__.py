@@ -1,0 +1,1 @@
+"""Paths, URLs and filesystems, as datasets, runs and caches all use them."""
