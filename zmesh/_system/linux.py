@@ -345,9 +345,14 @@ def _tcp_queues(connection: "socket.socket") -> tuple[int, int]:
 
 
 def interface_of(address: str) -> str | None:
-    """Return the name of the network interface that has an IPv4 address, None if there is none."""
+    """Return the name of the network interface that has a numeric address, None if there is none."""
     import socket
 
+    if ":" in address:
+        wanted = socket.inet_pton(socket.AF_INET6, address.partition("%")[0]).hex()
+        with contextlib.suppress(FileNotFoundError), open("/proc/net/if_inet6") as table:
+            return next((line.split()[-1] for line in table if line.startswith(wanted)), None)
+        return None
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             try:

@@ -8,6 +8,7 @@ import os
 import threading
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -69,6 +70,7 @@ class TrainSession:
         replicas: The number of hosts that hold a copy of each checkpoint.
         lend_dir: The directory for lent checkpoints if the driver and all ranks are on this host, otherwise "".
         shards: This rank's shard of each dataset, by name.
+        shared_resources: What rank 0 keeps until all ranks have returned.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class TrainSession:
     ) -> None:
         self.rank_info, self.name, self.checkpoint, self.shards = rank_info, name, checkpoint, shards
         self.replicas, self.lend_dir = replicas, lend_dir
+        self.shared_resources = ExitStack()
 
     def collective_call(self, call: str, given: Any) -> Any:
         """Block until all ranks have made the same call. For a report, return the merged checkpoint or None."""

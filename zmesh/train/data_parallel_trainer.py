@@ -90,6 +90,7 @@ class DataParallelTrainer:
 
     _modules: tuple[str, ...] = ()  # modules to preload once per host for all ranks
     _shares_gpus = False  # whether a rank sees the GPUs of the other ranks of its host, and selects its own
+    _connects_ranks = False  # whether the framework opens TCP connections between ranks
 
     def _setup(self) -> Callable[[], None] | None:
         """Return a function that each rank calls before the training function, or None."""
@@ -194,6 +195,7 @@ class DataParallelTrainer:
             function = staticmethod(self._function)
             prepare = None if setup is None else staticmethod(setup)
             shares_gpus = self._shares_gpus
+            connects_ranks = self._connects_ranks
             __preload__ = self._modules
 
         Rank.__name__ = Rank.__qualname__ = TrainableSpec(self._function).__name__  # the prefix of its output

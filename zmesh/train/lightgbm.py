@@ -16,6 +16,7 @@ class LightGBMTrainer(DataParallelTrainer):
     """
 
     _modules = ("lightgbm",)
+    _connects_ranks = True
 
 
 def get_network_params() -> dict[str, Any]:

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import os
 import random
+import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,9 +15,12 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
+from zmesh import _system
+from zmesh._runs import scratch
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.settings import RunConfig
 from zmesh.exceptions import ConfigError
+from zmesh.train._execution.network import LOOPBACK, family_of
 from zmesh.train._types import TrainingFunction
 from zmesh.train.context import RankInfo, current
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
@@ -91,6 +95,7 @@ class TorchTrainer(DataParallelTrainer):
     # DistributedDataParallel imports the second when it is first used, which takes as long as torch itself.
     _modules = ("torch", "torch._dynamo")
     _shares_gpus = True  # NCCL needs that for direct transfers between GPUs
+    _connects_ranks = True
 
     def _setup(self) -> Callable[[], None]:
         return partial(_connect, self._torch_config, self._scaling.use_gpu)
@@ -105,9 +110,43 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
         return
     if torch.cuda.is_available():
         torch.cuda.set_device(get_device())
-    alone = {} if "MASTER_ADDR" in os.environ else {"store": distributed.HashStore(), "rank": 0, "world_size": 1}
     backend = config.backend or ("nccl" if use_gpu else "gloo")
-    distributed.init_process_group(backend, timeout=timedelta(seconds=config.timeout_s), **alone)
+    join = partial(distributed.init_process_group, backend, timeout=timedelta(seconds=config.timeout_s))
+    session, info = current(), _rank_info()
+    if "MASTER_ADDR" not in os.environ:
+        with _gloo_on_loopback():
+            join(store=distributed.HashStore(), rank=0, world_size=1)
+    elif session is None:  # torchrun provides the store
+        join()
+    elif info.local_world_size == info.world_size:  # unlike a port, a file is closed to other users
+        folder = session.shared_resources.enter_context(scratch.folder()) if info.rank == 0 else None
+        store = distributed.FileStore(os.path.join(session.broadcast(folder), "store"))
+        store.set_timeout(timedelta(seconds=config.timeout_s))
+        join(store=store, rank=info.rank, world_size=info.world_size)
+    else:
+        _server = _start_store_server() if info.rank == 0 else None  # must live until `join` shares it
+        join()
+
+
+@contextlib.contextmanager
+def _gloo_on_loopback() -> Iterator[None]:
+    """Make gloo listen on loopback, without changing the program's environment permanently."""
+    with contextlib.ExitStack() as restore:
+        if "GLOO_SOCKET_IFNAME" not in os.environ and (interface := _system.interface_of(LOOPBACK)):
+            os.environ["GLOO_SOCKET_IFNAME"] = interface
+            restore.callback(os.environ.pop, "GLOO_SOCKET_IFNAME", None)
+        yield
+
+
+def _start_store_server() -> "torch.distributed.TCPStore":
+    """Serve the rendezvous store on MASTER_ADDR only. By itself, torch would listen on every interface."""
+    from torch import distributed
+
+    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    listener = socket.create_server((host, port), family=family_of(host), backlog=socket.SOMAXCONN)
+    return distributed.TCPStore(
+        host, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=listener.detach()
+    )
 
 
 def _rank_info() -> RankInfo:

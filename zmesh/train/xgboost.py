@@ -1,9 +1,15 @@
 """Distributed XGBoost training: each rank holds some of the rows. Requires xgboost 2.1 or later."""
 
+import contextlib
+import ipaddress
+import os
+import socket
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from zmesh import _system
+from zmesh.train._execution.network import LOOPBACK
 from zmesh.train.context import get_addresses, get_context, report_with_file
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 from zmesh.tune.integration.xgboost import TuneReportCheckpointCallback
@@ -17,6 +23,7 @@ class XGBoostTrainer(DataParallelTrainer):
     """
 
     _modules = ("xgboost",)
+    _connects_ranks = True
 
     def _setup(self) -> Callable[[], None]:
         return _connect
@@ -35,7 +42,22 @@ def _connect() -> None:
         tracker = RabitTracker(size, host, int(port), sortby="task")
         tracker.start()
         threading.Thread(target=tracker.wait_for, name="xgboost-tracker", daemon=True).start()
+    earlier = _system.open_descriptors()
     collective.init(dmlc_tracker_uri=host, dmlc_tracker_port=int(port), dmlc_task_id=f"{rank:06}")
+    if host == LOOPBACK and _system.IS_LINUX:
+        for fd, kind in _system.open_descriptors().items() - earlier.items():
+            if kind.startswith("socket:"):
+                _restrict_to_loopback(fd)
+
+
+def _restrict_to_loopback(fd: int) -> None:
+    """Close a socket on the wildcard address to other hosts. Before Linux 5.7, only root may do that.
+
+    Each rank of XGBoost listens for errors on every interface, and has no setting for the address.
+    """
+    with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as duplicate:
+        if duplicate.family == socket.AF_INET and ipaddress.ip_address(duplicate.getsockname()[0]).is_unspecified:
+            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
 
 
 class RayTrainReportCallback(TuneReportCheckpointCallback):

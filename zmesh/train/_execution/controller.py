@@ -15,7 +15,13 @@ from zmesh._api import functions as api
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.actor import kill
-from zmesh.exceptions import ActorDiedError, ActorError, ObjectLostError, PlacementGroupUnschedulableError
+from zmesh.exceptions import (
+    ActorDiedError,
+    ActorError,
+    ObjectLostError,
+    PlacementGroupUnschedulableError,
+    TrainingFailedError,
+)
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution.gang import (
@@ -31,6 +37,7 @@ from zmesh.train._execution.gang import (
     RUNNING,
     Gang,
 )
+from zmesh.train._execution.network import LOOPBACK
 from zmesh.train._execution.placement import count_fitting_ranks, gpu_variables, rank_infos, rank_order
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import RunRecorder
@@ -80,6 +87,8 @@ class TrainController:
         if "memory" in bundle:
             options["memory"] = bundle.pop("memory")
         self._class = remote(worker).options(**options, resources=bundle)
+        self._connects_ranks = worker.connects_ranks
+        self._can_close = False  # whether rank 0 has the method `close`
         self._group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
@@ -94,6 +103,7 @@ class TrainController:
         Raises:
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
             ActorDiedError: The rank actors cannot start.
+            TrainingFailedError: The hosts of the ranks cannot connect to each other.
         """
         try:
             while self._gang.status not in (FINISHED, FAILED):
@@ -106,6 +116,8 @@ class TrainController:
                     self._check_capacity()
                     self._run.maintain()
                     self._progress.update()
+            if self._gang.status == FINISHED and self._can_close:
+                api.wait([self._ranks[0].close.remote()], timeout=STOP_S)
         except BaseException:
             self._progress.hide()
             self._interrupt()
@@ -145,6 +157,11 @@ class TrainController:
             order = rank_order(found)
             found = [found[index] for index in order]
             self._ranks = [actors[index] for index in order]
+            self._can_close = "protocol" in found[0]
+            if len({info["node"] for info in found}) == 1:
+                found = [info | {"address": LOOPBACK} for info in found]
+            elif self._connects_ranks:
+                self._check_network(found)
             self._begin(found)
         except ActorError as error:
             if isinstance(error, ActorDiedError) and error.actor_init_failed:
@@ -156,6 +173,21 @@ class TrainController:
         self._checked_at, self._capacity = time.monotonic(), size
         self._total = count_fitting_ranks(self._scaling.bundle, "total") if size < gang.rules.max_ranks else size
         self._calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._ranks)}
+
+    def _check_network(self, found: list[dict[str, Any]]) -> None:
+        """Raise if a host cannot connect to another. The frameworks would wait for up to 30 minutes instead."""
+        hosts = {info["address"]: rank for info, rank in zip(found, self._ranks, strict=True) if "protocol" in info}
+        endpoints = api.get([rank.open_test_port.remote(address) for address, rank in hosts.items()])
+        ranks = {info["node"]: rank for rank, info in enumerate(found) if "protocol" in info}.values()
+        failures = api.get([self._ranks[rank].try_ports.remote(endpoints) for rank in ranks])
+        for rank, failure in zip(ranks, failures, strict=True):
+            if failure:
+                api.get([actor.ping.remote() for actor in self._ranks])  # if a rank has died, restart instead
+                raise TrainingFailedError(
+                    f"rank {rank} on {found[rank]['address']} cannot connect to {failure}. Ranks connect to each "
+                    "other directly, on ephemeral TCP ports (32768-60999 by default on Linux). Allow these between "
+                    "the hosts, and run containers on the host's network instead of mapping ports"
+                )
 
     def _begin(self, found: list[dict[str, Any]]) -> None:
         """Start the training function on all ranks. `found` holds each rank's process details."""

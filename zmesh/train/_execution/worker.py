@@ -17,6 +17,7 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.interrupt import interrupt, is_clean_exit
 from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
+from zmesh.train._execution import network
 from zmesh.train._execution.gang import BROADCAST, RAISED
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
@@ -69,30 +70,41 @@ class RankWorker:
     function: Callable[..., Any]
     prepare: Callable[[], None] | None
     shares_gpus = False
+    connects_ranks = False
 
     def __init__(self, arguments: tuple[Any, ...]) -> None:
         self._arguments = arguments
         self._error: BaseException | None = None
         self._has_begun = False
+        self._test_listener: socket.socket | None = None
 
     def process_info(self) -> dict[str, Any]:
         """Return the details that the controller needs to assign ranks: node, address, a free port and GPUs."""
-        here = cluster.nodes()[0]
-        self._address = address = here["NodeManagerAddress"]
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
-            probe.bind((address, 0))
-            port = probe.getsockname()[1]
+        here, *others = cluster.nodes()
+        peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
+        address = network.local_address(here["NodeManagerAddress"], peers)
         gpus = get_gpu_ids()
         is_mig = any(str(gpu).startswith("MIG-") for gpu in gpus)  # CUDA shows a process only one MIG device of a GPU
         return {
             "node": here["NodeID"],
             "address": address,
-            "port": port,
+            "port": network.free_port(address),
+            "protocol": 2,  # ranks of zmesh 0.2 lack this key, `open_test_port`, `try_ports` and `close`
             "pid": os.getpid(),
             "gpus": gpus,
             "gpu_variables": [name for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES") if name in os.environ],
             "can_share_gpus": self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
         }
+
+    def open_test_port(self, address: str) -> tuple[str, int]:
+        """Listen on an ephemeral port until `begin`, without reading from it. Return (address, port)."""
+        family = network.family_of(address)
+        self._test_listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+        return address, self._test_listener.getsockname()[1]
+
+    def try_ports(self, endpoints: list[tuple[str, int]]) -> str:
+        """Describe the first of the ranks' test ports that this host cannot reach, or return ""."""
+        return network.first_unreachable(endpoints)
 
     def begin(
         self,
@@ -108,9 +120,15 @@ class RankWorker:
             variables: Environment variables to set.
         """
         os.environ.update(variables)
-        interface = _system.interface_of(self._address)
+        if self._test_listener is not None:
+            self._test_listener.close()
+        rank_info = session_args[0]
+        address = rank_info.addresses[rank_info.rank].rpartition(":")[0]
+        interface = _system.interface_of(address)
         if variables and interface is not None:  # gloo's default is the hostname's interface, maybe loopback
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+            if address == network.LOOPBACK:  # between hosts, NCCL may know a faster network
+                os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
         self._session = _ActorSession(*session_args, shards)
         self._thread = threading.Thread(target=self._work, name="rank", daemon=True)
         self._thread.start()
@@ -150,6 +168,10 @@ class RankWorker:
         else:
             interrupt(self._thread, KeyboardInterrupt)
         self._thread.join()
+
+    def close(self) -> None:
+        """Release what this rank holds for the others, once all have returned."""
+        self._session.shared_resources.close()
 
     def ping(self) -> Event:
         """Confirm that a rank that is waiting for the others is alive."""

@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Callable
 
+from zmesh.train._execution.network import bracketed
 from zmesh.train.context import get_addresses, get_context
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
 
@@ -15,6 +16,8 @@ class TensorflowTrainer(DataParallelTrainer):
     for the arguments.
     """
 
+    _connects_ranks = True
+
     def _setup(self) -> Callable[[], None]:
         return _connect
 
@@ -24,4 +27,4 @@ def _connect() -> None:
     context = get_context()
     if context.get_world_size() > 1:
         task = {"type": "worker", "index": context.get_world_rank()}
-        os.environ["TF_CONFIG"] = json.dumps({"cluster": {"worker": get_addresses()}, "task": task})
+        os.environ["TF_CONFIG"] = json.dumps({"cluster": {"worker": [*map(bracketed, get_addresses())]}, "task": task})

@@ -1,0 +1,115 @@
+"""Training between two hosts: behind the documented firewall, over IPv6, and with an advertised address."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.cluster import ZMESH, Cluster
+from tests.hosts.namespaces import why_not
+from tests.hosts.slurm_hosts import set_names
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
+
+GUIDE = Path(__file__).parents[2] / "docs/hosts.md"
+PROGRAM = """
+import psutil
+from zmesh import train
+from zmesh.train.jax import JaxTrainer
+from zmesh.train.torch import TorchTrainer
+from zmesh.train.xgboost import XGBoostTrainer
+
+def listening():
+    sockets = psutil.Process().net_connections()
+    return sorted({one.laddr.ip.removeprefix("::ffff:") for one in sockets if one.status == "LISTEN"})
+
+def with_torch():
+    import torch
+    total = torch.ones(1)
+    torch.distributed.all_reduce(total)
+    return int(total), listening()
+
+def with_jax():
+    from jax.experimental.multihost_utils import process_allgather
+    return int(process_allgather(1).sum()), listening()
+
+def with_xgboost():
+    from xgboost import collective
+    return int(collective.allreduce(np.ones(1), collective.Op.SUM)[0])
+
+def fit(trainer, function, ranks=2):
+    try:
+        result = trainer(function, scaling_config=train.ScalingConfig(num_workers=ranks)).fit().return_value
+    except zmesh.exceptions.TrainingFailedError as error:
+        result = str(error)
+    print(json.dumps(result))
+"""
+
+
+def fit(cluster, arguments):
+    return cluster.ask(0, f"{PROGRAM}\nfit({arguments})", seconds=240)
+
+
+def run(cluster, host, *command):
+    done = cluster.hosts.run(host, command)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def up(cluster, host, *options):
+    run(cluster, host, ZMESH, "up", "--num-cpus", "1", "--store-memory", "100M", *options)
+
+
+def test_training_names_a_blocked_port_and_works_with_the_documented_ones():
+    with Cluster(2, store="100M") as cluster:
+        addresses = [cluster.hosts.address(host) for host in (0, 1)]
+        guide = GUIDE.read_text().replace("192.168.1.0", addresses[0].rpartition(".")[0] + ".0")
+        node_rule, training_rule = re.findall(r"(?m)^# nft (.*)", guide)
+
+        def nft(*commands):
+            for host in (0, 1):
+                run(cluster, host, "nft", "; ".join(commands))
+
+        nft(
+            "add table inet filter",
+            "add chain inet filter input { type filter hook input priority 0; policy drop; }",
+            "add rule inet filter input iif lo accept",
+            "add rule inet filter input tcp flags != syn accept",  # packets of established connections
+            node_rule,
+        )
+        cluster.start()
+        assert fit(cluster, "train.DataParallelTrainer, lambda: 7") == 7
+        error = fit(cluster, "TorchTrainer, with_torch")
+        assert re.search(rf"cannot connect to port \d+ of ({'|'.join(addresses)}) \(timed out\)", error)
+
+        nft(training_rule)
+        for arguments in ("TorchTrainer, with_torch", "JaxTrainer, with_jax"):
+            assert fit(cluster, arguments) in [[2, [address]] for address in addresses]
+        assert fit(cluster, "XGBoostTrainer, with_xgboost") == 2
+
+
+def test_training_over_ipv6():
+    addresses = ["fd00::1", "fd00::2"]
+    with Cluster(2) as cluster:
+        for host, address in enumerate(addresses):
+            run(cluster, host, "ip", "-4", "addr", "flush", "dev", "eth0")
+            run(cluster, host, "ip", "addr", "add", f"{address}/64", "dev", "eth0", "nodad")
+            up(cluster, host, "--host", address, "--join", "[fd00::1]:27700")
+        cluster.await_members(0, 2)
+        for arguments in ("TorchTrainer, with_torch", "JaxTrainer, with_jax"):
+            assert fit(cluster, arguments) in [[2, [address]] for address in addresses]
+
+
+def test_training_with_advertised_names_that_each_host_maps_to_loopback():
+    with Cluster(2) as cluster:
+        addresses = [cluster.hosts.address(host) for host in (0, 1)]
+        for host in (0, 1):
+            set_names(cluster.hosts, host, f"127.0.1.1 host-{host}\n{addresses[1 - host]} host-{1 - host}\n")
+            up(cluster, host, "--host", "0.0.0.0", "--advertise", f"host-{host}", "--join", addresses[0])
+        cluster.await_members(0, 2)
+        assert fit(cluster, "TorchTrainer, with_torch") in [[2, [address]] for address in addresses]
+
+
+def test_training_on_a_node_that_advertises_a_mapped_address():
+    with Cluster(1) as cluster:
+        up(cluster, 0, "--host", "0.0.0.0", "--advertise", "192.0.2.9")
+        assert fit(cluster, "TorchTrainer, with_torch, 1") == [1, ["127.0.0.1"]]

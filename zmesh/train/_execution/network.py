@@ -1,0 +1,72 @@
+"""The addresses at which ranks listen for their framework's traffic, which does not go through the mesh."""
+
+import contextlib
+import ipaddress
+import socket
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+LOOPBACK = "127.0.0.1"
+CONNECT_TIMEOUT_S = 10.0  # allows for three lost SYN packets
+PARALLEL_CONNECTS_MAX = 64
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Return the address family of a numeric address."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def local_address(advertised: str, peers: Sequence[str]) -> str:
+    """Return a numeric address of this host at which other ranks can expect to reach it.
+
+    That is the node's advertised address, unless it belongs to a NAT gateway or is a name that this host maps to
+    loopback. Then it is the source address of the route to another node.
+    """
+    for address in _resolve(advertised):
+        if address == advertised or not ipaddress.ip_address(address).is_loopback:
+            with contextlib.suppress(OSError), socket.socket(family_of(address)) as probe:
+                probe.bind((address, 0))
+                return address
+    for peer in peers:
+        for address in _resolve(peer):
+            with contextlib.suppress(OSError), socket.socket(family_of(address), socket.SOCK_DGRAM) as probe:
+                probe.connect((address, 9))  # selects a route and sends nothing
+                if not ipaddress.ip_address(source := str(probe.getsockname()[0])).is_loopback:
+                    return source
+    return LOOPBACK
+
+
+def _resolve(host: str) -> list[str]:
+    """Return the addresses of a host. IPv4 comes first, as it does for nodes."""
+    try:
+        entries = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except socket.gaierror:
+        return []
+    return sorted((str(entry[4][0]) for entry in entries), key=family_of)
+
+
+def free_port(address: str) -> int:
+    """Return a port that is free on this address and on loopback."""
+    with socket.socket(family_of(address)) as probe:
+        probe.bind(("", 0))  # it never listens
+        return int(probe.getsockname()[1])
+
+
+def bracketed(endpoint: str) -> str:
+    """Return "host:port" with an IPv6 host in brackets."""
+    host, _, port = endpoint.rpartition(":")
+    return f"[{host}]:{port}" if ":" in host else endpoint
+
+
+def first_unreachable(endpoints: Sequence[tuple[str, int]]) -> str:
+    """Connect to each (address, port). Describe the first failure, or return "" if there is none."""
+    with ThreadPoolExecutor(PARALLEL_CONNECTS_MAX) as pool:
+        return next(filter(None, pool.map(_connection_error, endpoints)), "")
+
+
+def _connection_error(endpoint: tuple[str, int]) -> str:
+    try:
+        socket.create_connection(endpoint, CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        return f"port {endpoint[1]} of {endpoint[0]} ({error.strerror or error})"
+    return ""
