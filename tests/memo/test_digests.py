@@ -75,7 +75,7 @@ def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: s
     space: dict[str, Any] = {"__name__": "__main__"}
     exec(f"from {source} as draw\ndef f(): return draw()", space)
     for value in (space["f"], [space["draw"]]):
-        current, former = keys_of({"function": digest(value, str)})
+        current, former, _ = keys_of({"function": digest(value, str)})
         space["draw"].__self__.seed()
         later = keys_of({"function": digest(value, str)})
         assert later[0] == current

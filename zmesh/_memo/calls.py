@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from zmesh._base.extras import missing_package
 from zmesh._core.records import Task
 from zmesh._memo.folder import Folder
-from zmesh._memo.keys import keys_of
+from zmesh._memo.keys import join_digests, keys_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import Excerpt
@@ -109,12 +109,12 @@ class Memo:
         names = self._names(args, kwargs)
         digests = {name: _digest_or_none(value) for name, value in names.items()}
         known = self.function_digest() | {name: found for name, found in digests.items() if found is not None}
-        file = self._file(known) if None not in digests.values() else ""
+        file, call = self._locate(known) if None not in digests.values() else ("", "")
         run = functools.partial(submit, file or known, *args, **kwargs)
         if file and self._folder.has(file):
-            return MemoizedRef(session, file, lambda: self._load_or_run(session, file, run))
+            return MemoizedRef(session, call, lambda: self._load_or_run(session, file, run))
         ref = run()
-        return MemoizedRef(session, file, lambda: ref)
+        return MemoizedRef(session, call, lambda: ref)
 
     def function_digest(self) -> dict[str, str]:
         """Return the digest of the function and everything it refers to, which may change between calls."""
@@ -147,7 +147,7 @@ class Memo:
         else:
             values = self._names(args, kwargs)
             late = {name: _digest(value, _ref_digest) for name, value in values.items() if name not in known}
-            file = self._file(known | late)
+            file, _ = self._locate(known | late)
         found = self._read(file) if self._folder.has(file) else None
         if found is not None:
             return found[0]
@@ -181,9 +181,15 @@ class Memo:
         bound.apply_defaults()
         return {f"={name}": value for name, value in bound.arguments.items()}
 
-    def _file(self, digests: dict[str, str]) -> str:
-        current, former = (f"{self._place}/{key}" for key in keys_of(digests))
-        return former if former != current and self._folder.has(former) else current
+    def _locate(self, digests: dict[str, str]) -> tuple[str, str]:
+        """Return the file that has or will have a call's result, and the digest that identifies the call in others."""
+        file, seeded, format_1 = (f"{self._place}/{key}" for key in keys_of(digests))
+        if seeded != file and self._folder.has(seeded):
+            file = seeded
+        call = join_digests([file, file, format_1])
+        if format_1 not in (file, seeded) and self._folder.has(format_1) and not self._folder.has(file):
+            file = format_1
+        return file, call
 
     def _read(self, file: str) -> tuple[Any] | None:
         try:

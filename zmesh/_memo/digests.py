@@ -5,21 +5,25 @@ hashed by their code and by everything in the program that they refer to. Sets, 
 they contain; joblib sorts mixed types by `hash`, which differs between runs.
 """
 
+import contextlib
 import datetime
 import dis
 import functools
+import itertools
 import os
+import pickle
 import sys
 import sysconfig
 import types
 from collections import OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from joblib.hashing import NumpyHasher
 
-from zmesh._memo.keys import join_digests, split_digests
+from zmesh._memo import released
+from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import Excerpt
@@ -32,23 +36,23 @@ _WRAPPERS = ("zmesh.actor", "zmesh.remote_function")
 _ROOTS_MAX = 1_000  # a call with an instance of a large class would take 20 ms without them
 _METHODS = (types.FunctionType, staticmethod, classmethod, property)
 
-# {(id(), by_state): (function or class, what notices its changes, digest, whether it uses a global generator)}
-_roots: dict[tuple[int, bool], tuple[Any, Excerpt, str, bool]] = {}
+# {(id(), scheme): (function or class, what notices its changes, digest, the schemes that hash it differently)}
+_roots: dict[tuple[int, Scheme], tuple[Any, Excerpt, str, set[Scheme]]] = {}
 
 
 @dataclass(slots=True)
 class _Pass:
-    """One pass over a value. Global random generators are hashed by state if `by_state` is set, otherwise by class."""
+    """One pass over a value. It collects in `differing` the schemes whose digest may differ from the preceding one."""
 
     of_ref: Callable[[ObjectRef[Any]], str]
-    by_state: bool
-    has_generator: bool = False
+    scheme: Scheme
+    differing: set[Scheme] = field(default_factory=set)
 
 
 def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
 
-    A value that uses a global random generator has two digests; see keys.py.
+    A value that earlier releases hashed differently has several digests; see keys.py.
 
     Args:
         of_ref: Returns the digest of a ref inside the value.
@@ -56,14 +60,14 @@ def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     Raises:
         Exception: The value cannot be pickled, or `of_ref` raised an exception.
     """
-    first = _Pass(of_ref, by_state=False)
-    found = _digest(value, first, [])
-    if not first.has_generator:
-        return found
-    try:
-        return join_digests(found, _digest(value, _Pass(of_ref, by_state=True), []))
-    except TypeError:  # its state cannot be pickled, so no result was ever kept under it
-        return found
+    first = _Pass(of_ref, Scheme.CURRENT)
+    digests = [_digest(value, first, [])]
+    for scheme in Scheme.SEEDED, Scheme.FORMAT_1:
+        digests.append(digests[-1])
+        if scheme in first.differing:
+            with contextlib.suppress(TypeError):  # a generator's state cannot be pickled, so no result has this key
+                digests[-1] = _digest(value, _Pass(of_ref, scheme), [])
+    return join_digests(digests)
 
 
 def _digest(value: Any, this_pass: _Pass, visited: list[Any]) -> str:
@@ -79,16 +83,31 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def save(self, value: Any) -> None:
         """Add a value to the digest. The pickler calls this for each part of a value."""
-        super().save(value if isinstance(value, str | int | float | bytes) else self._substitute(value))
+        if isinstance(value, str | int | float | bytes):
+            super().save(value)
+        elif isinstance(value, type) and released.is_own(value) and id(value) not in self.memo:
+            self._pass.differing.add(Scheme.FORMAT_1)
+            module, name = released.path_of(value, format_1=self._pass.scheme is Scheme.FORMAT_1)
+            self.write(pickle.GLOBAL + f"{module}\n{name}\n".encode())  # as pickle writes a class with that path
+            self.memoize(value)
+        else:
+            super().save(self._substitute(value))
+
+    def save_reduce(self, function: Any, args: Any, state: Any = None, *rest: Any, obj: Any = None) -> None:
+        """Add an instance to the digest, given what its `__reduce__` has returned."""
+        if self._pass.scheme is Scheme.FORMAT_1 and isinstance(state, dict):
+            state = released.format_1_state(type(obj), state)
+        super().save_reduce(function, args, state, *rest, obj=obj)
 
     def _substitute(self, value: Any) -> Any:
         """Return what to hash in place of a value. For most values that is the value itself."""
+        scheme = self._pass.scheme
         if isinstance(value, ObjectRef):
-            current, former = split_digests(self._pass.of_ref(value))
-            self._pass.has_generator |= current != former
-            return "ref", former if self._pass.by_state else current
-        if not self._pass.by_state and is_global_generator(value):
-            self._pass.has_generator = True
+            digests = split_digests(self._pass.of_ref(value))
+            self._pass.differing.update(b for a, b in itertools.pairwise(Scheme) if digests[a] != digests[b])
+            return "ref", digests[scheme]
+        if scheme is Scheme.CURRENT and is_global_generator(value):
+            self._pass.differing.add(Scheme.SEEDED)
             return "global generator", type(value).__module__
         if isinstance(value, types.ModuleType):  # in a closure, if the enclosing function has imported it
             return "module", value.__name__
@@ -97,8 +116,12 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
             if wrapped is not None:  # it is not an actor handle
                 version = getattr(vars(value).get("_options"), "memo_version", None)
                 return "wrapper", wrapped, version
-        if isinstance(value, types.FunctionType) and _is_own_function(value):
-            return "zmesh", value.__qualname__  # its code and module change between releases
+        if isinstance(value, types.FunctionType) and released.is_own(value):
+            self._pass.differing.add(Scheme.FORMAT_1)
+            original = released.format_1_function(value) if scheme is Scheme.FORMAT_1 else None
+            if original is None:
+                return "zmesh", released.path_of(value, format_1=False)[1]  # its code changes between releases
+            value = original
         if isinstance(value, types.FunctionType) or (isinstance(value, type) and _is_user_module(value.__module__)):
             if not self._visited:
                 return "root", self._of_root(value)
@@ -120,21 +143,21 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
     def _of_root(self, thing: Any) -> str:
         """Return the digest of a function or class. For a module-level one it is cached until something changes."""
         held = vars(sys.modules.get(thing.__module__, sys)).get(thing.__qualname__) is thing
-        key = id(thing), self._pass.by_state
+        key = id(thing), self._pass.scheme
         known = _roots.get(key)
         if held and known is not None and not known[1].outdated():
-            self._pass.has_generator |= known[3]
+            self._pass.differing |= known[3]
             return known[2]
-        own = _Pass(self._pass.of_ref, self._pass.by_state)
+        own = _Pass(self._pass.of_ref, self._pass.scheme)
         excerpt, inner = Excerpt(), _Hasher(own, [thing])
         if held:
             serialization.dumps_function(thing, excerpt=excerpt)
         found: str = inner.hash(inner._code_of(thing))
-        self._pass.has_generator |= own.has_generator
+        self._pass.differing |= own.differing
         if held:
             while len(_roots) >= _ROOTS_MAX:
                 _roots.pop(next(iter(_roots)), None)
-            _roots[key] = thing, excerpt, found, own.has_generator
+            _roots[key] = thing, excerpt, found, own.differing
         return found
 
     def _code_of(self, thing: Any) -> Any:
@@ -178,18 +201,14 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
         return _digest(value, self._pass, list(self._visited))
 
 
-def _is_own_function(function: types.FunctionType) -> bool:
-    """Return whether a function is defined at the top level of one of zmesh's modules."""
-    module = str(function.__module__)
-    return module.startswith("zmesh.") and getattr(sys.modules.get(module), function.__qualname__, None) is function
-
-
 def _is_user_module(module: str) -> bool:
     """Return whether a module belongs to the program, and not to Python or an installed package."""
+    if str(module).partition(".")[0] == "zmesh":
+        return False
     if module == "__main__" or module not in sys.modules:
         return True
     path = getattr(sys.modules[module], "__file__", None)
-    if not path or module.partition(".")[0] == "zmesh":
+    if not path:
         return False
     return not path.startswith(_PYTHON) and not any(part in path for part in _PACKAGES)
 

@@ -1,33 +1,41 @@
-"""Derives the cache key of a call from the digests of its function and arguments.
+"""Derives the cache keys of a call from the digests of its function and arguments.
 
-Each worker has its own global random generators, so their state is not part of a key. Earlier releases included it, and
-got cache hits if the program set a seed. A value that uses such a generator therefore has a second digest that includes
-the state, and a call has a second key under which those results are still found.
+A result is written under the current key, and found under the key of any release. A value therefore has one digest for
+each `Scheme`. For most values they are all the same, and a call has a single key.
 """
+
+import enum
+from collections.abc import Sequence
 
 from zmesh._base.digest import blake2b
 
 _SEPARATOR = "\0"  # in no digest, and in no repr
 
 
-def join_digests(current: str, former: str) -> str:
-    """Combine the two digests of a value into one string."""
-    return f"{current}{_SEPARATOR}{former}"
+class Scheme(enum.IntEnum):
+    """A way to hash values. Programs send digests to workers in this order, so only append to it."""
+
+    CURRENT = 0
+    SEEDED = 1  # includes the state of global random generators, so a program that sets a seed finds format 1 results
+    FORMAT_1 = 2  # as SEEDED, with the classes and functions of zmesh as they were in the release that wrote format 1
 
 
-def split_digests(text: str) -> tuple[str, str]:
-    """Return the (current, former) digests of a value. For most values they are the same."""
-    current, _, former = text.partition(_SEPARATOR)
-    return current, former or current
+def join_digests(digests: Sequence[str]) -> str:
+    """Combine a value's digest in each scheme into one string."""
+    return digests[0] if len(set(digests)) == 1 else _SEPARATOR.join(digests)
 
 
-def keys_of(digests: dict[str, str]) -> tuple[str, str]:
-    """Return the (current, former) keys of a call, from {name: digest}."""
+def split_digests(text: str) -> list[str]:
+    """Return a value's digest in each scheme."""
+    digests = text.split(_SEPARATOR)
+    return digests + digests[-1:] * (len(Scheme) - len(digests))
+
+
+def keys_of(digests: dict[str, str]) -> list[str]:
+    """Return a call's key in each scheme, from {name: digest}."""
     if not any(_SEPARATOR in text for text in digests.values()):
-        key = _key(digests)
-        return key, key
-    pairs = {name: split_digests(text) for name, text in digests.items()}
-    return _key({name: pair[0] for name, pair in pairs.items()}), _key({name: pair[1] for name, pair in pairs.items()})
+        return [_key(digests)] * len(Scheme)
+    return [_key({name: split_digests(text)[scheme] for name, text in digests.items()}) for scheme in Scheme]
 
 
 def _key(digests: dict[str, str]) -> str:

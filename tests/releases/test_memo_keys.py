@@ -1,0 +1,69 @@
+"""Results that a release has cached are found, whichever class or function of zmesh their key depends on."""
+
+import gzip
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.releases.history import ROOT, extract_release
+
+pytest.importorskip("joblib")
+
+RELEASES = ("8ba8d941", "7d573ba2")
+SLOW_TO_IMPORT = re.compile(r"torch|lightning|transformers|keras|tensorflow|boost|gbm|jax|sb3|dask")
+
+
+def run_program(folder, release, commit):
+    """Run memo_program.py with the names that the release `commit` documents, if it is given."""
+    names = []
+    if commit:
+        names = json.loads(gzip.decompress((ROOT / f"tests/releases/surface/{commit}.json.gz").read_bytes()))["names"]
+    entries = [name for name in names if re.fullmatch(r"[\w.]+:\w+", name) and not SLOW_TO_IMPORT.search(name)]
+    command = [sys.executable, shutil.copy(Path(__file__).with_name("memo_program.py"), folder), *entries]
+    environment = os.environ | {"PYTHONPATH": str(release)}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def assert_found(before, after):
+    recomputed = ", ".join(case for case, result in before.items() if after.get(case) != result)
+    assert not recomputed, recomputed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES)
+def test_the_results_of_a_release_are_found(commit, tmp_path):
+    pytest.importorskip("optuna")
+    before = run_program(tmp_path, extract_release(commit, tmp_path / "release"), commit)
+    assert len(before) > 1000
+    if commit == "8ba8d941":  # it could not pickle this, so its key ignored the settings and must not match
+        del before["zmesh.tune.search.optuna:OptunaSearch() as global"]
+    assert_found(before, run_program(tmp_path, "", commit))
+
+
+@pytest.mark.slow
+def test_a_folder_that_every_release_has_used_gives_the_results_of_the_last(tmp_path):
+    for commit in RELEASES:
+        before = run_program(tmp_path, extract_release(commit, tmp_path / commit), None)
+    assert_found(before, run_program(tmp_path, "", None))
+
+
+@pytest.mark.slow
+def test_moving_and_renaming_internal_code_changes_no_key(tmp_path):
+    package = shutil.copytree(ROOT / "zmesh", tmp_path / "changed/zmesh", ignore=shutil.ignore_patterns("__pycache__"))
+    moved = "_memo.folder", "_runs.settings"
+    for path in (package / module.replace(".", "/") for module in moved):
+        path.with_suffix(".py").rename(f"{path}_moved.py")
+    for file in package.rglob("*.py"):
+        text = re.sub(rf"zmesh\.({'|'.join(moved)})\b", r"zmesh.\1_moved", file.read_text())
+        if "\nclass Folder:" in text:
+            text = text.replace("\nclass Folder:", "\nclass Renamed:") + "\nFolder = Renamed\n"
+        file.write_text(text)
+    assert_found(run_program(tmp_path, "", None), run_program(tmp_path, package.parent, None))
