@@ -1,7 +1,7 @@
-"""Async actors: the signal that others wait for, many calls at once, groups of calls, and refs that are awaited."""
+"""Async actors, concurrency groups, and refs that are awaited."""
 
 import asyncio
-from collections.abc import Callable
+import threading
 
 import pytest
 
@@ -11,111 +11,96 @@ pytestmark = pytest.mark.usefixtures("ray_start")
 
 
 @ray.remote(num_cpus=0)
-class SignalActor:
-    def __init__(self) -> None:
-        self.ready_event = asyncio.Event()
-        self.waiting = 0
+class Auction:
+    """A call of `bid` returns what the bidder pays, once the auction has closed."""
 
-    def send(self, clear: bool = False) -> None:
-        self.ready_event.set()
-        if clear:
-            self.ready_event.clear()
+    def __init__(self):
+        self.outcomes = {}
 
-    async def wait(self, should_wait: bool = True) -> None:
-        if should_wait:
-            self.waiting += 1
-            await self.ready_event.wait()
+    async def bid(self, amount):
+        self.outcomes[amount] = asyncio.get_running_loop().create_future()
+        return await self.outcomes[amount]
 
-    async def cur_num_waiters(self) -> int:
-        return self.waiting
+    async def bid_sealed(self, envelope):
+        return await self.bid(await envelope["amount"])
 
+    async def amounts(self):
+        return sorted(self.outcomes)
 
-@ray.remote
-def wait_and_go(signal: ray.actor.ActorHandle) -> str:
-    ray.get(signal.wait.remote())
-    return "go!"
+    def close(self):  # not async: a plain method must also run in the event loop
+        *_, second, highest = sorted(self.outcomes)
+        for amount, outcome in self.outcomes.items():
+            outcome.set_result(second if amount == highest else 0)
 
 
 @pytest.mark.slow
-def test_tasks_wait_for_a_signal(until: Callable[[Callable[[], bool]], bool]) -> None:
-    signal = SignalActor.remote()
-    tasks = [wait_and_go.remote(signal) for _ in range(4)]  # more than there are CPUs: who waits lends his
-    assert until(lambda: ray.get(signal.cur_num_waiters.remote()) == 4)
-    assert ray.wait(tasks, timeout=0)[0] == []
-    ray.get(signal.send.remote())
-    assert ray.get(tasks) == ["go!"] * 4
-
-
-def test_refs_are_awaited_and_gathered() -> None:
+def test_more_tasks_than_cpus_block_on_an_async_actor(until):
     @ray.remote
-    def some_task(x: int) -> int:
-        return x
+    def money_left(auction, budget):
+        return budget - ray.get(auction.bid.remote(budget // 2))
 
-    async def program() -> list[int]:
-        first = await some_task.remote(1)
-        second = await asyncio.wrap_future(some_task.remote(2).future())
-        others = await asyncio.gather(*[some_task.remote(x) for x in (3, 4)])
-        done, _ = await asyncio.wait([asyncio.wrap_future(some_task.remote(5).future())])
-        return [first, second, *others, done.pop().result()]
-
-    assert asyncio.run(program()) == [1, 2, 3, 4, 5]
+    auction = Auction.remote()
+    bidders = [money_left.remote(auction, budget) for budget in (60, 140, 20, 90)]
+    assert until(lambda: ray.get(auction.amounts.remote()) == [10, 30, 45, 70])
+    assert ray.wait(bidders, timeout=0)[0] == []
+    ray.get(auction.close.remote())
+    assert ray.get(bidders) == [60, 95, 20, 90]
 
 
-def test_an_async_actor_runs_calls_at_once_and_awaits_refs() -> None:
-    @ray.remote
-    class AsyncActor:
-        def __init__(self) -> None:
-            self.inside = self.most = 0
-            self.all_in = asyncio.Event()
-
-        async def run(self, refs: list[ray.ObjectRef[int]]) -> int:
-            self.inside += 1
-            self.most = max(self.most, self.inside)
-            if self.inside == 10:
-                self.all_in.set()
-            await self.all_in.wait()
-            self.inside -= 1
-            return await refs[0]
-
-        async def get_most(self) -> int:
-            return self.most
-
-    actor = AsyncActor.remote()
-    value = ray.put(7)
-    assert ray.get([actor.run.remote([value]) for _ in range(10)]) == [7] * 10
-    assert ray.get(actor.get_most.remote()) == 10
+def test_an_async_actor_runs_calls_concurrently_and_awaits_refs(until):
+    auction, amounts = Auction.remote(), list(range(5, 65, 5))
+    payments = [auction.bid_sealed.remote({"amount": ray.put(amount)}) for amount in amounts]
+    assert until(lambda: ray.get(auction.amounts.remote()) == amounts)
+    ray.get(auction.close.remote())
+    assert ray.get(payments) == [0] * 11 + [55]
 
 
-def test_threads_and_concurrency_groups_have_places_of_their_own() -> None:
-    @ray.remote(concurrency_groups={"io": 2, "compute": 1})
-    class Grouped:
-        def __init__(self) -> None:
-            import threading
-
-            self.barrier = threading.Barrier(3)
-
-        @ray.method(concurrency_group="io")
-        def io(self) -> str:
-            self.barrier.wait(30)
-            return "io"
-
-        @ray.method(concurrency_group="compute")
-        def compute(self) -> str:
-            self.barrier.wait(30)
-            return "compute"
-
-        def plain(self) -> str:
-            return "plain"
-
-    actor = Grouped.remote()
-    refs = [actor.io.remote(), actor.io.remote(), actor.compute.remote(), actor.plain.remote()]
-    assert ray.get(refs) == ["io", "io", "compute", "plain"]
-    assert ray.get(actor.plain.options(concurrency_group="io").remote()) == "plain"
-
-
-def test_a_cancelled_call_of_an_async_actor_raises_inside() -> None:
-    signal = SignalActor.remote()
-    ref = signal.wait.remote()
-    ray.cancel(ref)
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_call_of_an_async_actor_can_be_cancelled(until, has_started):
+    auction = Auction.remote()
+    withdrawn = auction.bid.remote(25)
+    if has_started:
+        assert until(lambda: ray.get(auction.amounts.remote()) == [25])
+    ray.cancel(withdrawn)
     with pytest.raises(ray.exceptions.TaskCancelledError):
-        ray.get(ref)
+        ray.get(withdrawn)
+
+
+def test_refs_and_their_futures_work_with_asyncio():
+    @ray.remote
+    def mirror(word):
+        return word[::-1]
+
+    async def check():
+        assert await asyncio.gather(mirror.remote("drawer"), mirror.remote("straw")) == ["reward", "warts"]
+        assert await mirror.remote("lever") == "revel"
+        awaited, watched = (asyncio.wrap_future(mirror.remote(word).future()) for word in ("loop", "spin"))
+        assert await awaited == "pool"
+        assert await asyncio.wait([watched]) == ({watched}, set())
+        assert watched.result() == "nips"
+
+    asyncio.run(check())
+
+
+def test_each_concurrency_group_has_its_own_threads():
+    @ray.remote(concurrency_groups={"helm": 1, "oars": 2})
+    class Boat:
+        def __init__(self):
+            self.full_crew = threading.Barrier(3, timeout=30)
+
+        @ray.method(concurrency_group="helm")
+        def steer(self):
+            return self.full_crew.wait()
+
+        @ray.method(concurrency_group="oars")
+        def row(self):
+            return self.full_crew.wait()
+
+        def stand_in(self):
+            return self.full_crew.wait()
+
+    boat = Boat.remote()
+    assert sorted(ray.get([boat.row.remote(), boat.row.remote(), boat.steer.remote()])) == [0, 1, 2]
+    # The default group has one thread, so these meet only if the option moves two of them.
+    rowers = [boat.stand_in.options(concurrency_group="oars").remote() for _ in range(2)]
+    assert sorted(ray.get([*rowers, boat.stand_in.remote()])) == [0, 1, 2]

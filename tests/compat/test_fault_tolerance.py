@@ -10,70 +10,84 @@ import zmesh as ray
 
 pytestmark = pytest.mark.usefixtures("ray_start")
 
-
-@ray.remote(max_retries=1)
-def potentially_fail(path: str) -> int:
-    marks = pathlib.Path(path)
-    before = len(list(marks.iterdir()))
-    (marks / str(before)).touch()
-    if before == 0:
-        os._exit(0)
-    return before
+CRASH = "crash"
 
 
-def test_a_task_whose_worker_dies_runs_again(tmp_path: pathlib.Path) -> None:
-    assert ray.get(potentially_fail.remote(str(tmp_path))) == 1
-    assert len(list(tmp_path.iterdir())) == 2
+class Script:
+    """The outcome of each attempt. A file counts the attempts, since their processes may die."""
+
+    def __init__(self, directory, *outcomes):
+        self.tally, self.outcomes = directory / "tally", outcomes
+        self.tally.touch()
+
+    def attempts(self):
+        return self.tally.stat().st_size
+
+    def play(self):
+        outcome = self.outcomes[self.attempts()]
+        with self.tally.open("a") as file:
+            file.write("|")
+        if outcome == CRASH:
+            os._exit(0)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
 
-def test_without_retries_the_death_is_the_result(tmp_path: pathlib.Path) -> None:
-    with pytest.raises(ray.exceptions.WorkerCrashedError):
-        ray.get(potentially_fail.options(max_retries=0).remote(str(tmp_path)))
-    assert len(list(tmp_path.iterdir())) == 1
-
-
-class RandomError(Exception):
+class LineBusyError(Exception):
     pass
 
 
-@ray.remote(max_retries=2, retry_exceptions=[RandomError])
-def raise_until(path: str, kind: type[Exception]) -> int:
-    marks = pathlib.Path(path)
-    before = len(list(marks.iterdir()))
-    (marks / str(before)).touch()
-    if before < 2:
-        raise kind("again")
-    return before
+@ray.remote(max_retries=1)
+def dial(script):
+    return script.play()
 
 
-def test_exceptions_are_retried_if_they_are_listed(tmp_path: pathlib.Path) -> None:
-    assert ray.get(raise_until.remote(str(tmp_path), RandomError)) == 2
-    other = tmp_path / "other"
-    other.mkdir()
+@ray.remote(max_retries=2, retry_exceptions=[LineBusyError])
+def redial(script):
+    return script.play()
+
+
+def test_a_task_whose_worker_dies_runs_again(tmp_path):
+    script = Script(tmp_path, CRASH, "connected", "connected twice")
+    assert ray.get(dial.remote(script)) == "connected"
+    assert script.attempts() == 2
+
+
+def test_without_retries_the_death_is_the_result(tmp_path):
+    script = Script(tmp_path, CRASH, "connected")
+    with pytest.raises(ray.exceptions.WorkerCrashedError):
+        ray.get(dial.options(max_retries=0).remote(script))
+    assert script.attempts() == 1
+
+
+def test_exceptions_are_retried_if_they_are_listed(tmp_path):
+    script = Script(tmp_path, KeyError("no such number"), LineBusyError(), LineBusyError(), "connected")
     with pytest.raises(KeyError):
-        ray.get(raise_until.remote(str(other), KeyError))
-    assert len(list(other.iterdir())) == 1
+        ray.get(redial.remote(script))
+    assert script.attempts() == 1
+    assert ray.get(redial.remote(script)) == "connected"
 
 
 @ray.remote(max_restarts=2, max_task_retries=-1)
-class Actor:
-    def __init__(self) -> None:
-        self.counter = 0
+class Recorder:
+    def __init__(self, script):
+        self.script, self.tape = script, ""
 
-    def increment_and_possibly_fail(self) -> int:
-        if self.counter == 3:
-            os._exit(0)
-        self.counter += 1
-        return self.counter
+    def record(self):
+        self.tape += self.script.play()
+        return self.tape
 
 
-def test_an_actor_is_made_again_and_its_calls_are_sent_again() -> None:
-    actor = Actor.remote()
-    counters = [ray.get(actor.increment_and_possibly_fail.remote()) for _ in range(9)]
-    assert counters == [1, 2, 3, 1, 2, 3, 1, 2, 3]
+def test_an_actor_restarts_with_fresh_state_until_its_restarts_are_used_up(tmp_path):
+    script = Script(tmp_path, "do", "re", CRASH, "mi", CRASH, "fa", "so", CRASH, "la")
+    recorder = Recorder.remote(script)
+    for tape in ("do", "dore", "mi", "fa", "faso"):
+        assert ray.get(recorder.record.remote()) == tape
     for _ in range(2):
         with pytest.raises(ray.exceptions.RayActorError):
-            ray.get(actor.increment_and_possibly_fail.remote())
+            ray.get(recorder.record.remote())
+    assert script.attempts() == 8
 
 
 @ray.remote(max_restarts=1)

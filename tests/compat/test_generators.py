@@ -1,7 +1,7 @@
-"""Streaming generators: of tasks and actors, sync and async, in loops, in `wait`, and in step with their reader."""
+"""Streaming generators of tasks and actors: iteration, `wait`, backpressure and cancellation."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
@@ -11,99 +11,87 @@ pytestmark = pytest.mark.usefixtures("ray_start")
 
 
 @ray.remote
-def task(count: int) -> Iterator[int]:
-    for i in range(count):  # noqa: UP028  # Ray takes no generator that yields from another
-        yield i
+def balances(statement):
+    balance = 0
+    for amount in statement.split():
+        balance += int(amount)
+        yield balance
 
 
 @ray.remote
-class Actor:
-    def __init__(self) -> None:
-        self.given = 0
+class Deck:
+    def __init__(self, cards):
+        self.cards = list(cards)
 
-    def f(self, count: int) -> Iterator[int]:
-        for i in range(count):
-            self.given += 1
-            yield i
+    def deal(self):
+        while self.cards:
+            yield self.cards.pop(0)
 
-    def get_given(self) -> int:
-        return self.given
+    def remaining(self):
+        return len(self.cards)
 
 
 @ray.remote(num_cpus=0)
-class AsyncActor:
-    async def f(self, count: int) -> AsyncIterator[int]:
-        for i in range(count):
-            await asyncio.sleep(0)
-            yield i
+class Radio:
+    def __init__(self):
+        self.messages, self.is_off = asyncio.Queue(), asyncio.Event()
+
+    async def transmit(self, message):
+        self.messages.put_nowait(message)
+
+    async def listen(self):
+        while (message := await self.messages.get()) != "out":
+            yield message
+        self.is_off.set()
+
+    async def wait_until_off(self):
+        await self.is_off.wait()
+        return "off"
 
 
-def test_each_item_is_a_ref_of_its_own() -> None:
-    gen = task.remote(5)
-    assert isinstance(gen, ray.ObjectRefGenerator)
-    refs = list(gen)
+def test_each_item_is_a_ref_of_its_own():
+    stream = balances.remote("+120 -45 -90 +15")
+    assert isinstance(stream, ray.ObjectRefGenerator)
+    refs = list(stream)
     assert all(isinstance(ref, ray.ObjectRef) for ref in refs)
-    assert ray.get(refs) == [0, 1, 2, 3, 4]
-    assert [ray.get(ref) for ref in Actor.remote().f.remote(5)] == [0, 1, 2, 3, 4]
-    assert [ray.get(ref) for ref in AsyncActor.remote().f.remote(5)] == [0, 1, 2, 3, 4]
+    assert ray.get(refs) == [120, 75, -15, 0]
 
 
-def test_an_error_is_raised_where_it_happened() -> None:
-    @ray.remote
-    def bad() -> Iterator[int]:
-        yield 1
-        raise ValueError("in the midst")
-
-    gen = bad.remote()
-    assert ray.get(next(gen)) == 1
-    with pytest.raises(ValueError, match="in the midst"):
-        ray.get(next(gen))
-    with pytest.raises(StopIteration):
-        next(gen)
+def test_a_stream_keeps_its_actor_alive_without_a_handle():
+    radio = Radio.remote()
+    for message in ("fog", "gale", "out"):
+        ray.get(radio.transmit.remote(message))
+    forecast, hand = radio.listen.remote(), Deck.remote("Q7A").deal.remote()
+    del radio
+    assert [ray.get(ref) for ref in forecast] == ["fog", "gale"]
+    assert [ray.get(ref) for ref in hand] == ["Q", "7", "A"]
 
 
-def test_generators_are_waited_for_beside_refs() -> None:
-    @ray.remote
-    def plain() -> str:
-        return "plain"
-
-    gen = task.remote(3)
-    ref = plain.remote()
-    found: list[object] = []
-    unready: list[object] = [gen, ref]
-    while unready:
-        ready, unready = ray.wait(unready, num_returns=1)
-        for one in ready:
-            if one is gen:
-                try:
-                    found.append(ray.get(next(gen)))
-                except StopIteration:
-                    continue
-                unready.append(gen)
-            else:
-                found.append(ray.get(one))
-    assert sorted(found, key=str) == [0, 1, 2, "plain"]
+def test_an_error_is_the_last_item():
+    *good, bad = balances.remote("+8 -3 twelve +1")
+    assert ray.get(good) == [8, 5]
+    with pytest.raises(ValueError, match="twelve"):
+        ray.get(bad)
 
 
-def test_a_generator_that_gives_nothing_is_not_ready() -> None:
-    @ray.remote(num_cpus=0)
-    class Slow:
-        def __init__(self) -> None:
-            self.go = asyncio.Event()
+def test_wait_returns_a_stream_when_it_has_an_item_or_has_ended():
+    radio = Radio.remote()
+    off, stream = radio.wait_until_off.remote(), radio.listen.remote()
+    for message in ("fog", "gale"):
+        assert ray.wait([off, stream], timeout=0.05) == ([], [off, stream])
+        radio.transmit.remote(message)
+        assert ray.wait([off, stream]) == ([stream], [off])
+        assert ray.get(next(stream)) == message
+    radio.transmit.remote("out")
+    assert ray.wait([off, stream], num_returns=2) == ([off, stream], [])
+    assert (ray.get(off), list(stream)) == ("off", [])
 
-        async def items(self) -> AsyncIterator[int]:
-            await self.go.wait()
-            yield 1
 
-        async def let_go(self) -> None:
-            self.go.set()
-
-    slow = Slow.remote()
-    gen = slow.items.remote()
-    assert ray.wait([gen], timeout=0.05) == ([], [gen])
-    slow.let_go.remote()
-    assert ray.wait([gen]) == ([gen], [])
-    assert ray.get(next(gen)) == 1
+def test_wait_takes_the_stream_of_a_task():
+    stream = balances.remote("+4 +5")
+    for balance in (4, 9):
+        assert ray.wait([stream]) == ([stream], [])
+        assert ray.get(next(stream)) == balance
 
 
 def test_several_streams_are_read_at_once_in_one_event_loop() -> None:
@@ -133,22 +121,22 @@ def test_several_streams_are_read_at_once_in_one_event_loop() -> None:
     assert asyncio.run(program()) == [[1] * 5, [0] * 5]
 
 
-def test_a_generator_goes_in_step_with_its_reader(until: Callable[[Callable[[], bool]], bool]) -> None:
-    actor = Actor.options(max_concurrency=2).remote()
-    gen = actor.f.options(_generator_backpressure_num_objects=1).remote(5)
-    for i in range(5):
-        assert ray.get(next(gen)) == i
-        assert ray.get(actor.get_given.remote()) <= i + 2
-    with pytest.raises(StopIteration):
-        next(gen)
+def test_backpressure_keeps_a_generator_at_most_one_item_ahead():
+    cards = "K29JT4"
+    deck = Deck.options(max_concurrency=2).remote(cards)
+    hand = ""
+    for ref in deck.deal.options(_generator_backpressure_num_objects=1).remote():
+        hand += ray.get(ref)
+        assert len(hand) + ray.get(deck.remaining.remote()) >= len(cards) - 1
+    assert hand == cards
 
 
-def test_a_generator_nobody_reads_any_more_holds_up_nobody() -> None:
-    actor = Actor.remote()
-    gen = actor.f.options(_generator_backpressure_num_objects=1).remote(20)
-    next(gen)
-    del gen
-    assert ray.get(actor.get_given.remote(), timeout=60) >= 1
+def test_an_abandoned_stream_does_not_block_its_actor():
+    deck = Deck.remote(range(52))
+    stream = deck.deal.options(_generator_backpressure_num_objects=1).remote()
+    next(stream)
+    del stream
+    assert ray.get(deck.remaining.remote(), timeout=60) < 52
 
 
 def test_a_stream_is_cancelled_by_its_generator() -> None:

@@ -1,6 +1,4 @@
-"""Pattern: tasks that submit tasks, as deep as they like, on two CPUs."""
-
-import random
+"""Tasks that submit tasks, nested more deeply than there are CPUs."""
 
 import pytest
 
@@ -8,35 +6,32 @@ import zmesh as ray
 
 pytestmark = pytest.mark.usefixtures("ray_start")
 
-
-def partition(items: list[int]) -> tuple[list[int], int, list[int]]:
-    pivot = items[-1]
-    return [x for x in items[:-1] if x < pivot], pivot, [x for x in items[:-1] if x >= pivot]
-
-
-@ray.remote
-def quick_sort(items: list[int]) -> list[int]:
-    if len(items) <= 100:
-        return sorted(items)
-    less, pivot, greater = partition(items)
-    return [*ray.get(quick_sort.remote(less)), pivot, *ray.get(quick_sort.remote(greater))]
+# {assembly: {component: quantity}}
+ASSEMBLIES = {
+    "bicycle": {"frame": 1, "wheel": 2},
+    "wheel": {"rim": 1, "spoke": 32, "hub": 1},
+    "hub": {"axle": 1, "bearing": 2},
+    "bearing": {"ball": 9},
+}
+GRAMS = {"frame": 1800, "rim": 450, "spoke": 6, "axle": 70, "ball": 1}
 
 
 @ray.remote
-def leaf(x: int) -> int:
-    return x + 1
-
-
-@ray.remote
-def give_refs() -> list[ray.ObjectRef[int]]:
-    return [leaf.remote(x) for x in range(4)]
+def weigh(part, quantity):
+    components = [weigh.remote(*component) for component in ASSEMBLIES.get(part, {}).items()]
+    return quantity * sum((ray.get(ref) for ref in components), GRAMS.get(part, 0))
 
 
 @pytest.mark.slow
-def test_a_recursive_sort_needs_no_more_than_two_cpus() -> None:
-    items = random.Random(7).choices(range(10_000), k=500)
-    assert ray.get(quick_sort.remote(items)) == sorted(items)
+def test_five_levels_of_tasks_run_on_two_cpus():
+    assert ray.get(weigh.remote("bicycle", 1)) == 1800 + 2 * (450 + 32 * 6 + 70 + 2 * 9)
 
 
-def test_refs_that_a_task_returns_are_there_though_the_task_is_over() -> None:
-    assert ray.get(ray.get(give_refs.remote())) == [1, 2, 3, 4]
+@ray.remote
+def weigh_spares(order):
+    return {part: weigh.remote(part, quantity) for part, quantity in order.items()}
+
+
+def test_refs_outlive_the_task_that_returned_them():
+    refs = ray.get(weigh_spares.remote({"spoke": 5, "rim": 2, "ball": 18}))
+    assert {part: ray.get(ref) for part, ref in refs.items()} == {"spoke": 30, "rim": 900, "ball": 18}

@@ -1,9 +1,10 @@
-"""Parameter search as in Ray Tune's guides: only the imports differ."""
+"""Parameter searches through `Tuner` and `tune.run`, checked against closed-form results."""
 
+import itertools
+import math
 import os
 import pathlib
 import tempfile
-from typing import Any
 
 import pytest
 
@@ -23,79 +24,78 @@ def storage(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(tmp_path)
 
 
-def objective(x: float, a: float, b: float) -> float:
-    return a * (x**0.5) + b
+def pack(config):
+    """Put parcels into crates in turn, and start a new crate when one does not fit."""
+    crates = [0]
+    for weight in config["parcels"]:
+        if crates[-1] + int(weight) > config["capacity"]:
+            crates.append(0)
+        crates[-1] += int(weight)
+        tune.report({"utilisation": sum(crates) / (len(crates) * config["capacity"])})
 
 
-def trainable(config: dict[str, Any]) -> None:
-    for x in range(20):
-        tune.report({"score": objective(x, config["a"], config["b"])})
+def test_a_grid_is_repeated_for_each_sample_and_ranked_by_the_last_report():
+    orders = ["734655", "556437"]  # each is the other reversed, so they need equally many crates
+    space = {"capacity": tune.grid_search([10, 14, 29]), "parcels": tune.choice(orders)}
+    settings = tune.TuneConfig(num_samples=2, metric="utilisation", mode="max")
+    results = ray.tune.Tuner(pack, param_space=space, tune_config=settings).fit()
+    assert len(results) == 6
+    scores = sorted((result.config["capacity"], result.metrics["utilisation"]) for result in results)
+    assert scores == sorted(2 * [(10, 1.0), (14, 30 / 42), (29, 30 / 58)])
+    assert all(result.config["parcels"] in orders for result in results)
+    assert results.get_best_result().config["capacity"] == 10
+    assert results.get_best_result(metric="utilisation", mode="min").config["capacity"] == 29
 
 
-def test_getting_started_with_a_search_space() -> None:
-    tuner = ray.tune.Tuner(
-        trainable,
-        param_space={"a": tune.grid_search([0.001, 0.01, 0.1, 1.0]), "b": tune.choice([1, 2, 3])},
-        tune_config=tune.TuneConfig(metric="score", mode="max", num_samples=2),
+def report_charge(charge):
+    with tempfile.TemporaryDirectory() as directory:
+        pathlib.Path(directory, "charge").write_text(repr(float(charge)))
+        tune.report({"charge": charge}, checkpoint=Checkpoint.from_directory(directory))
+
+
+def charge_battery(config):
+    assert tune.get_checkpoint() is None
+    missing = 1.0
+    for _ in range(40):
+        missing *= 1 - config["rate"]
+        report_charge(1 - missing)
+
+
+def test_asha_runs_the_best_trial_to_the_limit_and_its_best_checkpoints_remain(storage):
+    hours = 12
+    retention = tune.CheckpointConfig(num_to_keep=3, checkpoint_score_attribute="charge")
+    run = tune.RunConfig(
+        name="battery", storage_path=storage, checkpoint_config=retention, stop={"training_iteration": hours}
     )
-    results = tuner.fit()
-    assert len(results) == 8
-    assert results.get_best_result().config["a"] == 1.0
-    assert results.get_best_result(metric="score", mode="min").config["a"] < 1.0
-
-
-def test_stopping_and_checkpoints_with_asha(storage: str) -> None:
-    def train_fn(config: dict[str, Any]) -> None:
-        start = 1
-        weight = 0.0
-        checkpoint = tune.get_checkpoint()
-        if checkpoint:
-            with checkpoint.as_directory() as checkpoint_dir:
-                start, weight = map(float, pathlib.Path(checkpoint_dir, "model").read_text().split())
-        for epoch in range(int(start), 30):
-            weight += config["lr"]
-            with tempfile.TemporaryDirectory() as temp_checkpoint_dir:
-                path = os.path.join(temp_checkpoint_dir, "model")
-                pathlib.Path(path).write_text(f"{epoch + 1} {weight}")
-                tune.report({"mean_accuracy": weight}, checkpoint=Checkpoint.from_directory(temp_checkpoint_dir))
-
-    tuner = tune.Tuner(
-        tune.with_resources(train_fn, {"cpu": 1}),
-        param_space={"lr": tune.uniform(0.001, 0.1)},
-        run_config=tune.RunConfig(
-            name="asha",
-            stop={"training_iteration": 16},
-            storage_path=storage,
-            checkpoint_config=tune.CheckpointConfig(checkpoint_score_attribute="mean_accuracy", num_to_keep=2),
-        ),
-        tune_config=tune.TuneConfig(
-            metric="mean_accuracy", mode="max", num_samples=8, scheduler=ASHAScheduler(max_t=16, grace_period=2)
-        ),
+    search = tune.TuneConfig(
+        scheduler=ASHAScheduler(grace_period=2, max_t=hours), num_samples=7, metric="charge", mode="max"
     )
-    results = tuner.fit()
-    best = results.get_best_result("mean_accuracy", "max")
-    assert best.metrics["training_iteration"] == 16
-    assert best.checkpoint is not None
-    assert os.listdir(best.checkpoint.path) == ["model"]
-    assert len(best.best_checkpoints) == 2
+    charger, space = tune.with_resources(charge_battery, {"cpu": 1}), {"rate": tune.uniform(0.03, 0.25)}
+    results = tune.Tuner(charger, param_space=space, tune_config=search, run_config=run).fit()
+
+    fastest = max(result.config["rate"] for result in results)
+    best = results.get_best_result("charge", "max")
+    assert (best.config["rate"], best.metrics["training_iteration"]) == (fastest, hours)
+    assert len(best.best_checkpoints) == 3
     assert os.path.dirname(best.checkpoint.path) == best.path
+    with best.checkpoint.as_directory() as directory:
+        assert os.listdir(directory) == ["charge"]
+        assert float(pathlib.Path(directory, "charge").read_text()) == pytest.approx(1 - (1 - fastest) ** hours)
 
 
-def test_the_older_run_returns_an_analysis() -> None:
-    def easy_objective(config: dict[str, Any]) -> None:
-        for step in range(config["steps"]):
-            tune.report(
-                {"iterations": step, "mean_loss": (0.1 + config["width"] * step / 100) ** -1 + config["height"]}
-            )
+def test_run_returns_an_analysis():
+    farms = [(0, 3), (8, 1), (5, 9)]
 
-    search = ConcurrencyLimiter(BasicVariantGenerator(random_state=1), max_concurrent=2)
-    analysis = tune.run(
-        easy_objective,
-        search_alg=search,
-        metric="mean_loss",
-        mode="min",
-        num_samples=5,
-        config={"steps": 5, "width": tune.uniform(0, 20), "height": tune.uniform(-100, 100)},
-    )
-    assert analysis.best_config["steps"] == 5
-    assert analysis.best_result["mean_loss"] == min(result["mean_loss"] for result in analysis.results.values())
+    def lay_pipes(config):
+        well = config["east"], config["north"]
+        for length in itertools.accumulate(math.dist(well, farm) for farm in farms):
+            tune.report({"cost": config["price"] * length})
+
+    sites = {"east": tune.uniform(0, 8), "north": tune.uniform(1, 9), "price": 35}
+    two_at_once = ConcurrencyLimiter(BasicVariantGenerator(random_state=1), max_concurrent=2)
+    analysis = tune.run(lay_pipes, config=sites, num_samples=6, search_alg=two_at_once, metric="cost", mode="min")
+    costs = [result["cost"] for result in analysis.results.values()]
+    well = analysis.best_config["east"], analysis.best_config["north"]
+    assert (len(costs), analysis.best_config["price"]) == (6, 35)
+    assert analysis.best_result["cost"] == min(costs)
+    assert min(costs) == pytest.approx(35 * sum(math.dist(well, farm) for farm in farms))
