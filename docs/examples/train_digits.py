@@ -25,6 +25,16 @@ def digits(first: int, last: int) -> TensorDataset:
     return TensorDataset(torch.tensor(pictures[first:last] / 16).float(), torch.tensor(labels[first:last]))
 
 
+def report(metrics: dict[str, Any], model: nn.Module) -> None:
+    """Report an epoch. Every rank must do so, but one copy of the weights is enough."""
+    if train.get_context().get_world_rank() > 0:
+        train.report(metrics)
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        torch.save(model.state_dict(), pathlib.Path(folder, "digits.pt"))
+        train.report(metrics, checkpoint=train.Checkpoint.from_directory(folder))
+
+
 def train_loop(config: dict[str, Any]) -> None:
     """Train in one of the ranks."""
     torch.manual_seed(0)
@@ -42,12 +52,7 @@ def train_loop(config: dict[str, Any]) -> None:
             optimizer.step()
         with torch.no_grad():
             accuracy = (model(pictures).argmax(1) == labels).float().mean()
-        with tempfile.TemporaryDirectory() as folder:
-            checkpoint = None
-            if train.get_context().get_world_rank() == 0:
-                torch.save(model.state_dict(), pathlib.Path(folder, "model.pt"))
-                checkpoint = train.Checkpoint.from_directory(folder)
-            train.report({"loss": loss, "accuracy": accuracy}, checkpoint=checkpoint)
+        report({"loss": loss, "accuracy": accuracy}, model)
 
 
 def main() -> None:
