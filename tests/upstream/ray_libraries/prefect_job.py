@@ -17,19 +17,21 @@ from prefect_ray import RayTaskRunner
 
 
 @task
-def square(value):
-    return value * value
+def factorize(number):
+    return number, [divisor for divisor in range(2, number) if number % divisor == 0]
 
 
 @task
-def total(values):
-    return sum(values)
+def twin_primes(factorized):
+    primes = {number for number, divisors in factorized if not divisors}
+    return [[prime, prime + 2] for prime in sorted(primes) if prime + 2 in primes]
 
 
 @flow(task_runner=RayTaskRunner() if PARALLEL else ThreadPoolTaskRunner(max_workers=1))
-def squares(count):
-    futures = square.map(range(count))
-    return [total.submit(futures).result(), sorted(future.result() for future in as_completed(futures))]
+def survey(numbers):
+    futures = factorize.map(numbers)
+    twins = twin_primes.submit(futures).result()
+    return {"twins": twins, "divisors": dict(future.result() for future in as_completed(futures))}
 
 
 def is_listening():
@@ -42,4 +44,4 @@ start_ray()
 while not is_listening():
     assert server.poll() is None
     time.sleep(0.1)
-finish(squares(size(6, 200)))
+finish(survey(list(range(100, size(106, 300)))))

@@ -7,14 +7,21 @@ from pymoo.core.problem import ElementwiseProblem
 from pymoo.optimize import minimize
 from pymoo.parallelization import RayParallelization
 
+HOUSES_KM = np.random.default_rng(0).triangular(0, 4, 18, 60)
 
-class Rastrigin(ElementwiseProblem):
-    def _evaluate(self, x, out, *args, **kwargs):
-        out["F"] = np.sum(x**2 - 10 * np.cos(2 * np.pi * x) + 10)
+
+class BusStops(ElementwiseProblem):
+    """Place stops along a road so that the mean walk to the nearest one is short."""
+
+    def _evaluate(self, stops_km, out, *args, **kwargs):
+        out["F"] = abs(HOUSES_KM[:, None] - stops_km).min(axis=1).mean()
 
 
 start_ray()
 settings = {"elementwise_runner": RayParallelization()} if PARALLEL else {}
-problem = Rastrigin(n_var=10, n_obj=1, xl=-5, xu=5, **settings)
-best = minimize(problem, GA(pop_size=size(20, 100)), ("n_gen", size(5, 250)), seed=1)
-finish([best.X, best.F])
+plans = []
+for stops in (3, 7):
+    road = BusStops(n_var=stops, xl=0, xu=18, **settings)
+    best = minimize(road, GA(pop_size=size(20, 100)), ("n_gen", size(3, 125)), seed=stops)
+    plans.append({"stops_km": np.sort(best.X), "walk_km": best.F})
+finish(plans)
