@@ -27,6 +27,7 @@ from zmesh._memo.keys import Scheme, join_digests, split_digests
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import Excerpt
+from zmesh._runtime.values.code_names import resolve_lazy_imports
 from zmesh._runtime.values.reducers import is_global_generator
 from zmesh.exceptions import LocalProtocolError, MeshError
 
@@ -221,6 +222,7 @@ def _used(function: types.FunctionType) -> dict[str, Any]:
     todo = [("", function.__globals__, names)]
     while todo:
         before, space, names = todo.pop()
+        resolve_lazy_imports(space, names, function.__code__)
         for name in sorted(names & space.keys()):
             value = space[name]
             if not isinstance(value, types.ModuleType):

@@ -21,7 +21,7 @@ from typing import Any
 from zmesh._base.digest import blake2b
 from zmesh._runtime.values import classes, definitions, main_module, modules, pool_globals, reducers, registrations
 from zmesh._runtime.values.change_detection import Excerpt
-from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses
+from zmesh._runtime.values.code_names import assigned_names, global_names, lists_subclasses, resolve_lazy_imports
 from zmesh._runtime.values.errors import reduce_error
 
 CAPSULES_MAX, CAPSULE_BYTES_MAX = 1024, 64 * 1024
@@ -167,8 +167,10 @@ class _Pickler:
         if self._reducer is not None and (reduced := self._reducer(value)) is not NotImplemented:
             return reduced
         cls = type(value)
-        if cls is types.ModuleType and self._excerpt is not None and modules.is_by_value(value):
-            self._excerpt.add_module(value)
+        if cls is types.ModuleType and modules.is_by_value(value):
+            resolve_lazy_imports(vars(value), vars(value))
+            if self._excerpt is not None:
+                self._excerpt.add_module(value)
         if cls is not types.FunctionType and cls is not _Cached and not issubclass(cls, type):
             reduced = reducers.reduce_singleton(value, stored=self._reducer is not None)
             return reduce_error(value) if reduced is NotImplemented else reduced
@@ -218,8 +220,10 @@ class _Pickler:
         return super().reducer_override(value)  # type: ignore[misc]
 
     def _reduce_function(self, function: types.FunctionType, reduced: Any) -> Any:
-        make, given, (attributes, slots), _, _, setter = reduced
         space, names = function.__globals__, global_names(function.__code__)
+        if resolve_lazy_imports(space, names, function.__code__):
+            reduced = self._cloudpickle(function)  # now with the submodules that the worker must import
+        make, given, (attributes, slots), _, _, setter = reduced
         if self._pool is not None:
             names = self._without_initialized(function, names, self._pool.initialized)
         used = slots["__globals__"] = {name: space[name] for name in names if name in space}

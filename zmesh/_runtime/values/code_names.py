@@ -1,11 +1,16 @@
 """Which global names the code of a function uses, including the functions and classes that it defines."""
 
+import contextlib
 import functools
 import re
+import sys
 import types
+from collections.abc import Collection
+from typing import Any
 
 CODES_MAX = 4096
 
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)
 _PANDAS = {"query", "eval"}  # methods that take names of variables in a string
 _VARIABLE = r"(?<!\w)@([^\W\d]\w*)"
 _GLOBAL_OPERATIONS = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
@@ -43,5 +48,29 @@ def assigned_names(code: types.CodeType) -> list[str]:
 
 def lists_subclasses(code: types.CodeType) -> bool:
     """Return whether code uses `__subclasses__`."""
+    return _mentions(code, "__subclasses__")
+
+
+def resolve_lazy_imports(space: dict[str, Any], names: Collection[str], code: types.CodeType | None = None) -> bool:
+    """Perform the lazy imports of Python 3.15 that bind these globals. Return whether there were any.
+
+    `lazy import a.b` defers `b` even after `a` is bound, so the submodules that `code` mentions are imported too.
+    """
+    if _LAZY_IMPORT is None:
+        return False
+    lazy = [name for name in names if type(space.get(name)) is _LAZY_IMPORT]
+    for name in lazy:
+        space[name] = space[name].resolve()
+    modules = {space[name].__name__ for name in names if isinstance(space.get(name), types.ModuleType)}
+    for pending in list(vars(sys)["lazy_modules"]) if modules else ():
+        package, *path = pending.split(".")
+        if package in modules and path and (code is None or _mentions(code, path[0])):
+            with contextlib.suppress(AttributeError, ImportError):  # the task reports this if it needs the module
+                functools.reduce(getattr, path, sys.modules.get(package))
+                lazy.append(pending)
+    return bool(lazy)
+
+
+def _mentions(code: types.CodeType, name: str) -> bool:
     inner = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
-    return "__subclasses__" in code.co_names or any(map(lists_subclasses, inner))
+    return name in code.co_names or any(_mentions(nested, name) for nested in inner)
