@@ -1,6 +1,7 @@
-"""Names that have both an IPv4 and an IPv6 address."""
+"""Names that have both an IPv4 and an IPv6 address, or that get their address late."""
 
 import json
+import subprocess
 import sys
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from tests.hosts.cluster import ZMESH
 from tests.hosts.namespaces import Hosts, why_not
 from tests.hosts.slurm_hosts import set_names
+from tests.until import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not() or "namespaces are permitted")]
 SMALL = ("--num-cpus", "1", "--store-memory", "100M")
@@ -36,3 +38,18 @@ def test_join_node_and_init_reach_a_member_that_listens_on_one_family(name, list
         assert [member["state"] for member in members] == ["alive", "alive"]
         program = f"import zmesh; zmesh.init('{name}:27700'); print(zmesh.get(zmesh.remote(len).remote('abc')))"
         assert run(sys.executable, "-c", program) == "3\n"
+
+
+@pytest.mark.parametrize("owner", [0, 1], ids=["this node", "a member"])
+def test_a_name_may_resolve_only_after_the_node_has_started(owner):
+    with Hosts(2) as hosts:
+        set_names(hosts, 0, "127.0.0.1 localhost\n")
+        hosts.run(1, [ZMESH, "up", "--host", hosts.address(1), *SMALL]).check_returncode()
+        command = [ZMESH, "up", "--host", hosts.address(0), "--join", "seeds.invalid:27700", *SMALL]
+        with hosts.popen(0, command, stderr=subprocess.PIPE, text=True) as up:
+            until(lambda: ":27700" in hosts.run(0, ["ss", "-ltn"]).stdout)
+            set_names(hosts, 0, f"{hosts.address(owner)} seeds.invalid\n")
+            _, errors = up.communicate(timeout=120)
+        assert up.returncode == 0, errors
+        assert ("starts a new mesh" in errors) == (owner == 0)
+        assert len(json.loads(hosts.run(0, [ZMESH, "status", "--json"]).stdout)["members"]) == 1 + owner

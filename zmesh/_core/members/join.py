@@ -42,6 +42,12 @@ class Joiner:
         else:
             self.answered()
 
+    def replace_seeds(self, seeds: list[Address]) -> None:
+        """Ask these seeds from now on; without any, this node is the first of a mesh after all."""
+        self._seeds = seeds
+        if not seeds:
+            self.answered()
+
     def _ask_all(self, now: float, pause_s: float) -> None:
         if not self.joined:
             for seed in self._seeds:

@@ -171,6 +171,11 @@ class Membership:
         self.view.fit(now)
         self._joiner.start(self._seeds, now)
 
+    def replace_seeds(self, seeds: list[Address]) -> None:
+        """Use other seeds, because their names resolve differently than at the start."""
+        self._seeds = list(seeds)
+        self._joiner.replace_seeds(self._seeds)
+
     def _every(self, now: float, seconds: float, jitter: float, action: Callable[[float], None]) -> None:
         def fire(then: float) -> None:
             if not self._gone:

@@ -62,6 +62,7 @@ TELL_S = 0.1  # time for the last messages of a guest to arrive
 GUEST_GOODBYE_S = 0.03  # in this time a guest says once, to its relay, that it leaves
 TRIM_S = 0.1  # shortest time between two requests to free memory that is kept for reuse
 DIRECTORY_LOOK_S = 2.0
+RESOLVE_INTERVAL_S = 2.0
 UNKNOWN_MAX = 256
 LAG_S = 0.25  # after such a delay of its own loop, the node does not suspect others for their silence
 
@@ -246,10 +247,10 @@ class Node:
         if settings.get("guest"):
             settings = settings | dict(zip(("host", "port"), GUEST_ADDRESS, strict=True))
         else:
-            settings = addresses.resolve(settings)
+            names, settings = settings.get("join") or [], addresses.resolve(settings)
+            self._resolve_seeds_later(names, settings)
         if settings.get("alone"):
-            first = "--join names only this host, so this node starts a new mesh"
-            self.record["warning"] = f"{first}. {descriptors.warning()}".removesuffix(". ")
+            self._warn_alone()
         path = keyring_path("default", settings.get("key_file"))
         # A node that joins a mesh needs its key, and a file that is named must exist. A new key would not fit; after a
         # typo in the name it would start another mesh.
@@ -269,6 +270,24 @@ class Node:
         self._handlers |= self._mesh.handlers
         self.record |= {"host": self._mesh.address[0], "port": self._mesh.address[1], "keyring": path}
         self._mesh.start(monotonic())
+
+    def _warn_alone(self) -> None:
+        first = "--join names only this host, so this node starts a new mesh"
+        self.record["warning"] = f"{first}. {descriptors.warning()}".removesuffix(". ")
+
+    def _resolve_seeds_later(self, names: list[fx.Address], settings: dict[str, Any]) -> None:
+        """Resolve `--join` again while no member responds: Kubernetes registers a pod only after it has started."""
+
+        def resolve(now: float) -> None:
+            if self._mesh is None or self._mesh.joined is not None:
+                return
+            seeds = addresses.seeds(names, settings["host"], settings["port"])
+            self._mesh.replace_seeds(seeds)
+            if not seeds:
+                self._warn_alone()
+            self._resolve_seeds_later(names, settings)
+
+        self._timers.set(monotonic() + RESOLVE_INTERVAL_S, resolve)
 
     def _announce(self, load: dict[str, Any], now: float, urgent: bool) -> None:
         if self._mesh is not None:

@@ -172,6 +172,11 @@ class Mesh:
         if self._seeds:
             self._timers.set(now + PROBE_S, self._probe_seeds)
 
+    def replace_seeds(self, seeds: list[Address]) -> None:
+        """Try other seeds while joining. Without any, this node starts a new mesh."""
+        self._seeds = seeds
+        self.membership.replace_seeds(seeds)
+
     def _probe_seeds(self, now: float) -> None:
         """While no seed replies, find out whether one is of the first release, which ignores requests to join."""
         if self.joined is None and self._probe is None:
