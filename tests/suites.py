@@ -95,6 +95,7 @@ SAMPLES = {
         "tests/runtime/store/test_client.py",
         "tests/runtime/values/",
         "tests/runtime/worker/",
+        "tests/mesh/test_lazy_imports.py",
         "tests/mesh/test_script_variables.py::test_classes_behave_as_in_the_script",
         "tests/mesh/test_script_variables.py::test_calls_see_what_the_script_would_when_they_are_submitted[0-",
         *(

@@ -8,6 +8,7 @@ import os
 import select
 import signal
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from time import monotonic, time
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -388,3 +389,9 @@ def reap(pid: int) -> None:
     """Collect the exit status of a child process, so that it does not stay as a zombie."""
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, 0)
+
+
+def fork() -> int:
+    """Fork without Python's warning about threads. Under `-W error`, Python 3.15 raises it and loses the pid."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return os.fork()

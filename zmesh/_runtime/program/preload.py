@@ -17,6 +17,7 @@ from typing import Any
 
 from zmesh import _system
 from zmesh._runtime.host import gpus
+from zmesh._runtime.host.processes import fork
 from zmesh._runtime.program import generators
 from zmesh._runtime.program.files import ProgramFiles, is_installed
 
@@ -94,7 +95,7 @@ def import_ahead(order: dict[str, Any]) -> bool:
 
 def _has_threads() -> bool:
     """Return whether threads run after a fork. Some libraries end their threads before a fork and start new ones."""
-    pid = os.fork()
+    pid = fork()
     if pid == 0:
         os._exit(0)
     os.waitpid(pid, 0)

@@ -27,6 +27,7 @@ import msgpack
 from zmesh import _system
 from zmesh._base import dataclass as lazy_dataclass
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host.processes import fork
 from zmesh._runtime.values import modules
 from zmesh._runtime.worker.blackbox import BlackBoxes
 from zmesh._wire import codec
@@ -114,7 +115,7 @@ class ForkServer:
         ours, theirs = _system.message_socket_pair()
         node = os.getpid()
         gc.freeze()  # so that a collection in a child does not copy every page that holds an object of ours
-        pid = os.fork()
+        pid = fork()
         if pid == 0:
             try:
                 ours.close()
@@ -289,7 +290,7 @@ class _Server:
     def _branch(self, order: dict[str, Any], link: int) -> None:
         """Fork a forkserver like this one."""
         try:
-            pid = os.fork()
+            pid = fork()
         except OSError:  # the node sees that its link is closed
             os.close(link)
             return
@@ -329,7 +330,7 @@ class _Server:
     def _spawn(self, start: WorkerStart, fds: list[int]) -> None:
         peer = start.peer
         try:
-            pid = os.fork()
+            pid = fork()
         except OSError as error:
             self._report(("ended", peer, 0, (error.errno or 1) << 8))
             return
