@@ -111,7 +111,7 @@ def test_a_working_dir_is_where_tasks_are_and_travels_by_content(
     start()
     task = reads.options(runtime_env={"working_dir": str(tree)})
     results = zmesh.get([task.remote("data.txt") for _ in range(10)])
-    (name,) = unpacked(cache)
+    (name,) = unpacked(cache, "work")
     assert results == [("some data", str(cache / name), 7)] * 10
     again = reads.options(runtime_env={"working_dir": tree})
     assert zmesh.get(again.remote("data.txt")) == results[0]
@@ -280,7 +280,7 @@ def test_two_hosts_get_a_package_once_each(
     zmesh.init(made[0].name, runtime_env={"working_dir": str(tree)})
     for node, name in zip(made, ("one", "two"), strict=True):
         refs = [reads.options(**on(node)).remote("data.txt") for _ in range(4)]
-        (directory,) = unpacked(tmp_path / name) if zmesh.get(refs, timeout=60) else ()
+        (directory,) = unpacked(tmp_path / name, "work") if zmesh.get(refs, timeout=60) else ()
         assert zmesh.get(refs) == [("some data", str(tmp_path / name / directory), 7)] * 4
         assert os.path.getsize(tmp_path / name / directory / "large.bin") == 3 << 20
 
@@ -371,3 +371,14 @@ def test_a_local_session_takes_it_on_inline_and_off_again(
     for name in ("only_in_tasks", "local_of_env"):
         with contextlib.suppress(KeyError):
             del sys.modules[name]
+
+
+def test_files_that_tasks_create_are_seen_only_by_their_program(start, tree):
+    listing = zmesh.remote(lambda: sorted(os.listdir()))
+    for _ in range(2):
+        start(runtime_env={"working_dir": tree})
+        assert zmesh.get(listing.remote()) == ["data.txt", "only_in_tasks.py"]
+        zmesh.get(zmesh.remote(lambda: os.rename("data.txt", "new.txt")).remote())
+        in_another_worker = listing.options(runtime_env={"env_vars": {"A": "1"}})
+        assert zmesh.get(in_another_worker.remote()) == ["new.txt", "only_in_tasks.py"]
+        zmesh.shutdown()

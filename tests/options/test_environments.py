@@ -38,7 +38,7 @@ def tree(tmp_path: pathlib.Path) -> pathlib.Path:
         ),
         (["x"], "must be a dict"),
         ({"env_vars": ["A=1"]}, "env_vars must be a dict"),
-        ({"env_vars": {"A": 1}}, "must map strings to strings; got 'A': 1"),
+        ({"env_vars": {"A": 1}}, "must map strings to strings; got 'A': int"),
         ({"env_vars": {"A=B": "1"}}, "must not be empty or contain '='"),
         ({"working_dir": 1}, "must be the path of a directory"),
         ({"working_dir": "/nowhere/at/all"}, "is not a local directory"),

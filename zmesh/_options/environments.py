@@ -12,9 +12,10 @@ import types
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from zmesh._base.urls import redacted_errors
 from zmesh._options import archives
 from zmesh._options.limits import is_text
-from zmesh._options.requirements import read_requirements, resolve
+from zmesh._options.requirements import local_path, read_requirements, resolve
 from zmesh._wire.constraints import ENVIRONMENT, START_VARIABLES
 from zmesh.exceptions import ConfigError
 
@@ -52,6 +53,7 @@ class Requirements(NamedTuple):
     contents: str  # digest of the requirements that are files of this machine
 
 
+@redacted_errors()
 def check(given: Any) -> dict[str, Any]:
     """Validate a `runtime_env` and normalize it: absolute paths, modules as paths, and requirements as lines.
 
@@ -61,7 +63,7 @@ def check(given: Any) -> dict[str, Any]:
     if given is None:
         return {}
     if not isinstance(given, Mapping):
-        raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {given!r}")
+        raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {type(given).__name__}")
     checks = {"env_vars": _variables, "working_dir": _directory, "py_modules": _modules, "pip": _requirements}
     checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns}
     given = {key: value for key, value in given.items() if key != "config"}  # it holds only timeouts and the like
@@ -81,14 +83,14 @@ def check(given: Any) -> dict[str, Any]:
 
 def _variables(value: Any) -> dict[str, str]:
     if not isinstance(value, Mapping):
-        raise ConfigError(f"runtime_env: env_vars must be a dict of strings; got {value!r}")
+        raise ConfigError(f"runtime_env: env_vars must be a dict of strings; got {type(value).__name__}")
     for name, text in value.items():
         if not is_text(name) or not is_text(text):
-            raise ConfigError(f"runtime_env: env_vars must map strings to strings; got {name!r}: {text!r}")
+            raise ConfigError(f"runtime_env: env_vars must map strings to strings; got {name!r}: {type(text).__name__}")
         if not name or "=" in name or "\0" in name + text:
             raise ConfigError(
-                f"runtime_env: env_vars cannot set {name!r} to {text!r}: a name must not be empty or contain '=', and "
-                "neither may contain a null byte"
+                f"runtime_env: env_vars cannot set {name!r}: a name must not be empty or contain '=', and "
+                "neither it nor its value may contain a null byte"
             )
     return dict(value)
 
@@ -246,6 +248,13 @@ def packages_in(options: Mapping[str, Any]) -> list[Any]:
 
 def requirements(lines: list[str]) -> Requirements:
     """Return requirements with a digest of those that are local files."""
-    local = [line for line in lines if os.path.isabs(line) and os.path.exists(line)]
-    contents = [archives.pack(archives.files_of(line, module=True))[0].encode() for line in local]
-    return Requirements(lines, archives.digest_of(b"".join(contents)))
+    contents = "".join(map(_digest_of_path, filter(None, map(local_path, lines))))
+    return Requirements(lines, archives.digest_of(contents.encode()))
+
+
+def _digest_of_path(path: str) -> str:
+    try:
+        return archives.pack(archives.files_of(path, module=True))[0]
+    except ConfigError:  # too large or unreadable to pack, which pip does not need
+        files = [path, *(os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)]
+        return str(max(os.stat(file).st_ctime_ns for file in files if os.path.exists(file)))

@@ -57,6 +57,17 @@ def resolve(lines: Iterable[str], directory: str = "", including: tuple[str, ...
         yield from (CONSTRAINT + one.removeprefix(CONSTRAINT) if is_constraint else one for one in included)
 
 
+def local_path(line: str) -> str:
+    """Return the file or directory of this machine that a requirement installs, or ""."""
+    from urllib.parse import unquote
+
+    line = os.path.expandvars(line.removeprefix(CONSTRAINT))
+    url = re.match(r"(?:\w[^@/]*@\s*)?file:(?://(?:localhost)?)?(/[^\s#?]*)", line)
+    path = unquote(url[1]) if url else line
+    bare = re.sub(r"(\[[^/]*\])?\s*(;.*|\s--.*)?$", "", path)  # without extras, markers and options
+    return next((name for name in (path, bare) if os.path.isabs(name) and os.path.exists(name)), "")
+
+
 def _with_absolute_path(line: str, directory: str) -> str:
     found = re.fullmatch(_LINKS, line, re.DOTALL)
     assert found is not None

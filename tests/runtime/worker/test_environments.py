@@ -1,14 +1,18 @@
 """The cache of a host, and how a process takes on an environment."""
 
+import errno
 import os
 import pathlib
+import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 import zipfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -29,6 +33,7 @@ def root(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> pathlib.Pat
 def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Whatever a test does to this process is undone."""
     monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "executable", sys.executable)
     directory, variables = os.getcwd(), dict(os.environ)
     yield
     os.chdir(directory)
@@ -283,3 +288,139 @@ def test_a_failed_installation_has_pips_text(tmp_path: pathlib.Path) -> None:
     broken.write_bytes(b"no zip")
     with pytest.raises(RuntimeEnvError, match=r"(?s)could not install .*broken.*with code 1. Its output:.*is invalid"):
         Environment(lambda oid: b"").enter({"id": "1", "pip": list(envs.requirements([str(broken)]))})
+
+
+def enter_pip(lines, **variables):
+    Environment(lambda oid: b"").enter({"id": "1", "pip": list(envs.requirements(lines)), "env_vars": variables})
+
+
+def value_in_subprocess():
+    return subprocess.check_output(
+        [sys.executable, "-P", "-c", "import tiny, zmesh; print(tiny.VALUE)"], text=True
+    ).strip()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("process", "root")
+def test_variables_select_the_source_of_packages(tmp_path):
+    for source in ("public", "private"):
+        (tmp_path / source).mkdir()
+        wheel(tmp_path / source, body=f"VALUE = {source!r}")
+        enter_pip(["tiny"], PIP_NO_INDEX="1", PIP_FIND_LINKS=str(tmp_path / source))
+        assert value_in_subprocess() == source
+
+
+def test_only_variables_that_affect_pip_need_another_environment():
+    def name(**variables):
+        return environments.virtual_environment(["tiny==${WANTED}"], "", variables)[0]
+
+    assert name() == name(SEED="1")
+    assert len({name(), name(WANTED="1"), name(PIP_PRE="1"), name(CFLAGS="-O0")}) == 4
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("process", "root")
+@pytest.mark.parametrize("in_file", [False, True])
+def test_settings_of_pip_cannot_redirect_the_installation(tmp_path, in_file):
+    elsewhere = str(tmp_path / "elsewhere")
+    settings = {"user": "1", "dry_run": "1", "target": elsewhere, "prefix": elsewhere, "root": elsewhere}
+    os.environ["PYTHONUSERBASE"] = elsewhere
+    if in_file:
+        (tmp_path / "pip.conf").write_text("\n".join(["[install]", *map("=".join, settings.items())]))
+        settings = {"config_file": str(tmp_path / "pip.conf")}
+    os.environ.update({f"PIP_{name.upper()}": value for name, value in settings.items()})
+    enter_pip([wheel(tmp_path)])
+    assert value_in_subprocess() == "7"
+    assert not os.path.exists(elsewhere)
+
+
+def test_packages_are_where_this_build_of_python_looks_for_them():
+    assert environments.site_packages(sys.prefix) == sysconfig.get_path("purelib", "venv")
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize(
+    "form",
+    [
+        "{path}",
+        "{path}[a,b]",
+        "{path} ; os_name != 'nt'",
+        "{url}",
+        "tiny @ {url}",
+        "tiny[a]@{url}#egg=tiny ; os_name != 'nt'",
+    ],
+)
+def test_a_rebuilt_wheel_is_another_requirement(tmp_path, monkeypatch, form, is_large):
+    if is_large:
+        monkeypatch.setattr(archives, "PACKAGE_BYTES_MAX", 1)
+    (tmp_path / "my wheels").mkdir()
+    path = pathlib.Path(wheel(tmp_path / "my wheels"))
+    lines = [form.format(path=path, url=path.as_uri())]
+    before, built_at = envs.requirements(lines), path.stat().st_ctime_ns
+    assert envs.requirements(lines) == before
+    while path.stat().st_ctime_ns == built_at:
+        wheel(path.parent, body="VALUE = 8\n")
+    assert envs.requirements(lines) != before
+
+
+@pytest.fixture(params=[0, errno.ENOSYS, errno.ENOLCK], ids=["flock", "ENOSYS", "ENOLCK"])
+def any_file_system(request, monkeypatch):
+    def unsupported(*arguments):
+        raise OSError(request.param, os.strerror(request.param))
+
+    if request.param:
+        monkeypatch.setattr(environments.fcntl, "flock", unsupported)
+        monkeypatch.setattr(os, "link", unsupported)
+
+
+@pytest.mark.usefixtures("any_file_system")
+@pytest.mark.parametrize("damage", [shutil.rmtree, lambda path: os.unlink(f"{path}/file")])
+def test_an_entry_that_has_lost_files_is_rebuilt(root, damage):
+    damage(Cache(str(root)).get("a", writes("first")))
+    for text in ("second", "third"):
+        assert pathlib.Path(Cache(str(root)).get("a", writes(text)), "file").read_text() == "second"
+
+
+@pytest.mark.usefixtures("any_file_system")
+def test_concurrent_builders_agree_on_one_entry(root):
+    def slow(path):
+        writes("x")(path)
+        time.sleep(0.05)
+
+    with ThreadPoolExecutor(8) as pool:
+        (path,) = set(pool.map(lambda _: Cache(str(root)).get("a", slow), range(8)))
+    assert {file.resolve() for file in root.rglob("file")} == {pathlib.Path(path, "file").resolve()}
+
+
+def test_an_entry_without_a_manifest_is_rebuilt_once_it_is_unused(root):
+    users = [Cache(str(root)), Cache(str(root))]
+    users[0].get("a", writes("old"))
+    (root / "a.making").write_text("")
+    users[1].get("a", writes("new"))
+    assert (root / "a/file").read_text() == "old"
+    for user in users:
+        end(user)
+    Cache(str(root)).get("a", writes("new"))
+    assert (root / "a/file").read_text() == "new"
+
+
+@pytest.mark.usefixtures("any_file_system")
+@pytest.mark.parametrize("is_root", [False, True])
+def test_a_working_copy_has_all_files_and_keeps_new_ones_to_itself(tmp_path, monkeypatch, is_root):
+    monkeypatch.setattr(os, "access", lambda path, mode: is_root)
+    (tmp_path / "a").mkdir()
+    writes("x")(str(tmp_path / "a/sub"))
+    environments._copy_tree(str(tmp_path / "a"), str(tmp_path / "b"))
+    (tmp_path / "b/sub/new").touch()
+    assert (tmp_path / "b/sub/file").read_text() == "x"
+    assert os.listdir(tmp_path / "a/sub") == ["file"]
+
+
+def test_unused_working_copies_do_not_accumulate(root):
+    Cache(str(root)).get("work-in-use", writes("x"))
+    for number in range(2 * environments.WORKING_COPIES_MAX):
+        cache = Cache(str(root))
+        cache.get(f"work-{number}", writes("x"))
+        end(cache)
+    assert len(list(root.glob("*/file"))) == environments.WORKING_COPIES_MAX + 1
+    assert (root / "work-in-use/file").exists()

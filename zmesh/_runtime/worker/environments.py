@@ -7,22 +7,26 @@ and fill it at the same time.
     $ZMESH_CACHE_DIR, or $XDG_CACHE_HOME/zmesh, or ~/.cache/zmesh      0700, ours
         files-<digest>/     an unpacked package
         venv-<digest>/      a virtual environment
-        <either>.making     locked while it is made, or looked for
-        <either>.lock       locked by all workers that use it; its size once it is whole, empty before
+        work-<digest>-<job>/  one program's copy of a package, in which its tasks run and may create files
+        <any>.making        locked while it is made, or looked for; lists the files that must exist
+        <any>.lock          locked by all workers that use it; its size once it is whole, empty before
+        unlocked/           the entries, if the file system has no locks
 """
 
 import contextlib
+import errno
 import fcntl
 import importlib.util
 import io
 import json
 import os
+import re
 import site
 import socket
 import stat
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic, tzset
 from typing import Any
 
@@ -39,8 +43,19 @@ CACHE_BYTES_MAX = 10 << 30  # above this, unused entries are deleted, the longes
 RETRY_AFTER_S = 10.0  # after a failure, further tasks fail with the same error for this time; then it is tried again
 LONG_S = 5.0  # a command that takes longer is reported, as tasks wait for it
 TAIL_CHARS = 4000  # length of pip's output in the error
+WORKING_COPIES_MAX = 32  # above this, unused copies of working directories are deleted, the oldest first
 
-_LOCK, _MAKING = ".lock", ".making"
+_LOCK, _MAKING, _WORK = ".lock", ".making", "work-"
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP)
+# Variables that select pip's sources or configuration, or change how common build tools compile a package.
+_AFFECTS_PIP = (
+    r"(PIP|CMAKE|SKBUILD|MESON|SETUPTOOLS|CARGO|XDG_CONFIG)_\w+|(C|CPP|CXX|F|LD|RUST)FLAGS|CC|CXX|FC"
+    r"|HOME|NETRC|PATH|PYTHONPATH|PKG_CONFIG_PATH|CUDA_HOME|TORCH_CUDA_ARCH_LIST"
+)
+
+
+class _NoLocksError(Exception):
+    """The file system does not support `flock`."""
 
 
 class Cache:
@@ -67,15 +82,41 @@ class Cache:
         try:
             if name not in self._used:
                 self._open_root()
-                self._used[name] = self._use(name, path, make)
+                try:
+                    self._used[name] = self._use(name, path, make)
+                except _NoLocksError:
+                    return self._get_without_locks(name, make)
         except OSError as error:
             if isinstance(error, MeshError):
                 raise
+            advice = "Free some space there" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "Correct that"
             raise RuntimeEnvError(
-                f"the host {socket.gethostname()} cannot write {name} to {self._root}: {error}. Free some space "
-                "there, or set ZMESH_CACHE_DIR to another directory before the node starts"
+                f"the host {socket.gethostname()} cannot write {name} to {self._root}: {error}. {advice}, "
+                "or set ZMESH_CACHE_DIR to another directory before the node starts"
             ) from error
         return path
+
+    def _get_without_locks(self, name: str, make: Callable[[str], None]) -> str:
+        """Build an entry under a unique name, and publish it as a symbolic link. The first process to do so wins.
+
+        Nothing is evicted, because there is no way to tell whether an entry is in use.
+        """
+        link = os.path.join(self._root, "unlocked", name)
+        if os.path.islink(link) and not _is_complete(f"{link}/{name}", f"{link}/manifest"):
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(link)
+        if not os.path.islink(link):
+            folder = f"{link}.{os.urandom(8).hex()}"
+            os.makedirs(folder, 0o700)
+            try:
+                make(f"{folder}/{name}")
+                _write_manifest(f"{folder}/{name}", f"{folder}/manifest")
+                with contextlib.suppress(FileExistsError):
+                    os.symlink(folder, link)
+            finally:
+                if os.path.realpath(link) != os.path.realpath(folder):
+                    _delete(folder)
+        return os.path.join(os.readlink(link), name)
 
     def _open_root(self) -> None:
         os.makedirs(self._root, mode=0o700, exist_ok=True)
@@ -96,8 +137,10 @@ class Cache:
                 with contextlib.suppress(FileNotFoundError):
                     if os.path.samestat(os.fstat(fd), os.stat(path)):
                         return fd
-            except BaseException:
+            except BaseException as error:
                 os.close(fd)
+                if isinstance(error, OSError) and error.errno in _NO_LOCKS:
+                    raise _NoLocksError from error
                 raise
             os.close(fd)
 
@@ -105,7 +148,8 @@ class Cache:
         """Make an entry if it does not exist, and return its lock.
 
         It is made in its final place, as a virtual environment cannot be moved. It is valid when its lock file contains
-        its size. If a process was killed while it made an entry, the next one deletes the rest and starts again.
+        its size. If a process was killed while it made an entry, the next one deletes the rest and starts again. The
+        same happens if some of its files have been deleted.
         """
         # Two locks, as a process that makes an entry must not wait for all those that use it.
         making = self._lock(name + _MAKING, fcntl.LOCK_EX)
@@ -113,13 +157,20 @@ class Cache:
             fd = self._lock(name + _LOCK, fcntl.LOCK_SH)
             whole = os.fstat(fd).st_size > 0
             try:
+                if os.fstat(making).st_size:
+                    whole = whole and _is_complete(path, path + _MAKING)
+                else:  # zmesh 0.2 writes no manifest; its entries are rebuilt unless its workers use them
+                    whole = whole and os.path.isdir(path) and _is_shared(fd)
                 if whole:
                     os.utime(fd)
                     return fd
+                os.truncate(fd, 0)
                 _delete(path)
                 self._make_room()
                 make(path)
-                os.write(fd, str(max(1, sum(found.st_size for found in _files(path)))).encode())
+                _write_manifest(path, path + _MAKING)
+                sizes = (info.st_size for info in map(os.lstat, _files(path)) if info.st_nlink == 1)
+                os.write(fd, str(max(1, sum(sizes))).encode())
             except BaseException:  # also a cancellation, which may come anywhere
                 if not whole:
                     os.truncate(fd, 0)
@@ -138,9 +189,10 @@ class Cache:
                 with contextlib.suppress(OSError, ValueError), open(entry.path) as file:
                     found.append((entry.stat().st_mtime, int(file.read() or 0), entry.name.removesuffix(_LOCK)))
         left = sum(size for _, size, _ in found)
+        old_copies = [name for _, _, name in sorted(found) if name.startswith(_WORK)][:-WORKING_COPIES_MAX]
         for _, size, name in sorted(found):
             # What has no size is being made, or its maker was killed.
-            if (not size or left > self._bytes_max) and self._remove(name):
+            if (not size or left > self._bytes_max or name in old_copies) and self._remove(name):
                 left -= size
 
     def _remove(self, name: str) -> bool:
@@ -165,10 +217,53 @@ def _delete(path: str) -> None:
     shutil.rmtree(path, ignore_errors=True)
 
 
-def _files(path: str) -> Iterator[os.stat_result]:
+def _files(path: str) -> Iterator[str]:
     for here, _, names in os.walk(path):
         for name in names:
-            yield os.lstat(os.path.join(here, name))
+            yield os.path.join(here, name)
+
+
+def _write_manifest(entry: str, manifest: str) -> None:
+    """List the files without which an entry is damaged. Tasks may delete those of their own working copy."""
+    files = () if os.path.basename(entry).startswith(_WORK) else _files(entry)
+    with open(manifest, "w", encoding="utf-8") as file:
+        json.dump([path.removeprefix(entry) for path in files if not path.endswith(".pyc")], file)
+
+
+def _is_complete(entry: str, manifest: str) -> bool:
+    try:
+        with open(manifest, encoding="utf-8") as file:
+            return os.path.isdir(entry) and all(os.path.lexists(entry + name) for name in json.load(file))
+    except (FileNotFoundError, ValueError):
+        return False
+
+
+def _is_shared(fd: int) -> bool:
+    """Return whether another process also holds the shared lock of this descriptor."""
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        fcntl.flock(fd, fcntl.LOCK_SH)
+    return False
+
+
+def _copy_tree(source: str, target: str) -> None:
+    """Copy a directory of read-only files, as hard links if possible."""
+    import shutil  # as in _delete
+
+    def copy(original: str, path: str) -> None:
+        if not os.access(original, os.W_OK):  # root could change the original through a link
+            with contextlib.suppress(OSError):
+                os.link(original, path)
+                return
+        shutil.copy2(original, path)
+
+    for folder, _, names in os.walk(source):  # copytree would hide the errno of a full disk
+        os.mkdir(target + folder.removeprefix(source), 0o700)
+        for path in (os.path.join(folder, name) for name in names):
+            copy(path, target + path.removeprefix(source))
 
 
 def cache_root() -> str:
@@ -194,6 +289,7 @@ class Environment:
         self._entered = ""  # ID of the environment this process has taken on
         self._program = ""  # digest of the program's directory as it was told last
         self._failed: tuple[float, str] = (0.0, "")  # until when, and why
+        self._job_id = b""
         self._job: dict[str, Any] = {}  # where our program was when it began
         self._place: dict[str, Any] = {}  # where we are
         self._first: list[str] = []  # directories that the environment has put first on the import path
@@ -201,9 +297,10 @@ class Environment:
         self.variables: dict[str, str] = {}
         self.here: dict[str, Any] = {}  # as users see it, with the paths of this host
 
-    def join(self, config: dict[str, Any]) -> None:
+    def join(self, config: dict[str, Any], job_id: bytes = b"") -> None:
         """Become a process of a job, as `job_config` told of it."""
         self._job = self._place = config
+        self._job_id = job_id
         self._follow()
 
     def follow(self, place: dict[str, Any] | None) -> None:
@@ -251,14 +348,17 @@ class Environment:
         """Make all there is to make, and only then change this process."""
         variables = dict(described.get("env_vars", {}))
         packages = [self._unpacked(digest, oid) for digest, oid in envs.packages_of(described)]
+        if "working_dir" in described:
+            packages[0] = self._working_copy(packages[0])
         here: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
         installed: list[str] = []
         if "pip" in described:
             lines, contents = described["pip"]
-            venv = self._cache.get(*virtual_environment(lines, contents))
+            venv = self._cache.get(*virtual_environment(lines, contents, variables))
             installed = [site_packages(venv)]
             variables.setdefault("PATH", os.path.join(venv, "bin") + os.pathsep + os.environ.get("PATH", os.defpath))
             here["pip"] = lines
+            sys.executable = os.path.join(venv, "bin", "python")  # for the subprocesses of tasks
         if "working_dir" in described:
             os.chdir(packages[0])
             here["working_dir"] = packages[0]
@@ -282,10 +382,15 @@ class Environment:
         digest, oid, root = package
         if self._program != digest and self.program.lacks(root):
             try:
-                self.program.put_in_place(root, self._unpacked(digest, oid))
+                self.program.put_in_place(root, self._working_copy(self._unpacked(digest, oid)))
             except RuntimeEnvError as error:  # what the task needs may be here all the same
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
         self._program = digest
+
+    def _working_copy(self, package: str) -> str:
+        """Return this program's copy of an unpacked package, so that other programs do not see what its tasks write."""
+        name = f"{_WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
+        return self._cache.get(name, lambda path: _copy_tree(package, path))
 
     def _unpacked(self, digest: str, oid: bytes) -> str:
         def unpack(path: str) -> None:
@@ -336,23 +441,33 @@ def extend_path(directories: list[str], installed: list[str]) -> list[str]:
 # Packages that pip installs.
 
 
-def virtual_environment(lines: list[str], contents: str) -> tuple[str, Callable[[str], None]]:
+def virtual_environment(
+    lines: list[str], contents: str, variables: Mapping[str, str] = {}
+) -> tuple[str, Callable[[str], None]]:
     """Return the name under which requirements are kept, and what installs them.
 
-    What this interpreter can import counts as installed: so it is part of the name.
+    What this interpreter can import counts as installed: so it is part of the name. So are those of `variables` that
+    are known to affect pip, or that the requirements refer to.
     """
     stand_in = ["as-ray"] if ray_mode.is_standing_in() else []  # pip then considers Ray installed
-    key = json.dumps([lines, contents, sys.version, sys.prefix, sys.base_prefix, *stand_in])
+    settings = sorted(
+        (name, value)
+        for name, value in variables.items()
+        if re.fullmatch(_AFFECTS_PIP, name) or any(f"${{{name}}}" in line for line in lines)
+    )
+    key = json.dumps([lines, contents, settings, sys.version, sys.prefix, sys.base_prefix, *stand_in])
     digest = blake2b(key.encode(), digest_size=16).hexdigest()
-    return f"venv-{digest}", lambda path: install(lines, path)
+    return f"venv-{digest}", lambda path: install(lines, path, variables)
 
 
 def site_packages(venv: str) -> str:
     """Return where a virtual environment of this Python keeps its packages."""
-    return os.path.join(venv, "lib", f"python{sys.version_info[0]}.{sys.version_info[1]}", "site-packages")
+    import sysconfig  # as in _delete
+
+    return sysconfig.get_path("purelib", "venv", {"base": venv})
 
 
-def install(lines: list[str], venv: str) -> None:
+def install(lines: list[str], venv: str, variables: Mapping[str, str] = {}) -> None:
     """Make a virtual environment that sees the packages of this one, and have pip install requirements into it.
 
     Both run in the directory of the job, with -P: a file `venv.py` or `pip.py` there is not what is meant, and in a
@@ -363,11 +478,13 @@ def install(lines: list[str], venv: str) -> None:
     """
     has_pip = importlib.util.find_spec("pip") is not None  # else the new one gets its own, which takes seconds
     make = [sys.executable, "-P", "-m", "venv", "--system-site-packages", *(["--without-pip"] if has_pip else []), venv]
-    _run(make, "create a virtual environment")
+    os.makedirs(venv, 0o700, exist_ok=True)  # the requirements in it may contain credentials
+    _run(make, "create a virtual environment", {})
     # "System" is the interpreter's own directory: if that is itself a virtual environment, pip must see it, too.
     seen = [path for path in site.getsitepackages() if os.path.isdir(path)]
     with open(os.path.join(site_packages(venv), "zmesh_seen.pth"), "w", encoding="utf-8") as file:
-        file.write("".join(f"{path}\n" for path in seen))
+        # Unlike a plain path, addsitedir also reads the .pth files there, such as those of editable installations.
+        file.writelines(f"import site, sys; {path!a} in sys.path or site.addsitedir({path!a})\n" for path in seen)
     wanted = os.path.join(venv, "requirements.txt")
     with open(os.path.join(venv, "constraints.txt"), "w", encoding="utf-8") as file:
         file.writelines(f"{line.removeprefix(CONSTRAINT)}\n" for line in lines if line.startswith(CONSTRAINT))
@@ -376,15 +493,23 @@ def install(lines: list[str], venv: str) -> None:
         file.writelines(f"{line}\n" for line in ("-c constraints.txt", *lines))
     python = os.path.join(venv, "bin", "python")
     pip = [sys.executable, "-P", "-m", "pip", "--python", python] if has_pip else [python, "-P", "-m", "pip"]
+    destination = ["--no-user", "--target=", "--root=/", f"--prefix={venv}"]  # whatever pip's configuration says
     _run(
-        [*pip, "install", "--disable-pip-version-check", "--no-input", "-r", wanted],
+        [*pip, "install", "--disable-pip-version-check", "--no-input", *destination, "-r", wanted],
         redact(f"install {', '.join(lines)}"),
+        {**variables, "PIP_DRY_RUN": "0"},
     )
 
 
-def _run(command: list[str], what: str) -> None:
+def _run(command: list[str], what: str, variables: Mapping[str, str]) -> None:
     with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace"
+        command,
+        env={**os.environ, **variables},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
     ) as process:
         try:
             wrote, _ = process.communicate(timeout=LONG_S)
@@ -396,5 +521,5 @@ def _run(command: list[str], what: str) -> None:
     if process.returncode:
         raise RuntimeEnvError(
             f"runtime_env: could not {what}: `{' '.join(command)}` exited with code {process.returncode}. "
-            f"Its output:\n{wrote[-TAIL_CHARS:]}"
+            f"Its output:\n{redact(wrote[-2 * TAIL_CHARS :])[-TAIL_CHARS:]}"
         )

@@ -444,7 +444,7 @@ class Worker:
         """Become a worker of a job: take over its directory and import path, and the GPUs that were assigned."""
         config = message.config
         if config:
-            self.environment.join(config)
+            self.environment.join(config, message.job)
             self._numpy_of_program = config.get("numpy", "")
         self.session.join(message.job, config.get("namespace"))
         self.recorder.belongs(message.job)
