@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zmesh._base.extras import missing_package
-from zmesh._base.text import read_settings
 from zmesh.exceptions import ConfigError, NotRunningError
+
+from .serve_config import import_yaml, parse_file
 
 if TYPE_CHECKING:
     from zmesh.serve.schema import RunTarget
@@ -137,7 +137,7 @@ def _load_config(path: str, http: dict[str, Any]) -> list["RunTarget"]:
     from zmesh.serve import schema
 
     sys.path.insert(0, os.getcwd())
-    options, applications = schema.read(_parsed(path))
+    options, applications = schema.read(parse_file(path))
     zmesh.serve.start({**(options or {}), **http} or None)
     return applications
 
@@ -147,30 +147,6 @@ def _pair(text: str) -> tuple[str, Any]:
     if not equals:
         raise ConfigError(f"application arguments must have the form NAME=VALUE; got {text!r}")
     return name, value
-
-
-def _parsed(path: str) -> Any:
-    try:
-        text = read_settings(path)
-        if path.lower().endswith(".json"):
-            return json.loads(text)
-    except json.JSONDecodeError as error:
-        raise ConfigError(f"{path} is not valid JSON: {error}") from None
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read {path}: {error}") from None
-    yaml = _yaml()
-    try:
-        return yaml.safe_load(text)
-    except yaml.YAMLError as error:
-        raise ConfigError(f"{path} is not valid YAML: {error}") from None
-
-
-def _yaml() -> Any:
-    try:
-        import yaml
-    except ImportError:
-        raise missing_package("YAML", "PyYAML", alternative="write the file as .json") from None
-    return yaml
 
 
 @serve.command(short_help="Show the status of all applications as JSON.")
@@ -190,7 +166,7 @@ def config() -> None:
     from zmesh.serve.run import config as running
 
     api.init("auto")
-    click.echo(_yaml().safe_dump(running(), sort_keys=False), nl=False)
+    click.echo(import_yaml().safe_dump(running(), sort_keys=False), nl=False)
 
 
 @serve.command(short_help="Generate a config file for `deploy`.")
@@ -203,7 +179,7 @@ def build(targets: tuple[str, ...], output_path: str | None) -> None:
     from zmesh.serve import schema
 
     sys.path.insert(0, os.getcwd())
-    text = _yaml().safe_dump(schema.describe(targets), sort_keys=False)
+    text = import_yaml().safe_dump(schema.describe(targets), sort_keys=False)
     if output_path is None:
         click.echo(text, nl=False)
     else:

@@ -583,3 +583,48 @@ def test_connections_wait_while_the_only_replica_makes_room_for_the_next(client:
     assert ask(client, "/") == (200, 1)
     run(2)
     assert ask(client, "/") == (200, 2)
+
+
+def test_a_request_cannot_forge_log_lines(client, tmp_path):
+    logging = {"enable_access_log": True, "logs_dir": str(tmp_path)}
+    serve.run(serve.deployment(lambda request: 1 / 0).bind(), logging_config=logging)
+    assert ask(client, "/a%0Aforged%1B%E2%80%A8", x_request_id="id\x85\x9b")[0] == 500
+    (log,) = tmp_path.iterdir()
+    until(lambda: "GET /a" in log.read_text())
+    assert log.read_text().count(r"/a\nforged\x1b\u2028") == 2
+    assert log.read_text().replace("\n", "").isprintable()
+
+
+def test_json_beyond_the_limits_of_the_parser_is_a_bad_request(client):
+    async def parse(request):
+        await request.json()
+        raise RecursionError("in the handler")
+
+    serve.run(serve.deployment(parse).bind())
+    client.request("POST", "/", "[" * 1000)
+    with client.getresponse() as response:
+        assert (response.status, b"not valid JSON" in response.read()) == (400, True)
+    assert ask(client, "/", [])[0] == 500
+
+
+def test_applications_of_one_module_are_imported_with_their_own_variables(client, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "by_variable.py").write_text(
+        "import os\nfrom zmesh import serve\nAT_IMPORT = os.environ['MODEL']\n"
+        "@serve.deployment(ray_actor_options={'runtime_env': {'env_vars': {'SIZE': 'own'}}})\n"
+        "class Model:\n"
+        "    def __call__(self, request): return [AT_IMPORT, os.environ['MODEL'], os.environ['SIZE']]\n"
+        "app = Model.bind()\n"
+    )
+    applications = [
+        {
+            "name": name,
+            "route_prefix": f"/{name}",
+            "import_path": "by_variable:app",
+            "runtime_env": {"working_dir": str(tmp_path), "env_vars": {"MODEL": name, "SIZE": "default"}},
+        }
+        for name in "ab"
+    ]
+    run_only(schema.read({"applications": applications})[1])
+    assert [ask(client, f"/{name}")[1] for name in "ab"] == [["a", "a", "own"], ["b", "b", "own"]]
+    assert "MODEL" not in os.environ

@@ -141,11 +141,11 @@ class HTTPOptions:
     root_path: str = ""
     request_timeout_s: float | None = None
     keep_alive_timeout_s: float = 90.0
-    token: str | None = None
+    token: str | None = field(default=None, repr=False)
     max_body_bytes: int = 100_000_000
     ssl_keyfile: str | None = None
     ssl_certfile: str | None = None
-    ssl_keyfile_password: str | None = None
+    ssl_keyfile_password: str | None = field(default=None, repr=False)
     ssl_ca_certs: str | None = None
     location: ProxyLocation | str | None = None
     forwarded_allow_ips: list[str] | str | None = None
@@ -153,9 +153,8 @@ class HTTPOptions:
     def __post_init__(self) -> None:
         check_integer("port", self.port, 0, PORT_MAX)
         if self.token is not None and not (isinstance(self.token, str) and self.token):
-            raise ConfigError(
-                f"token must be a non-empty string, or None to disable authentication; got {self.token!r}"
-            )
+            shown = type(self.token).__name__ if self.token else repr(self.token)
+            raise ConfigError(f"token must be a non-empty string, or None to disable authentication; got {shown}")
         self.request_timeout_s = self.request_timeout_s or None
         check_integer("max_body_bytes", self.max_body_bytes, 0)
         if self.request_timeout_s is not None:
@@ -163,6 +162,8 @@ class HTTPOptions:
         check_seconds("keep_alive_timeout_s", self.keep_alive_timeout_s, above=0)
         if self.ssl_keyfile and not self.ssl_certfile:
             raise ConfigError("ssl_keyfile requires ssl_certfile, the certificate that belongs to the key")
+        if self.ssl_ca_certs and not self.ssl_certfile:
+            raise ConfigError("ssl_ca_certs requires ssl_certfile, because only HTTPS can check client certificates")
         if self.forwarded_allow_ips:
             self.forwarded_allow_ips = _proxies(self.forwarded_allow_ips)
 

@@ -301,6 +301,19 @@ def parts_of(app: Application) -> list[Application]:
     return [*found.values()]
 
 
+def _copy_application(app: Application) -> Application:
+    """Return a copy of an application and of those bound into it. The other arguments are shared."""
+    copies: dict[int, Application] = {}  # {id of the original: its copy}
+
+    def copy_of(part: Application) -> Application:
+        if id(part) not in copies:
+            copies[id(part)] = Application(part.deployment, *_replaced((part.args, part.kwargs), copy_of))
+            copies[id(part)].source = part.source
+        return copies[id(part)]
+
+    return copy_of(app)
+
+
 def _replaced(value: Any, by: Callable[[Application], Any]) -> Any:
     """Replace each application in nested arguments with `by(application)`. Values without any are not copied."""
     if isinstance(value, Application):

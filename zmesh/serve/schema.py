@@ -2,8 +2,6 @@
 
 import importlib
 import inspect
-import os
-import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -11,8 +9,9 @@ from enum import StrEnum
 from typing import Any
 
 from zmesh.exceptions import ConfigError
+from zmesh.serve._importer import Importer
 from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig
-from zmesh.serve.deployment import Application, Deployment, deployment_of, parts_of
+from zmesh.serve.deployment import Application, Deployment, _copy_application, deployment_of, parts_of
 
 _IN_FILE = ("applications", "http_options", "logging_config")
 _IN_APPLICATION = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
@@ -120,17 +119,21 @@ def read(told: Any) -> tuple[dict[str, Any] | None, list[RunTarget]]:
     if not isinstance(applications, list) or not applications:
         raise ConfigError("the config file needs a list `applications:`, whose entries have `import_path: module:app`")
     logging = told.get("logging_config")
-    return told.get("http_options"), [_run_target(one, logging) for one in applications]
+    http = told.get("http_options")
+    _check(http or {}, "http_options", None)
+    if http and "token" in http and http["token"] is None:  # as an unset template variable leaves it
+        raise ConfigError("`token:` has no value; set one, or remove the key to disable authentication")
+    importer = Importer()
+    return http, [_run_target(one, logging, importer) for one in applications]
 
 
-def _run_target(values: Any, logging: Any) -> RunTarget:
+def _run_target(values: Any, logging: Any, importer: Importer) -> RunTarget:
     _check(values, "an application", _IN_APPLICATION)
-    if "import_path" not in values:
+    if not isinstance(values.get("import_path"), str):
         raise ConfigError("each application needs `import_path: module:app`")
     environment = values.get("runtime_env") or {}
-    if os.path.isdir(environment.get("working_dir") or ""):
-        sys.path.insert(0, environment["working_dir"])
-    app = load(values["import_path"], values.get("args") or {})
+    with importer.applying(environment, values["import_path"]):
+        app = _copy_application(load(values["import_path"], values.get("args") or {}))  # the file may use it twice
     changes = {}
     for one in values.get("deployments") or ():
         _check(one, "a deployment", None)
@@ -153,13 +156,19 @@ def _changed(deployment: Deployment, changes: Mapping[str, Any], environment: Ma
 
     Args:
         changes: {deployment name: options}.
-        environment: The runtime environment for deployments that have none.
+        environment: The application's runtime environment. That of the deployment takes precedence, key by key and
+            variable by variable.
     """
     if deployment.name in changes:
         deployment = deployment.options(**changes[deployment.name])
     if environment:
-        held = {"runtime_env": environment, **deployment._options.ray_actor_options}
-        deployment = deployment.options(ray_actor_options=held)
+        actor_options = deployment._options.ray_actor_options
+        own = actor_options.get("runtime_env") or {}
+        replaced = ("pip", "uv") if "pip" in own or "uv" in own else ()  # two names for one setting
+        merged = {key: value for key, value in environment.items() if key not in replaced} | dict(own)
+        if "env_vars" in merged:
+            merged["env_vars"] = {**(environment.get("env_vars") or {}), **(own.get("env_vars") or {})}
+        deployment = deployment.options(ray_actor_options={**actor_options, "runtime_env": merged})
     return deployment
 
 

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from itertools import chain, groupby
 
+from zmesh._base.escaping import escape_unprintable
 from zmesh.util import metrics
 
 _log = logging.getLogger("zmesh.serve")
@@ -70,7 +71,7 @@ class RequestMetrics:
         """
         self._pending[status].append(seconds)
         if self._log:
-            _log.info("%s %s %s %.1fms", method, path, status, 1000 * seconds)
+            _log.info("%s %s %s %.1fms", method, escape_unprintable(path), status, 1000 * seconds)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._flush)
 

@@ -64,7 +64,8 @@ def is_request_error(error: BaseException) -> bool:
     """Return whether an error was raised by `request.json()`."""
     trace = error.__traceback__
     while trace is not None:
-        if trace.tb_frame.f_globals.get("__name__") == "starlette.requests":
+        frame = trace.tb_frame
+        if frame.f_globals.get("__name__") == "starlette.requests" and frame.f_code.co_name == "json":
             return True
         trace = trace.tb_next
     return False

@@ -21,6 +21,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from zmesh import _system
+from zmesh._base.escaping import escape_unprintable
 from zmesh.exceptions import MeshError
 from zmesh.serve import context
 from zmesh.serve._routing.load_reports import RequestMetrics
@@ -379,7 +380,7 @@ class HTTPServer:
         kind, path, http, passed_here = scope["type"], scope["path"], self._http, forwarding.FORWARDED in scope
         headers, method = dict(scope["headers"]), scope.get("method", "WS")
         if known := headers.get(b"x-request-id"):
-            request_id, response.request_id = known.decode("latin-1"), known
+            request_id, response.request_id = escape_unprintable(known.decode("latin-1")), known
         else:
             request_id = self._rng.getrandbits(128).to_bytes(16).hex()
             response.request_id = request_id.encode()
@@ -555,6 +556,7 @@ class HTTPServer:
 
     def _error_response(self, error: Exception, request_id: str, path: str) -> tuple[int, str, list[Any]]:
         """Return (status, text, headers) for an exception, and log it if it comes from user code."""
+        path = escape_unprintable(path)
         if isinstance(error, BackPressureError):
             wait = max(1, round(self._backpressure.get("retry_after_s", 1)))
             return (
@@ -565,7 +567,7 @@ class HTTPServer:
         if isinstance(error, DeploymentUnavailableError):
             _log.error("request %s to %s failed: %s", request_id, path, error)  # may quote a replica's stderr
             return 502, f"a deployment died or was deleted. Request {request_id} may have run", []
-        if isinstance(error, json.JSONDecodeError | UnicodeDecodeError) and is_request_error(error):
+        if isinstance(error, ValueError | RecursionError) and is_request_error(error):
             return 400, f"the request body is not valid JSON: {error}", []
         if isinstance(error, HTTPException):
             text = error.detail if isinstance(error.detail, str) else json.dumps(error.detail)

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import IO, TYPE_CHECKING, Any
 
+from zmesh._base.escaping import escape_unprintable
 from zmesh._base.tracebacks import shorten
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def log_failure(text: str, error: Exception) -> None:
     shorten(error)
     if error.__traceback__ is None:  # it was raised by zmesh
         BaseException.with_traceback(error, last)  # it may be a frozen dataclass
-    _log.error("%s", text, exc_info=error)
+    _log.error("%s", escape_unprintable(text), exc_info=error)
 
 
 class Spool:
@@ -209,7 +210,10 @@ class RequestCycle:
         if self.status:
             self._connection.transport.close()
             return
-        _log.error("request %s: the application returned without sending a response", self.request_id.decode("latin-1"))
+        _log.error(
+            "request %s: the application returned without sending a response",
+            escape_unprintable(self.request_id.decode("latin-1")),
+        )
         headers = [(b"content-length", b"%d" % len(_FAILED))]
         await self.send({"type": "http.response.start", "status": 500, "headers": headers})
         await self.send({"type": "http.response.body", "body": _FAILED})
