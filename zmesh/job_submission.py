@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from zmesh._api import internal
+from zmesh._base.urls import redacted_repr
 from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id
 from zmesh._jobs.record import Record
 from zmesh._options import environments
@@ -56,6 +57,8 @@ class JobDetails:
     driver_exit_code: int | None = None
     driver_node_id: str | None = None
     type: str = "SUBMISSION"
+
+    __repr__ = redacted_repr
 
     @property
     def job_id(self) -> str:
@@ -133,7 +136,7 @@ class JobSubmissionClient:
                 f"the runtime_env of a job supports only working_dir, excludes and env_vars; got "
                 f"{', '.join(environment)}. Pass other keys to zmesh.init() in the job's program"
             )
-        if submission_id is not None and any(one.job_id == check_id(submission_id) for one in self._jobs.all()):
+        if submission_id and check_id(submission_id) in (one.job_id for one in self._jobs.all()):
             raise ValueError(f"a job with the ID {submission_id!r} already exists")
         resources = {"GPU": entrypoint_num_gpus or 0.0, "memory": entrypoint_memory or 0.0}
         return self._jobs.submit(

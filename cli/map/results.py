@@ -31,7 +31,7 @@ class DirectoryResults:
 
 
 def _escaped(text: str) -> str:
-    return text.translate(_IN_NAMES)
+    return "\\.." if text == ".." else text.translate(_IN_NAMES)
 
 
 def _cut(name: str) -> str:

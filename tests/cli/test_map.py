@@ -819,3 +819,10 @@ def test_progress_fits_its_line() -> None:
         for total in (None, 7):
             assert len(describe(3, 1, total, 5.0, width)) <= width
     assert describe(5, 0, 10, 60.0, 80).endswith("50% 5/10, 1:00 left")
+
+
+@pytest.mark.parametrize("results", ["out", "out/1/{}/"])
+def test_results_of_the_argument_dot_dot_stay_in_their_directory(tmp_path, results):
+    zmesh("map", "--results", results, "printf %s", ":::", "..", "\\..", cwd=tmp_path)
+    saved = {str(path.parent.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("stdout")}
+    assert saved == {r"out/1/\..": "..", r"out/1/\\..": r"\.."}

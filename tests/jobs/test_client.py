@@ -2,9 +2,12 @@
 
 import platform
 
+import pytest
+
 from zmesh._api import cluster
 from zmesh._jobs.client import Jobs
-from zmesh._jobs.record import FAILED, Attempt, Order, Record
+from zmesh._jobs.record import FAILED, TAIL_BYTES, Attempt, Order, Record, monitoring_row
+from zmesh.exceptions import ArgumentError
 
 
 def test_logs_of_hosts_that_are_gone_mark_each_gap_and_attempt(monkeypatch):
@@ -27,3 +30,16 @@ def test_members_with_another_minor_version_of_python_are_not_used(monkeypatch):
     members = [{"node": node, "state": "alive", "python": python} for node, python in pythons.items()]
     monkeypatch.setattr(cluster, "_members", lambda: members)
     assert cluster.compatible_node_ids() == ["same", "patch"]
+
+
+@pytest.mark.parametrize("job_id", ["../x", "/x", "..", "a\nb", "x" * 101])
+def test_an_id_that_is_not_a_file_name_is_rejected_before_anything_is_sent(job_id):
+    with pytest.raises(ArgumentError, match="a job ID must"):
+        Jobs().submit("true", job_id=job_id)
+
+
+def test_monitoring_shows_no_password_wherever_the_output_is_cut():
+    url = "db://user:hunter2@host"
+    for padding in range(TAIL_BYTES - len(url), TAIL_BYTES):
+        record = Record(Order("id", url, f"load {url}"), output=url.encode() + b" " * padding)
+        assert "ter2" not in str(monitoring_row(record))

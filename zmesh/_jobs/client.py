@@ -79,7 +79,7 @@ class Jobs:
         check_integer("restarts", restarts, 0, INT32_MAX)
         for key, value in environment.items():
             if not (is_text(key) and is_text(value)):
-                raise ConfigError(f"environment variable {key!r} of a job must be a string; got {value!r}")
+                raise ConfigError(f"environment variable {key!r} of a job must be a string; got {type(value).__name__}")
         package = b""
         if working_dir is not None:
             if not os.path.isdir(working_dir):
@@ -90,7 +90,7 @@ class Jobs:
                     f"working_dir {working_dir} is too large for a job: {len(package):,} bytes when packed, and the "
                     f"limit is {PACKAGE_BYTES_MAX:,}"
                 )
-        job_id = job_id or new_id()
+        job_id = check_id(job_id) if job_id else new_id()
         own = internal.node_info().id
         versions = cluster.python_versions()
         python = next(iter(versions.values()), "")  # this program's, if any member has it

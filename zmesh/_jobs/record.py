@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
+from zmesh._base.urls import redact
+
 PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED", "FAILED", "STOPPED"
 COPIES = 3  # hosts that hold each record
 TAIL_BYTES = 2000  # of recent output, for monitoring
@@ -150,8 +152,8 @@ def row(record: Record) -> dict[str, Any]:
     order = record.order
     return {
         "id": order.job_id,
-        "name": order.name,
-        "command": order.command,
+        "name": redact(order.name),
+        "command": redact(order.command),
         "state": record.state,
         "node": record.node,
         "attempt": record.attempt,
@@ -159,10 +161,11 @@ def row(record: Record) -> dict[str, Any]:
         "started_s": record.started_s,
         "ended_s": record.ended_s,
         "exit_code": record.exit_code,
-        "why": record.why,
+        "why": redact(record.why),
     }
 
 
 def monitoring_row(record: Record) -> dict[str, Any]:
     """Return a job as monitoring sees it: `row`, plus recent output and the rank that orders competing reports."""
-    return row(record) | {"tail": record.output[-TAIL_BYTES:].decode(errors="replace"), "rank": record.rank}
+    tail = redact(record.output[-2 * TAIL_BYTES :].decode(errors="replace"))  # before cutting, which may split a URL
+    return row(record) | {"tail": tail.encode()[-TAIL_BYTES:].decode(errors="replace"), "rank": record.rank}
