@@ -9,7 +9,7 @@ import click
 
 from zmesh.exceptions import ConfigError
 
-from ..formatting import ago, table
+from ..formatting import ago, plain, table
 from ..options import JSON, NODE
 
 POLL_INTERVAL_S = 0.05
@@ -48,7 +48,7 @@ def debug(name: str, number: int | None, as_json: bool) -> None:
 
 def _attach(watch: Any, one: dict[str, Any]) -> None:
     """Relay input and output between the terminal and the debugger until the session ends."""
-    click.echo(f"{one['function']} at {one['where']}, process {one['pid']} of {one['node_name'] or one['node']}")
+    click.echo(f"{plain(one['function'])} at {one['where']}, process {one['pid']} of {one['node_name'] or one['node']}")
     line = None
     while True:
         reply = watch.debug(one, line)

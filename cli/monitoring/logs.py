@@ -1,18 +1,21 @@
 """`zmesh logs`: prints the output of tasks on all hosts."""
 
 import json
+import re
 import sys
 import time
 from typing import Any
 
 import click
 
+from zmesh._base.escaping import escape_unprintable
 from zmesh.exceptions import ConfigError
 
 from ..options import JSON, NODE, Duration
 
 POLL_INTERVAL_S = 0.5
 FOLLOWED_MAX = 5000  # lines per poll
+_CONTROL = re.compile(r"(?!\t|\x1b\[[0-9;]*m)[\x00-\x1f\x7f-\x9f]")  # all but tabs and colors
 
 
 @click.command()
@@ -55,7 +58,8 @@ def _print(result: dict[str, Any], as_json: bool) -> None:
             click.echo(json.dumps(line))
         else:
             host = f" {line['node_name']}" if line["node_name"] else ""
-            click.echo(f"({line['function'] or 'worker'} pid={line['pid']}{host}) {line['text']}")
+            prefix = escape_unprintable(f"({line['function'] or 'worker'} pid={line['pid']}{host})")
+            click.echo(f"{prefix} {_CONTROL.sub(lambda match: escape_unprintable(match[0]), line['text'])}")
     for text in result["silent"]:
         click.echo(f"zmesh: {text}", err=True)
     sys.stdout.flush()

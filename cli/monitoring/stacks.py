@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from ..formatting import plain, plain_lines
 from ..options import JSON, nodes
 
 
@@ -36,7 +37,8 @@ def stack(name: str | None, what: str | None, everywhere: bool, as_json: bool) -
         click.echo(json.dumps(found, indent=2))
         return
     for one in found:
-        click.echo(f"== {one['what']} {one['pid']} of node {one['node_name'] or one['node']}\n{one['stacks']}\n")
+        click.echo(plain(f"== {one['what']} {one['pid']} of node {one['node_name'] or one['node']}"))
+        click.echo(f"{plain_lines(one['stacks'])}\n")
     if not found:
         click.echo(
             f"no zmesh process {what} is running on this host" if what else "you have no running nodes on this host"

@@ -123,3 +123,27 @@ zmesh.get(endless.remote())
 
     until(lambda: ended() == ["endless"])
     assert "endless" not in zmesh("failures").stdout
+
+
+def test_a_log_filter_that_backtracks_without_end_is_refused():
+    program = "import zmesh; zmesh.get(zmesh.remote(lambda: print('a' * 60 + '!\\nother')).remote())"
+    subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=True)
+    assert [line.split()[-1] for line in zmesh("logs", "--grep", "^(a+)!$").stdout.splitlines()] == ["a" * 60 + "!"]
+    assert "took more than 2 s" in zmesh("logs", "--grep", "(a+)+$").stderr
+    assert "not a valid regular expression" in zmesh("logs", "--grep", "a{99999999999999}").stderr
+
+
+def test_names_and_output_of_tasks_cannot_control_the_terminal():
+    program = r"""
+import zmesh
+def task():
+    print("before\x1b]0;text\a\tafter")
+task.__name__ = task.__qualname__ = "odd\x1b]0;name\a\nline"
+zmesh.get(zmesh.remote(task).remote())
+"""
+    own = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    assert r"(odd\x1b]0;name\x07\nline pid=" in own.stdout
+    (line,) = zmesh("logs", "--grep", "before").stdout.splitlines()
+    assert line.endswith("before\\x1b]0;text\\x07\tafter")
+    for command in ("logs", "tasks", "workers", "top"):
+        assert "\x1b" not in zmesh(command).stdout, command

@@ -1,14 +1,17 @@
 """Dashboards as processes: of a program, of a node, and of the command; each ends with what started it."""
 
+import contextlib
 import http.client
 import os
 import pathlib
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 
@@ -150,3 +153,24 @@ def test_what_makes_no_sense_says_what_does(words: tuple[str, ...], says: str) -
     assert done.returncode in (1, 2)
     assert says in done.stderr
     assert "Traceback" not in done.stderr
+
+
+def test_clients_without_a_token_cannot_hold_memory_or_connections():
+    assert zmesh("up", "--num-cpus", "1").returncode == 0
+    with contextlib.ExitStack() as stack:
+        command = [*ZMESH, "dashboard", "--no-browser", "--port", "0"]
+        dashboard = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(dashboard.terminate)
+        address = address_in(dashboard.stdout.readline())
+        endpoint = "127.0.0.1", urllib.parse.urlsplit(address).port
+        idle, partial, second, large = (stack.enter_context(socket.create_connection(endpoint, 60)) for _ in range(4))
+        partial.sendall(b"GET / HT")
+        second.sendall(b"HEAD / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert second.recv(4096).startswith(b"HTTP/1.1 401")
+        second.sendall(b"G")
+        with pytest.raises(ConnectionError):
+            large.sendall(b"GET / HTTP/1.1\r\nX: " + b"x" * (64 << 20))
+        with urllib.request.urlopen(address.replace("/?", "/api/v1/profile?seconds=11&"), timeout=60) as slow:
+            assert slow.status == 200, "a response may take longer than the headers"
+        assert [connection.recv(4096) for connection in (idle, partial, second)] == [b""] * 3
+        assert answers(urllib.request.Request(address, headers={"Cookie": "x" * 60_000}))

@@ -200,6 +200,8 @@ def serve(
     """
     import uvicorn
 
+    from zmesh._dashboard.protocol import HEADER_BYTES_MAX, LimitedProtocol
+
     host, port = listener.getsockname()[:2]
     shown = socket.gethostname() if host in WILDCARDS else f"[{host}]" if ":" in host else host
     address = f"{'https' if tls else 'http'}://{shown}:{port}/?token={token}"
@@ -210,6 +212,8 @@ def serve(
         access_log=False,  # it would contain the token
         log_level="error",
         lifespan="off",
+        http=LimitedProtocol,
+        h11_max_incomplete_event_size=HEADER_BYTES_MAX,
         ws="none",
         server_header=False,
         timeout_graceful_shutdown=1,

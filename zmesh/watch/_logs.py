@@ -2,10 +2,12 @@
 
 import re
 from collections.abc import Mapping
+from itertools import compress
 from math import inf
 from typing import Any
 
 from zmesh._api.observer import Observer
+from zmesh.watch._grep import matches
 from zmesh.watch.schema import LogLine
 
 LINES_MAX = 5000  # per reply
@@ -37,8 +39,8 @@ def read_lines(
             seen = observer.look([node], ["line"], filters=page_filters, since=since, limit=LINES_MAX)
             silent += seen.silent
             chunks = [row for row in seen.rows if row[0] == "line"]
-            for row in chunks:
-                lines += [line for line in log_lines(row, names) if pattern.search(line["text"])]
+            page = [line for row in chunks for line in log_lines(row, names)]
+            lines += compress(page, matches(pattern, [line["text"] for line in page]))
             if not seen.more or not chunks or len(lines) >= tail:
                 break
             before = chunks[-1][2]

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
+from zmesh._base.urls import redact
 from zmesh._wire.runs import DIED, FAILED, OUTCOME_OFFSET, RUN, RUN_BYTES, RUNS
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import FailureRow, FunctionRow, Now, Part, Wait
@@ -35,7 +36,7 @@ def failure_rows(rows: Iterable[Any], names: Mapping[str, str]) -> list[FailureR
                 "last_s": last,
                 "nodes": hosts,
                 "node_names": [names.get(host, "") for host in hosts],
-                "error": text,
+                "error": redact(text),
                 "task_id": task_id(owner, seq),
             }
         )

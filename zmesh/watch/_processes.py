@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zmesh._base.urls import redact
 from zmesh.watch._tasks import task_id
 from zmesh.watch.schema import ActorRow, HostRow, JobRow, PoolRow, WorkerRow
 
@@ -58,7 +59,7 @@ def actor_rows(rows: Sequence[Any], names: Mapping[str, str]) -> list[ActorRow]:
                     "calls": calls,
                     "runs": call[3] if call else "",
                     "since_s": call[5] if call else None,
-                    "why": why,
+                    "why": redact(why),
                 }
             )
     return sorted(found, key=lambda one: (one["state"] == "ALIVE", -one["calls"]))
@@ -75,11 +76,13 @@ def job_rows(rows: Sequence[Any], names: Mapping[str, str]) -> list[JobRow]:
                 jobs[job["id"]] = job
     for job in jobs.values():
         del job["rank"]
+        job |= {key: redact(job[key]) for key in ("name", "command", "why", "tail")}  # zmesh 0.2 does not
         times = {key: job[key] or None for key in ("started_s", "ended_s")}
         found.append({**job, **times, "node_name": names.get(job["node"], "")})  # type: ignore[typeddict-item]
     for row in rows:
         if row[0] == "job":
             _, (node, pid, peer, _), command, since = row
+            command = redact(command)
             words = command.split()
             script = next((word for word in words[1:] if not word.startswith("-")), "")
             found.append(
@@ -112,8 +115,8 @@ def pool_row(pool: dict[str, Any]) -> PoolRow:
         "min": pool["min"],
         "max": pool["max"],
         "states": states,
-        "said": said,
-        "why": pool["why"],
+        "said": redact(said),
+        "why": redact(pool["why"]),
     }
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zmesh._base.urls import redact
 from zmesh._wire.runs import CANCELLED, DIED, FAILED, FINISHED, RUN, RUNS, error_parts
 from zmesh.watch.schema import State, TaskRow
 
@@ -82,7 +83,7 @@ def run_rows(row: Any, names: Mapping[str, str]) -> list[TaskRow]:
                 "ended_s": None if outcome == RUNS else ended + clock,
                 "waits_for": "",
                 "error_type": kind,
-                "error": traceback,
+                "error": redact(traceback),
                 "arguments": given,
                 "made_at": "",
                 "count": count,
@@ -145,7 +146,7 @@ def _failed_row(row: Any) -> TaskRow:
         "ended_s": ended,
         "waits_for": "",
         "error_type": kind,
-        "error": text,
+        "error": redact(text),
         "arguments": "",
         "made_at": line,
         "count": 1,

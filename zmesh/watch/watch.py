@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from zmesh._api import cluster
 from zmesh._api.observer import Observer
+from zmesh._base.urls import redact
 from zmesh._base.validation import INT32_MAX, as_integer
 from zmesh._version import __version__
 from zmesh._wire.runs import RUN, is_of
@@ -283,7 +284,7 @@ class Watch:
         """Return the chain of reasons why an object is pending, and the tasks that are waiting for it."""
         home = [node for node in self._live_nodes() if node == oid[:8].hex()] or self._live_nodes()
         seen = self._observer.look(home, ["why"], filters={"object": oid})
-        reply = next((row[1] for row in seen.rows if row[0] == "why"), "")
+        reply = next((redact(row[1]) for row in seen.rows if row[0] == "why"), "")
         silent = "its owner did not respond: it has exited, is suspended or is very busy"
         then = [
             NextRow(function=row[1], count=row[2], task_id=task_id(*row[3])) for row in seen.rows if row[0] == "next"
@@ -394,7 +395,7 @@ class Watch:
         tail = as_integer("tail", tail, maximum=INT32_MAX)
         try:
             pattern = re.compile(grep)
-        except re.error as error:
+        except (re.error, OverflowError, RecursionError) as error:
             raise ConfigError(f"{grep!r} is not a valid regular expression: {error}") from None
         filters: dict[str, Any] = {"function": function} if function else {}
         if job:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zmesh
 from zmesh import _system, exceptions
+from zmesh._base.urls import redact
 from zmesh._runtime.host import rundir
 from zmesh.exceptions import ConfigError, NotRunningError
 
@@ -82,7 +83,7 @@ class WallClock:
 
 def command_of(pid: int) -> str:
     """Return the command line of a process; "" if it has ended."""
-    return _system.command_of(pid, COMMAND_BYTES_MAX)
+    return redact(_system.command_of(pid, 2 * COMMAND_BYTES_MAX))[:COMMAND_BYTES_MAX]  # cutting may split a URL
 
 
 def open_pidfd(pid: int) -> int | None:

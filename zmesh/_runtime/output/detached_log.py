@@ -3,6 +3,7 @@
 import contextlib
 import os
 
+from zmesh._base.escaping import escape_unprintable
 from zmesh._core.effects import Show, UnhandledError
 from zmesh._core.output.screen import Screen
 from zmesh._runtime.host.rundir import DETACHED_LOGS
@@ -25,7 +26,10 @@ class DetachedLog:
 
     def show(self, effect: Show) -> None:
         """Write output of a worker."""
-        texts = [self._screen.show((effect.worker, effect.stream, label), text) for label, text in effect.texts]
+        texts = [
+            self._screen.show((effect.worker, effect.stream, escape_unprintable(label)), text)
+            for label, text in effect.texts
+        ]
         self.write("".join(texts) + self._screen.end())
 
     def note(self, effect: UnhandledError) -> None:

@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any, TextIO
 
 from zmesh import _system
+from zmesh._base.escaping import escape_unprintable
 from zmesh._core import effects as fx
 from zmesh._core.output.screen import Screen, Terminal
 from zmesh._runtime.program import notebook
@@ -91,7 +92,9 @@ class Printer:
             return
         screen = self._screen(stream, effect)
         is_new_line = screen.last is None
-        texts = [screen.show((effect.worker, effect.stream, label), text) for label, text in effect.texts]
+        texts = [
+            screen.show((effect.worker, effect.stream, escape_unprintable(label)), text) for label, text in effect.texts
+        ]
         text = "".join(texts) if texts else screen.end()
         if text and is_new_line and isinstance(screen, Terminal):
             text = f"\x1b[K{text}"  # a line of progress may stand behind the cursor. Source: ECMA-48, "erase in line"
