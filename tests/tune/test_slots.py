@@ -2,17 +2,16 @@
 
 import math
 import pathlib
+import socket
 from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
 from typing import Any
 
 import pytest
 
 from tests.until import until
 from zmesh import tune
-from zmesh.tune import reporting
-from zmesh.tune._execution import session, slots
-from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest, TrialSession
+from zmesh.tune._execution import slots
+from zmesh.tune._execution.session import IDLE, PAUSED, REPORTED, TrialRequest
 from zmesh.tune._execution.slots import ENDED, Slot
 
 
@@ -87,29 +86,22 @@ class NoMesh:
         """There is none."""
 
 
-def train_and_save(config: dict[str, Any]) -> None:
-    for loss in (3, 1, 4, 2, 5, 6):
-        tune.report({"loss": loss}, tune.Checkpoint.from_dict({"loss": loss}))
+class Saves(Slot):
+    @staticmethod
+    def function(config):
+        for step in range(5):
+            tune.report({"step": step}, tune.Checkpoint.from_dict({"step": step}))
+            config["returned"].append(step)
 
 
-@pytest.mark.parametrize(
-    ("keeps", "wanted"),
-    [
-        (tune.CheckpointConfig(), [3, 1, 4, 2, 5, 6]),
-        (tune.CheckpointConfig(num_to_keep=2), [5, 6]),
-        (tune.CheckpointConfig(2, "loss", "min"), [1, 2, 6]),
-    ],
-)
-def test_checkpoints_that_would_not_be_kept_are_gone_before_the_driver_hears_of_them(
-    keeps: Any, wanted: list[int], tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(session, "UNSAVED_S_MAX", math.inf)
-    trial = TrialSession(
-        TrialRequest("t", "t", {}, str(tmp_path)), {}, math.inf, SimpleQueue(), 1, str(tmp_path), keeps
-    )
-    monkeypatch.setattr(reporting, "current", trial)
-    train_and_save({})
-    rows = trial.take_rows()
-    assert len(rows) == 6
-    assert [row[4].to_dict()["loss"] for row in rows if row[4] is not None] == wanted
-    assert len(list(tmp_path.glob("*/values.pickle"))) == len(wanted)
+def test_report_returns_only_after_the_controller_has_the_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(slots, "get_runtime_context", lambda: NoMesh)
+    monkeypatch.setattr(slots, "run_function", lambda trial, function, parameters: function({"returned": returned}))
+    slot, returned, received = Saves({}, {}, (socket.gethostname(), 0), str(tmp_path)), [], []
+    events, state = slot.run_trials([TrialRequest("t", "t", {}, str(tmp_path / "t"))], 60.0)
+    while state != IDLE:
+        assert set(returned) <= set(received)
+        received += [row[4].to_dict()["step"] for _, rows, _ in events for row in rows]
+        events, state = slot.advance("t" if state == PAUSED else "", math.inf)
+    assert returned == received == list(range(5))

@@ -1,6 +1,7 @@
 """A running trial as its own process sees it.
 
-A report is appended to a queue, which takes about a microsecond, unless the trial must wait for a decision.
+A report is appended to a queue, which takes about a microsecond, unless the trial must wait for a decision or
+for the controller to receive a checkpoint.
 """
 
 import os
@@ -25,7 +26,6 @@ REPORTED, PAUSED, IDLE, RETIRED = "reported", "paused", "idle", "spent"
 UNSTOPPABLE = "deaf"  # the trial keeps catching TrialStopped
 
 CAUGHT_MAX = 10  # reports allowed after a stop, as from `finally` blocks, before the process is retired
-UNSAVED_S_MAX = 0.1  # after this much work, `report` waits until the controller has the checkpoint
 
 Row = tuple[int, float, float, dict[str, Any], Checkpoint | None]  # (iteration, timestamp, elapsed seconds, ...)
 
@@ -70,7 +70,6 @@ class TrialSession:
         is_waiting: Whether the trial is waiting for a decision.
         stopped: Whether the trial has been asked to stop.
         lock: Serializes `report`, which any of the trial's threads may call.
-        rows_lock: Held while rows are removed or replaced.
         is_done: Whether the trial has met its own stopping condition, such as a `stop` limit, and will not resume.
         has_asked: Whether the trial has called `get_checkpoint`.
         caught: The number of reports since the trial was asked to stop.
@@ -89,7 +88,6 @@ class TrialSession:
     iteration: int = 0
     until: float = inf
     begun: float = 0.0  # time.time() minus the seconds it ran before
-    handed_at: float = 0.0  # time.time() at the start, or when the controller last acknowledged a checkpoint
     checkpoint: Checkpoint | None = None
     spare: str = ""
     is_waiting: bool = False
@@ -98,12 +96,10 @@ class TrialSession:
     has_asked: bool = False
     caught: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
-    rows_lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
         self.iteration, self.until = self.request.iteration, self.request.until
         self.begun = time.time() - self.request.seconds
-        self.handed_at = self.begun + self.request.seconds
         self.checkpoint = self.request.checkpoint
 
     def report(self, metrics: dict[str, Any], checkpoint: Checkpoint | None = None, *, last: bool = False) -> None:
@@ -144,14 +140,12 @@ class TrialSession:
         saved = None if checkpoint is None else self.checkpoint
         self.last = self.iteration, now, now - self.begun, metrics, saved
         self.rows.append(self.last)
-        if checkpoint is not None and self.checkpoint_config.num_to_keep is not None:
-            self._drop_unretained()
         if last:
             return
         if metrics.get("done") or now >= self.deadline or (self.stop and self._is_stopped_by(metrics, now)):
             self.stopped = self.is_done = True
             raise TrialStopped
-        if self.iteration >= self.until or (checkpoint is not None and now - self.handed_at > UNSAVED_S_MAX):
+        if self.iteration >= self.until or checkpoint is not None:
             self.is_waiting = True
             self.signals.put(PAUSED)
             until = self.decisions.get()
@@ -159,8 +153,6 @@ class TrialSession:
                 self.stopped = True
                 raise TrialStopped
             self.until = until
-            if checkpoint is not None:
-                self.handed_at = time.time()
         elif len(self.rows) == 1:
             self.signals.put(REPORTED)
 
@@ -178,17 +170,6 @@ class TrialSession:
             checkpoint.keep(os.path.join(self.request.directory, folder_name(self.iteration)))
             return checkpoint
 
-    def _drop_unretained(self) -> None:
-        """Delete unsent checkpoints that the controller would not retain, to free space for the next one."""
-        with self.rows_lock:
-            unsent = [(place, row[3]) for place, row in enumerate(self.rows) if row[4] is not None]
-            kept = {place for place, _ in self.checkpoint_config.best(unsent)}
-            for place, _ in unsent[:-1]:
-                row = self.rows[place]
-                if place not in kept and row[4] is not None:
-                    row[4].own()
-                    self.rows[place] = (*row[:4], None)
-
     def amend(self, checkpoint: Checkpoint) -> None:
         """Queue the last report again with a checkpoint. It replaces the original."""
         if self.last is not None:
@@ -196,8 +177,7 @@ class TrialSession:
 
     def take_rows(self) -> list[Row]:
         """Remove and return the unsent reports. Safe to call concurrently with `report`."""
-        with self.rows_lock:
-            return [self.rows.popleft() for _ in range(len(self.rows))]
+        return [self.rows.popleft() for _ in range(len(self.rows))]
 
     def enter_directory(self, spare: str) -> None:
         """Change to the trial directory. If it does not exist, rename the empty directory `spare` to create it.
