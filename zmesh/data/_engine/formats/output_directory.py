@@ -37,7 +37,11 @@ class OutputDirectory:
     def files(self, part: str = "") -> list[str]:
         """Return the paths that have this part below the directory. Those behind links lie elsewhere."""
         if isinstance(self.filesystem, fs.LocalFileSystem):
-            paths = [f"{folder}/{name}" for folder, _, names in os.walk(self.path) for name in names]
+            paths = [
+                f"{folder}/{name}"
+                for folder, _, names in os.walk(self.path, onerror=_raise_listing_error)
+                for name in names
+            ]
         else:
             inside = self.filesystem.get_file_info(fs.FileSelector(self.path, allow_not_found=True, recursive=True))
             paths = [one.path for one in inside if one.is_file]
@@ -108,6 +112,13 @@ class OutputDirectory:
         except FileNotFoundError:
             if not self.filesystem.get_file_info(to).is_file:  # else another process has moved it
                 raise
+
+
+def _raise_listing_error(error: OSError) -> None:
+    """Raise the errors of `os.walk` after which an incomplete listing would lose or duplicate rows."""
+    is_foreign = isinstance(error, PermissionError) and STAGING_PREFIX not in str(error.filename)  # as lost+found is
+    if not (is_foreign or isinstance(error, FileNotFoundError | NotADirectoryError)):
+        raise error
 
 
 def recover_writes(space: Any, paths: Iterable[str]) -> bool:

@@ -283,6 +283,9 @@ def list_files(
                 inside = space.get_file_info(fs.FileSelector(path, recursive=True))
             if is_parquet:
                 _refuse_table_formats(space, path, [each.path for each in inside], shown)
+            if isinstance(space, fs.LocalFileSystem):
+                folders = [path, *(each.path for each in inside if each.type == fs.FileType.Directory)]
+                _check_links(folders, endings, is_text, may_skip=ignore_missing or skips)
             sizes = {each.path: each.size for each in inside if each.is_file}
             listed = [File(name, sizes[name], space) for name in _select(sizes, path, endings, is_text, shown)]
             files += sift(listed) if sift else listed
@@ -297,6 +300,22 @@ def list_files(
     if include_paths:
         with_extra = [replace(one, extra={**one.extra, "path": one.path}) for one in with_extra]
     return with_extra
+
+
+def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, *, may_skip: bool) -> None:
+    """Report broken symbolic links that may stand for data, which Arrow's listings omit. `folders[0]` is the root."""
+    for folder in folders:
+        for entry in list(os.scandir(folder)):
+            if not entry.is_symlink() or os.path.exists(entry.path):
+                continue
+            parts = os.path.relpath(entry.path, folders[0]).split("/")
+            if any(part.startswith((".", "~$")) or (part.startswith("_") and "=" not in part) for part in parts):
+                continue
+            message = f"{entry.path} is a broken symbolic link to {os.readlink(entry.path)}"
+            is_data = "=" in entry.name or "." not in entry.name or _has_extension(entry.name, endings, is_text)
+            if is_data and not may_skip:
+                raise FileNotFoundError(f"{message}; repair or remove it, or pass ignore_missing_paths=True")
+            _log.warning("%s and was skipped", message)
 
 
 def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
