@@ -5,22 +5,24 @@ import json
 import os
 import shutil
 import sys
+import uuid
 import zipfile
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from zmesh._base.files.local import exists, files_below
+from zmesh._base.files.locations import plain_path
 from zmesh._base.formats import check_format
-from zmesh._runs import scratch
-from zmesh._runs.checkpoints import Checkpoint
-from zmesh._runs.storage import plain_path
+from zmesh._base.urls import redacted_errors
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import Array
 
 FORMAT = 1
 STATE = "state.json"
+COMMITTED = ".zmesh-next"  # the subdirectory with those files of a complete checkpoint that are not in place yet
 ABSENT = "given again"  # the stored placeholder for a value that JSON cannot represent
 
 Arrays = dict[str, dict[str, Array]]  # {name of a file: {name: array}}
@@ -29,26 +31,43 @@ Arrays = dict[str, dict[str, Array]]  # {name of a file: {name: array}}
 def write(path: str, facts: dict[str, Any], arrays: Arrays) -> None:
     """Write a checkpoint. An existing one is replaced in a single step, so a crash leaves the old one intact.
 
-    Other files in the directory are preserved.
+    The files are written to a subdirectory, which is committed by renaming it, and then moved into place. Other files
+    in the directory are preserved.
     """
     path = os.path.realpath(path)  # write through a symbolic link instead of replacing it
-    with contextlib.suppress(OSError, json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError):
-        check_format(json.loads(Path(path, STATE).read_text())["format"], FORMAT, f"the checkpoint in {path}")
-    names = [*(f"{name}.npz" for name in arrays), STATE]
-    with scratch.folder() as folder:
-        told = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **facts}
-        Path(folder, STATE).write_text(json.dumps(told, indent=1))
+    with contextlib.suppress(FileNotFoundError, json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError):
+        check_format(json.loads(_current(Path(path), STATE).read_text())["format"], FORMAT, f"the checkpoint in {path}")
+    _move_into_place(path)  # of a write that was interrupted
+    folder = os.path.join(path, f"{COMMITTED}.{uuid.uuid4().hex[:8]}.partial")
+    os.makedirs(folder)
+    try:
+        state = {"format": FORMAT, "zmesh": __version__, "files": list(arrays), **facts}
+        Path(folder, STATE).write_text(json.dumps(state, indent=1))
         for name, content in arrays.items():
-            np.savez(Path(folder, f"{name}.npz"), **content)  # type: ignore[arg-type]  # its stub takes one for a flag
-        present = os.listdir(path) if os.path.isdir(path) else names
-        if STATE in present and set(present) <= set(names) and not os.path.ismount(path):
-            Checkpoint.from_directory(folder).keep(path)
-            return
-        Path(path, STATE).unlink(missing_ok=True)  # it is written last and marks the checkpoint as complete
-        for name in names:
-            shutil.copyfile(Path(folder, name), Path(path, name))
+            with open(Path(folder, f"{name}.npz"), "wb") as file:
+                np.savez(file, **content)  # type: ignore[arg-type]  # its stub takes one for a flag
+        os.rename(folder, os.path.join(path, COMMITTED))
+    finally:
+        for partial in Path(path).glob(f"{COMMITTED}.*.partial"):
+            shutil.rmtree(partial, ignore_errors=True)
+    _move_into_place(path)
 
 
+def _move_into_place(path: str) -> None:
+    committed = Path(path, COMMITTED)
+    if exists(committed / STATE):
+        Path(path, STATE).unlink(missing_ok=True)  # so that earlier releases never read a mix of two checkpoints
+    for name in sorted(files_below(committed), key=lambda name: name == STATE):
+        os.replace(committed / name, Path(path, name))
+    with contextlib.suppress(FileNotFoundError):
+        committed.rmdir()
+
+
+def _current(folder: Path, name: str) -> Path:
+    return folder / COMMITTED / name if exists(folder / COMMITTED / name) else folder / name
+
+
+@redacted_errors()
 def read(path: Any) -> tuple[dict[str, Any], Arrays]:
     """Return the state and arrays that were passed to `write`.
 
@@ -58,7 +77,7 @@ def read(path: Any) -> tuple[dict[str, Any], Arrays]:
     path = getattr(path, "path", path)  # a Checkpoint or a path
     folder = Path(plain_path(path))
     try:
-        facts = dict(json.loads((folder / STATE).read_text()))
+        facts = dict(json.loads(_current(folder, STATE).read_text()))
     except (OSError, TypeError, ValueError) as error:
         raise ConfigError(f"no zmesh.rl checkpoint found in {path}: {error}") from None
     if not isinstance(facts.get("format"), int):
@@ -67,7 +86,7 @@ def read(path: Any) -> tuple[dict[str, Any], Arrays]:
     arrays = {}
     for name in facts.get("files") or [file.stem for file in folder.glob("*.npz")]:
         try:
-            with np.load(folder / f"{name}.npz", allow_pickle=False) as content:
+            with np.load(_current(folder, f"{name}.npz"), allow_pickle=False) as content:
                 arrays[name] = dict(content)
         except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
             raise ConfigError(f"the checkpoint in {path} is corrupt: {name}.npz: {error}") from None

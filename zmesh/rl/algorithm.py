@@ -13,6 +13,7 @@ import numpy as np
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.urls import redact
 from zmesh._runs.storage import is_url, plain_path
 from zmesh.exceptions import ConfigError, DivergedError
 from zmesh.rl import _checkpoint, _plots
@@ -398,7 +399,8 @@ class Algorithm:
         """
         if path and is_url(path):
             raise ConfigError(
-                f"save_to_path() requires a local directory; got {path}. Save locally and then upload the directory"
+                f"save_to_path() requires a local directory; got {redact(os.fspath(path))}. Save locally and then "
+                "upload the directory"
             )
         target = plain_path(path or tempfile.mkdtemp(prefix="zmesh-algorithm-"))
         given = {name: value for name, value in self.config.items() if name != "env" and not name.startswith("on_")}
