@@ -335,7 +335,7 @@ def test_folders_of_checkpoints_go_though_their_process_was_killed(
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     checkpoint = tune.Checkpoint.from_dict({"epoch": 1})
-    orphan, young = (tmp_path / f"{scratch.PREFIX}{name}" for name in ("orphan", "young"))
+    orphan, young = (tmp_path / f"{scratch.host_prefix()}{name}" for name in ("orphan", "young"))
     for folder in (orphan, young):
         folder.mkdir()
     for path in (checkpoint.path, orphan):

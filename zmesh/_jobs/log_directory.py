@@ -5,6 +5,7 @@ import fcntl
 import glob
 import os
 import shutil
+import socket
 import tempfile
 import time
 
@@ -17,14 +18,18 @@ def create_log_directory() -> tuple[str, int]:
 
     A manager is killed when its node stops, so it cannot remove its own directory.
     """
-    for old in glob.glob(os.path.join(tempfile.gettempdir(), f"{_LOGS}*")):
+    prefix = f"{_LOGS}{socket.gethostname()}+"  # NFS does not show the lock of a directory to other hosts
+    for old in glob.glob(glob.escape(os.path.join(tempfile.gettempdir(), prefix)) + "*"):
         with contextlib.suppress(OSError):  # it is in use, belongs to another user, or has just been removed
             if time.time() - os.stat(old).st_mtime > NEW_S:
                 lock = _locked(old)
                 shutil.rmtree(old, ignore_errors=True)
                 os.close(lock)
-    folder = tempfile.mkdtemp(prefix=_LOGS)
-    return folder, _locked(folder)
+    folder = tempfile.mkdtemp(prefix=prefix)
+    try:
+        return folder, _locked(folder)
+    except OSError:  # the disk has no locks, so no other manager can lock and remove it either
+        return folder, os.open(folder, os.O_RDONLY)
 
 
 def _locked(folder: str) -> int:

@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from typing import Any
+from urllib.parse import unquote
 
 from zmesh._jobs.record import Attempt, Order, Record
 from zmesh.lifecycle import JOBS_FOLDER, STOPPED_FILE
@@ -38,7 +39,7 @@ class RecordFiles:
 
     def names(self) -> list[str]:
         """Return the IDs of the stored jobs."""
-        return sorted({*_listed(self._folder, "states"), *_listed(self._former, "states")})
+        return sorted(map(unquote, {*_listed(self._folder, "states"), *_listed(self._former, "states")}))
 
     def stopped(self) -> set[str]:
         """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
@@ -89,12 +90,14 @@ class RecordFiles:
             if self._works:
                 _log.warning("cannot save job records, so jobs may be lost if the job manager is killed: %s", error)
             self._works = False
+        else:
+            self._works = True
 
 
 def _listed(folder: str, kind: str) -> list[str]:
     try:
         return os.listdir(os.path.join(folder, kind))
-    except OSError:
+    except (FileNotFoundError, NotADirectoryError):
         return []
 
 

@@ -6,6 +6,7 @@ under a temporary name and then renamed.
 
 import contextlib
 import os
+import stat
 import time
 import uuid
 import zlib
@@ -14,8 +15,10 @@ from typing import Any
 
 from zmesh import stored
 from zmesh._base.dataclass import dataclass
+from zmesh._base.files.local import exists
+from zmesh._base.files.locations import is_url, plain_path
 from zmesh._base.urls import join, redact
-from zmesh._runs.storage import Storage, is_url, plain_path
+from zmesh._runs.storage import Storage
 from zmesh._runtime.values import serialization
 from zmesh.exceptions import ConfigError
 
@@ -94,9 +97,7 @@ class Folder:
             if replace:
                 os.replace(partial, path)
             else:
-                with contextlib.suppress(FileExistsError):
-                    os.link(partial, path)
-                os.unlink(partial)
+                _rename_unless_present(partial, path)
         except BaseException:
             with contextlib.suppress(OSError):
                 os.unlink(partial)
@@ -147,8 +148,8 @@ class Folder:
             os.utime(path)
         except (FileNotFoundError, NotADirectoryError):
             return False
-        except PermissionError:  # it belongs to another user
-            return os.path.exists(path)
+        except OSError:  # it belongs to another user, or the disk is read-only
+            return exists(path)
         return True
 
     def files(self, under: str = "") -> Iterator[File]:
@@ -187,17 +188,29 @@ class Folder:
             self._remote.remove(name)
             return
         path = os.path.join(self.path, name)
-        try:
-            os.unlink(path)
-        except IsADirectoryError:
-            import shutil
-
-            shutil.rmtree(path, ignore_errors=True)
-        except FileNotFoundError:
-            pass
+        with contextlib.suppress(FileNotFoundError):  # also if another process is faster
+            if not stat.S_ISDIR(os.lstat(path).st_mode):
+                os.unlink(path)
+                return
+            for inside in os.listdir(path):
+                self.remove(os.path.join(name, inside))
+            with contextlib.suppress(OSError):  # another process has just saved there; an empty folder does no harm
+                os.rmdir(path)
 
     def remove_partial_files(self) -> None:
         """Remove the partial files left by processes that died."""
         for file in self._all(""):
             if file.name.endswith(_PARTIAL) and file.used_s < time.time() - ABANDONED_S:
                 self.remove(file.name)
+
+
+def _rename_unless_present(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except FileExistsError:
+        pass
+    except OSError:  # FAT, SMB and mounted buckets have no hard links
+        if not exists(target):
+            os.replace(source, target)
+            return
+    os.unlink(source)

@@ -123,7 +123,7 @@ class Checkpoint:
         is_remote = filesystem is not None or is_url(path)
         # set if the files are in remote storage
         self._storage = Storage(os.fspath(path), filesystem) if is_remote else None
-        self._path: str | None = None if is_remote else os.fspath(path)
+        self._path: str | None = None if is_remote else os.fspath(path).removeprefix("file://")
         self._files: list[ObjectRef[Piece]] = []  # the pieces, possibly from several ranks
         self._values: dict[str, Any] = {}  # {name of a file: content} of `from_dict`, until it is written or shared
         self.is_kept = False  # whether the directory is permanent

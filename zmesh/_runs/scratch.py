@@ -4,6 +4,7 @@ import contextlib
 import fcntl
 import os
 import shutil
+import socket
 import tempfile
 import time
 import weakref
@@ -12,6 +13,11 @@ from functools import cache
 
 PREFIX = "zmesh-checkpoint-"
 MIN_ORPHAN_AGE_S = 60.0  # a newer directory may not have been locked yet
+
+
+def host_prefix() -> str:
+    """Return how the names of this host's directories begin. NFS does not show their locks to other hosts."""
+    return f"{PREFIX}{socket.gethostname()}+"
 
 
 def folder_for(owner: object) -> str:
@@ -34,7 +40,7 @@ def folder() -> Iterator[str]:
 def _create() -> tuple[str, int]:
     """Create a directory, and return it with a file descriptor that locks it until this process exits."""
     remove_orphans(tempfile.gettempdir())
-    path = tempfile.mkdtemp(prefix=PREFIX)
+    path = tempfile.mkdtemp(prefix=host_prefix())
     lock = os.open(path, os.O_RDONLY)
     with contextlib.suppress(OSError):  # some network disks have no locks; then nothing is ever an orphan there
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -52,7 +58,7 @@ def remove_orphans(parent: str) -> None:
     for entry in os.scandir(parent):
         with contextlib.suppress(OSError):  # it belongs to another user, is in use, or has been removed
             if (
-                entry.name.startswith(PREFIX)
+                entry.name.startswith(host_prefix())
                 and time.time() - entry.stat(follow_symlinks=False).st_mtime > MIN_ORPHAN_AGE_S
             ):
                 lock = os.open(entry.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)

@@ -93,7 +93,13 @@ class Store:
         return sorted(int(file) for file in self._folder.names(_folder_of(name)) if file.isdecimal())
 
     def delete(self, name: str) -> None:
-        """Remove all checkpoints of a name."""
+        """Remove all checkpoints of a name.
+
+        Raises:
+            OSError: A checkpoint cannot be removed.
+        """
+        for step in self.steps(name):  # oldest first, so that an interruption does not bring back an earlier state
+            self._folder.remove(self._file(name, step))
         self._folder.remove(_folder_of(name))
 
     def _file(self, name: str, step: int) -> str:

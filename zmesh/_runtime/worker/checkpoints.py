@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any
 
 LEAVING_S = 1.0  # from one state to the next while the host leaves, if calls run side by side
+RETRY_S = 1.0  # minimum delay before an idle actor tries again to write its state
 
 _MISSING = object()
 
@@ -47,19 +48,21 @@ class Checkpoints:
     def called(self) -> None:
         """Note that a call has ended, and save the state if that is due."""
         now = monotonic()
-        if self.due == inf:
-            self.due = self._saved + self._every_s
+        self.due = min(self.due, self._saved + self._every_s)
         if now >= self.due:
             self.save()
 
     def save(self) -> None:
         """Save the state now. What prevents it is printed, and it is tried again later."""
+        delay_s = inf if self._quiet else self._every_s
         try:
             self._store.save(self._name, self._instance.__zmesh_save__())
         except Exception as error:
             print(f"zmesh worker: the state of {self._name} was not saved: {error!r}", file=sys.stderr)
+            if isinstance(error, OSError):  # the storage may recover, and no further call may come
+                delay_s = max(self._every_s, RETRY_S)
         self._saved = monotonic()
-        self.due = inf if self._quiet else self._saved + self._every_s
+        self.due = self._saved + delay_s
 
     def host_leaves(self) -> None:
         """Save the state now, and after each call that follows: the host may wait long for others, and then goes."""
