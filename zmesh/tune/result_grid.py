@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from math import inf
 from operator import ge
 from typing import TYPE_CHECKING, Any, cast
@@ -17,6 +18,7 @@ from zmesh.exceptions import ConfigError, TuneError
 from zmesh.tune._plots import draw, draw_front
 from zmesh.tune._storage.optuna_views import load_study
 from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
+from zmesh.tune._storage.schema import connect_to_read
 from zmesh.tune._storage.study_db import StudyDB
 from zmesh.tune.experiment import ERROR, PENDING, RUNNING, TERMINATED, Trial
 from zmesh.tune.search.searcher import parse_objectives
@@ -241,7 +243,8 @@ class ResultGrid:
         Example:
             >>> optuna.importance.get_param_importances(results.to_optuna())  # doctest: +SKIP
         """
-        return load_study(self._folder)
+        with closing(connect_to_read(self._folder)) as connection:
+            return load_study(connection)
 
     def _score(self, trial: Trial, metric: str, mode: str, scope: str, finite: bool) -> float | None:
         first = -SCOPES[scope] if SCOPES[scope] else None

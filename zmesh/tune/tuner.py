@@ -4,6 +4,7 @@ import logging
 import os
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
 from enum import StrEnum
@@ -20,7 +21,9 @@ from zmesh.exceptions import ConfigError
 from zmesh.tune._execution.controller import TuneController
 from zmesh.tune._execution.invocation import wrap_trainable_class
 from zmesh.tune._storage.backups import has_backups
-from zmesh.tune._storage.schema import FILE
+from zmesh.tune._storage.credentials import storable_config, with_filesystem
+from zmesh.tune._storage.reader import load_settings
+from zmesh.tune._storage.schema import FILE, connect_to_read
 from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
 from zmesh.tune._study import Study, StudyConfig
 from zmesh.tune.experiment import Trial
@@ -202,7 +205,8 @@ class Tuner:
             if not hasattr(callback, "on_trial_result"):
                 raise ConfigError(f"callbacks must be instances of tune.Callback; got {callback!r}")
         self._called = repr(trainable) if isinstance(trainable, str) else prepared.__name__
-        self._run.check_storage()
+        if _resumes is None:  # a restored experiment may only be read, and `fit` checks its directory
+            self._run.check_storage()
         self._infers = _infers_metric  # use the only reported number as the metric
         self._folder: str | None = None  # the directory that `restore` found
         self._storage: Storage | None = None  # its remote storage, if any
@@ -338,10 +342,11 @@ class Tuner:
             db.set_metadata(ended=True)
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt):
+                location = redact(db.location) if redact(db.location) != db.location else folder
                 how = (
                     f"run the program again with name={run.name!r}"
                     if run.name
-                    else f"call Tuner.restore({folder!r}, {self._called}).fit()"
+                    else f"call Tuner.restore({location!r}, {self._called}).fit()"
                 )
                 _log.warning("the experiment was interrupted. To resume it, %s", how)
             db.close(failure=error)
@@ -403,7 +408,7 @@ class Tuner:
         db.save_search_space(self._space)
         for space in (self._space, None):  # `restore` can be given a space that holds refs or actors
             try:
-                db.set_metadata(settings=(space, self._config, self._run))
+                db.set_metadata(settings=(space, self._config, storable_config(self._run, db.folder)))
                 return study
             except Exception as error:  # whatever the objects of the program raise when they are pickled
                 cause = error
@@ -451,17 +456,15 @@ class Tuner:
                 f"no experiment found in {redact(os.fspath(path))}. Pass the directory that contains its study.db"
             )
         folder, storage = found
-        db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
-        try:
-            settings = db.settings()
-        finally:
-            db.close(forget=False)
+        settings = _stored_settings(folder, storage)
         if settings is None:
             raise ConfigError(
                 f"cannot restore the experiment in {folder} because its settings could not be pickled. Run it again "
                 "with the same name instead"
             )
         space, tune_config, run_config = settings
+        if storage is None:
+            run_config = with_filesystem(run_config, folder)
         if num_samples is not None:
             tune_config = replace(tune_config, num_samples=num_samples)
         if space is None and param_space is None:
@@ -493,6 +496,17 @@ class Tuner:
                 "there are no results yet. Call fit(), or use Tuner.restore() to load an earlier experiment"
             )
         return load_results(*self._ran_in, self._run.checkpoint_config)
+
+
+def _stored_settings(folder: str, storage: Storage | None) -> Any:
+    if StudyDB.exists_in(folder) and not os.access(folder, os.W_OK):  # it cannot resume, but its results can be read
+        with closing(connect_to_read(folder)) as connection:
+            return load_settings(connection)
+    db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
+    try:
+        return db.settings()
+    finally:
+        db.close(forget=False)
 
 
 def _find(path: str | os.PathLike[str], filesystem: Any) -> tuple[str, Storage | None] | None:

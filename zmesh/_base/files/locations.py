@@ -123,6 +123,8 @@ def _literal_or_decoded(filesystem: Any, path: str, *, for_reading: bool) -> str
         return path
     is_encoded = not any(re.match(r"(?a)[\w./-]", unquote(escape)) for escape in re.findall("%..", path))
     has_literal, has_decoded = (info.type != FileType.NotFound for info in filesystem.get_file_info([path, decoded]))
+    if has_literal and not is_encoded:
+        return path
     if has_decoded and (has_literal or not (is_encoded or for_reading)):
         raise ValueError(f"the URL may mean {path} or {decoded}; pass one of these paths together with filesystem=")
     return decoded if has_decoded or (is_encoded and not has_literal) else path

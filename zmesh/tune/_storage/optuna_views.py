@@ -6,7 +6,6 @@ RDBStorage.
 
 import json
 import math
-import os
 import re
 import sqlite3
 from collections.abc import Iterator
@@ -215,8 +214,8 @@ def _distribution(part: Domain | dict[str, Any]) -> tuple[str | None, str]:
     return None, text({"name": "FloatDistribution", "attributes": bounds})
 
 
-def load_study(folder: str) -> "optuna.Study":
-    """Load the experiment in a directory as an in-memory Optuna study.
+def load_study(connection: sqlite3.Connection) -> "optuna.Study":
+    """Load an experiment's database as an in-memory Optuna study.
 
     Raises:
         ConfigError: Optuna is not installed.
@@ -227,7 +226,6 @@ def load_study(folder: str) -> "optuna.Study":
         raise missing_package("to_optuna()", "Optuna") from None
     before = optuna.logging.get_verbosity()
     optuna.logging.set_verbosity(optuna.logging.WARNING)  # Optuna logs each new study
-    connection = sqlite3.connect(os.path.join(folder, "study.db"))
     storage = None
     try:
         # Not by URL: SQLAlchemy 2.1 decodes the path in it, and 2.0 does not.
@@ -242,5 +240,4 @@ def load_study(folder: str) -> "optuna.Study":
         if storage is not None:
             storage.remove_session()
             storage.engine.dispose()
-        connection.close()
         optuna.logging.set_verbosity(before)

@@ -52,6 +52,12 @@ def load_goals(connection: sqlite3.Connection) -> tuple[tuple[str, str], ...]:
     return tuple((metric, direction[:3].lower()) for metric, direction in rows)
 
 
+def load_settings(connection: sqlite3.Connection) -> Any:
+    """Return the (search space, TuneConfig, RunConfig) of an experiment, or None if they could not be pickled."""
+    row = connection.execute("select value from study where key = 'settings'").fetchone()
+    return None if row is None else stored.loads(row[0])
+
+
 def read_checkpoint_config(folder: str) -> CheckpointConfig:
     """Return the experiment's stored CheckpointConfig, or the default."""
     with contextlib.closing(connect_to_read(folder)) as connection:

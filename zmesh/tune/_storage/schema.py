@@ -5,13 +5,16 @@ The `trial` and `report` tables hold JSON for other programs. `trial.state` hold
 
 import contextlib
 import os
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import quote
 
 from zmesh import stored
 from zmesh._base.formats import check_format
 from zmesh._base.urls import without_credentials
+from zmesh._runs import scratch
 from zmesh.exceptions import TuneError
 from zmesh.tune._storage.backups import without_log
 from zmesh.tune._storage.file_systems import is_on_network
@@ -20,6 +23,7 @@ from zmesh.tune.experiment import Trial
 
 FILE = "study.db"
 FORMAT = 2  # in the table `zmesh_format`, which format 1 lacks
+_NO_LOCKS = ("SQLITE_IOERR_LOCK", "SQLITE_IOERR_RDLOCK")
 TABLES = """
 create table study(key text primary key, value blob);
 create table trial(number integer primary key, trial_id text, status text, config text, state blob,
@@ -31,11 +35,23 @@ create table report(trial integer, iteration integer, timestamp real, seconds re
 
 def connect(path: str) -> sqlite3.Connection:
     """Open a database for writing, with a write-ahead log unless it is on a network file system."""
-    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-    connection.execute("pragma synchronous=off")  # otherwise SQLite syncs four times to create an empty file
-    # All processes that open a database with a write-ahead log must be on one host. Source: sqlite.org/wal.html.
-    connection.execute(f"pragma journal_mode={'delete' if is_on_network(path) else 'wal'}")
-    connection.execute("pragma synchronous=normal")
+    try:
+        # All processes that open a database with a write-ahead log must be on one host. Source: sqlite.org/wal.html.
+        return _connect(path, "delete" if is_on_network(path) else "wal")
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorname", "") not in _NO_LOCKS:
+            raise
+        return _connect(f"file:{quote(path)}?nolock=1", "delete")
+
+
+def _connect(location: str, journal_mode: str) -> sqlite3.Connection:
+    with contextlib.ExitStack() as on_error:
+        connection = sqlite3.connect(location, isolation_level=None, check_same_thread=False, uri=True)
+        on_error.callback(connection.close)
+        connection.execute("pragma synchronous=off")  # otherwise SQLite syncs four times to create an empty file
+        connection.execute(f"pragma journal_mode={journal_mode}")
+        connection.execute("pragma synchronous=normal")
+        on_error.pop_all()
     return connection
 
 
@@ -59,9 +75,27 @@ def connect_to_read(folder: str) -> sqlite3.Connection:
     path = os.path.join(folder, FILE)
     with contextlib.ExitStack() as on_error:
         connection = on_error.enter_context(contextlib.closing(sqlite3.connect(path)))
-        check_format(format_version(connection), FORMAT, path)
+        try:
+            version = format_version(connection)
+        except sqlite3.OperationalError:  # the disk has no locks, or it is read-only and there is a write-ahead log
+            connection.close()
+            connection = on_error.enter_context(contextlib.closing(_copy_in_memory(path)))
+            version = format_version(connection)
+        check_format(version, FORMAT, path)
         on_error.pop_all()
     return connection
+
+
+def _copy_in_memory(path: str) -> sqlite3.Connection:
+    with scratch.folder() as folder:
+        copy = shutil.copyfile(path, os.path.join(folder, FILE))
+        for ending in ("-wal", "-journal"):
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copyfile(path + ending, copy + ending)
+        connection = sqlite3.connect(":memory:")
+        with contextlib.closing(sqlite3.connect(copy)) as source:
+            connection.deserialize(without_log(source.serialize()))
+        return connection
 
 
 @contextlib.contextmanager

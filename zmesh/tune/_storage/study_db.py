@@ -36,9 +36,9 @@ from zmesh._runs.checkpoints import (
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
 from zmesh.tune._storage import optuna_views
-from zmesh.tune._storage.backups import BackupManager, Statement
+from zmesh.tune._storage.backups import BackupManager, Statement, snapshot
 from zmesh.tune._storage.optuna_views import config_text
-from zmesh.tune._storage.reader import load_goals, load_trials
+from zmesh.tune._storage.reader import load_goals, load_settings, load_trials
 from zmesh.tune._storage.schema import (
     FILE,
     FORMAT,
@@ -90,6 +90,7 @@ class StudyDB:
         self._writes_best = False
         self._storage = storage
         self._has_started = False  # otherwise the experiment is only being inspected, and nothing is uploaded
+        self._is_in_memory = False  # the file could not be created
         self._trial_folders: dict[int, str] = {}
         # {trial: {(iteration, timestamp): path}} of the written checkpoints that the database names
         self._named: dict[int, dict[tuple[int, float], str]] = {}
@@ -188,18 +189,16 @@ class StudyDB:
                 if version > ours or (version == ours and _is_ahead(content, connection)):
                     connection.close()
                     check_copy(content, f"another host's copy of {path}")
-                    for ending in ("-wal", "-shm"):
-                        pathlib.Path(path + ending).unlink(missing_ok=True)
-                    _replace_file(path, content)
+                    _replace_database(path, content)
                     connection, ours = connect(path), version
                 if version == ours:
                     for trial, kept in checkpoints.items():
                         self._remote_checkpoints |= {(trial, at): one for at, one in kept.items()}
-        except sqlite3.Error as error:  # the disk is full, or has no locks
+        except sqlite3.Error as error:  # as on a full disk
             if has_history:  # starting afresh would replace its checkpoints
                 raise ConfigError(f"cannot open {path} to resume the run: {error}") from error
             self._warn(error)
-            connection, ours = connect(":memory:"), (0, 0)
+            connection, ours, self._is_in_memory = connect(":memory:"), (0, 0), True
         if not any(ours):
             marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
             connection.executescript(f"begin; {TABLES} {optuna_views.TABLES} {marks} commit")
@@ -271,11 +270,16 @@ class StudyDB:
         error: BaseException | None = next(iter(self._unwritten.values()), None)
         if error is not None:
             self.set_metadata(ended=False)
-        is_written = not self._backlog or self._write([])
+        try:
+            if self._backlog and not self._write([]):
+                raise OSError(f"cannot write {FILE}")
+            if self._is_in_memory:
+                _replace_database(os.path.join(self.folder, FILE), snapshot(self._connection))
+        except OSError as caught:  # a local search without checkpoints returns all its results, so a warning suffices
+            if self._storage is not None or self._named:
+                error = error or caught
         if self._uploader is None or not self._has_started:
             return error
-        if not is_written:
-            error = OSError(f"cannot write {FILE}")
         return self._uploader.finish(self._connection) or error
 
     def _remove_work_folders(self) -> None:
@@ -310,8 +314,7 @@ class StudyDB:
 
         Unpickling restores the stored methods and attributes of any user-defined classes in them.
         """
-        row = self._connection.execute("select value from study where key = 'settings'").fetchone()
-        return None if row is None else stored.loads(row[0])
+        return load_settings(self._connection)
 
     def set_metadata(self, **facts: Any) -> None:
         """Store experiment-wide values.
@@ -543,6 +546,12 @@ def archive_finished_run(folder: str, storage: Storage | None) -> bool:
 def _replace_file(path: str, content: bytes) -> None:
     pathlib.Path(f"{path}.partial").write_bytes(content)
     os.replace(f"{path}.partial", path)
+
+
+def _replace_database(path: str, content: bytes) -> None:
+    for ending in ("-wal", "-shm", "-journal"):
+        pathlib.Path(path + ending).unlink(missing_ok=True)
+    _replace_file(path, content)
 
 
 def _is_ahead(content: bytes, connection: sqlite3.Connection) -> bool:

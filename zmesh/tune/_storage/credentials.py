@@ -1,0 +1,49 @@
+"""Keeps the credentials of a run's storage out of `study.db`, which is uploaded and which other users may read."""
+
+import logging
+import os
+from copy import copy
+from dataclasses import replace
+from typing import Any
+
+from zmesh import stored
+from zmesh._base.urls import without_credentials
+from zmesh._runs.settings import RunConfig
+
+FILESYSTEM_FILE = ".filesystem"
+SET_ASIDE: Any = "set aside"  # the stored placeholder for a filesystem
+
+_log = logging.getLogger("zmesh.tune")
+
+
+def storable_config(config: RunConfig, folder: str) -> RunConfig:
+    """Return the config to store in the database.
+
+    A filesystem object pickles its keys, and there is no general way to remove them. It goes to a local file that only
+    this user can read, so that the experiment can still be restored by its name.
+    """
+    config = copy(config)
+    if config.storage_filesystem is not None:
+        content = stored.cloud_dumps((config.storage_path, config.storage_filesystem))
+        path = os.path.join(folder, FILESYSTEM_FILE)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            file.write(content)
+        config.storage_path, config.storage_filesystem = None, SET_ASIDE
+    elif isinstance(config.storage_path, str):
+        config.storage_path = without_credentials(config.storage_path)
+    return config
+
+
+def with_filesystem(config: RunConfig, folder: str) -> RunConfig:
+    """Return a stored config with the filesystem that `storable_config` has set aside, if this user has it."""
+    if not isinstance(config.storage_filesystem, str):
+        return config
+    try:
+        with open(os.path.join(folder, FILESYSTEM_FILE), "rb") as file:
+            path, filesystem = stored.loads(file.read())
+    except (FileNotFoundError, PermissionError):
+        _log.warning(
+            "%s will not be uploaded; to upload it, restore it by its remote path and storage_filesystem", folder
+        )
+        return config
+    return replace(config, storage_path=path, storage_filesystem=filesystem)
