@@ -3,6 +3,8 @@
 from collections import Counter
 from collections.abc import Callable
 
+from zmesh._base.escaping import escape_unprintable
+from zmesh._base.urls import redact
 from zmesh._core.effects import UnhandledError
 from zmesh._runtime.values.task_errors import told_error
 from zmesh._wire.messages import FAILED
@@ -26,14 +28,14 @@ class UnhandledErrorReport:
         else:
             kind, text, _ = effect.value
             told = f"{kind}: {text}"
-        key = (effect.function, kind)
+        key = (escape_unprintable(effect.function), kind)
         if key in self._more:
             self._more[key] += 1
             return
         self._more[key] = 0
         self._say(
-            f"zmesh: {effect.function} failed, and its result was never read. zmesh.get(ref) would have raised this:\n"
-            f"{told.rstrip()}"
+            f"zmesh: {escape_unprintable(effect.function)} failed, and its result was never read. "
+            f"zmesh.get(ref) would have raised this:\n{redact(told.rstrip())}"
         )
 
     def close(self) -> None:
