@@ -47,6 +47,15 @@ def test_the_url_of_a_store_is_never_decoded(tmp_path):
     assert os.listdir(tmp_path) == ["a%20b"]
 
 
+def test_a_mounted_disk_behind_fsspec_takes_names_literally(tmp_path):
+    pytest.importorskip("fsspec")
+    other, store = (Store(f"local://{tmp_path}/{name}", keep=1) for name in ("run1", "run[1]"))
+    other.save("model", "other")
+    assert [store.save("model", "first"), store.save("model", "second"), store.steps("model")] == [0, 1, [1]]
+    store.delete("model")
+    assert (store.load("model"), other.load("model")) == (None, "other")
+
+
 def test_a_url_that_went_through_pathlib_is_not_a_local_directory():
     with pytest.raises(ValueError, match=r"s3:/\*\*\*@bucket is not a valid URL"):
         Store(pathlib.Path("s3://key:secret@bucket"))

@@ -125,7 +125,7 @@ class Storage:
             partial = f"{path}.{uuid.uuid4().hex[:12]}.partial"
             try:
                 yield files, partial
-                files.mv(partial, path)
+                operations.rename(files, partial, path)
             except BaseException:
                 with contextlib.suppress(OSError):
                     files.rm_file(partial)
@@ -204,7 +204,7 @@ class Storage:
         root, names = self._at(""), sorted(self._find(""), key=lambda name: name == index)
         with self._connected() as files:
             if names and operations.can_rename(files):
-                files.mv(root, root + ending)
+                operations.rename(files, root, root + ending)
                 return
             for name in names:
                 source, target = f"{root}/{name}", f"{root}{ending}/{name}"

@@ -26,8 +26,13 @@ def _is_pattern(path: str) -> bool:
 
 
 def can_rename(filesystem: Any) -> bool:
-    """Return whether `mv` is an atomic rename. Writes to such a filesystem are not atomic."""
+    """Return whether a filesystem renames atomically. Writes to it are not atomic."""
     return _protocol(filesystem) in _RENAMING
+
+
+def rename(filesystem: Any, source: str, target: str) -> None:
+    """Rename a file or directory on a filesystem for which `can_rename` is true."""
+    getattr(filesystem, "mv_file", filesystem.mv)(source, target)  # the local `mv` of fsspec 2024.2 expands patterns
 
 
 def forget_listings(filesystem: Any) -> None:
@@ -99,7 +104,10 @@ def move_file(filesystem: Any, source: str, target: str) -> None:
     from fsspec import AbstractFileSystem
 
     has_own_move = type(filesystem).mv is not AbstractFileSystem.mv  # that of a wrapper may still expand patterns
-    if can_rename(filesystem) or (has_own_move and not _is_pattern(source + target)):
+    if can_rename(filesystem):
+        rename(filesystem, source, target)
+        return
+    if has_own_move and not _is_pattern(source + target):
         filesystem.mv(source, target)
         return
     try:
