@@ -33,6 +33,7 @@ def running(folder):
                 (folder / "new" / name).write_text(str(epoch))
             trial.add((iteration, float(epoch), 0.0, {"epoch": epoch}, tune.Checkpoint(folder / "new")))
             trial.keep_best(tune.CheckpointConfig(num_to_keep=2))
+            db.save([trial])
             db.persist_checkpoints(trial, last=True)
             return db._uploader.submit(db._connection)
 
@@ -84,6 +85,17 @@ def test_a_checkpoint_that_an_earlier_release_uploaded_in_part_is_completed(root
     with running(root / "a") as report:
         report(1, 1)
     del faults.objects["bucket/run/checkpoints/checkpoint_000001/weights"]
+    with running(root / "a"):
+        pass
+    assert stored_epochs() == [1]
+
+
+def test_a_truncated_remote_database_is_repaired_only_by_the_host_that_has_the_run(root):
+    with running(root / "a") as report:
+        report(1, 1)
+    faults.objects["bucket/run/study.db"] = faults.objects["bucket/run/study.db"][:5000]
+    with pytest.raises(ValueError, match="is damaged"):
+        StudyDB(str(root / "b"), Storage(URL))
     with running(root / "a"):
         pass
     assert stored_epochs() == [1]

@@ -15,6 +15,7 @@ from zmesh._runs import scratch
 from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, is_lent_path, stored_in
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
+from zmesh.exceptions import ConfigError
 from zmesh.tune._storage.schema import (
     FILE,
     connect_to_read,
@@ -43,6 +44,8 @@ def read_trials(folder: str, storage: Storage | None = None) -> tuple[list[Trial
         storage: The remote storage that holds any checkpoints missing from the directory.
     """
     with contextlib.closing(connect_to_read(folder)) as connection:
+        if connection.execute("select 1 from sqlite_master where name = 'trial'").fetchone() is None:
+            raise ConfigError(f"no results found in {folder}: its run has not stored anything yet")
         return load_trials(connection, folder, {}, storage), load_goals(connection)
 
 

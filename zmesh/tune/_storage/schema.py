@@ -106,6 +106,15 @@ def open_copy(content: bytes) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
+def is_intact(content: bytes) -> bool:
+    """Return whether a serialized database is complete. Not every remote filesystem writes atomically."""
+    try:
+        with open_copy(content) as connection:
+            return bool(connection.execute("pragma quick_check").fetchone() == ("ok",))
+    except sqlite3.DatabaseError:
+        return False
+
+
 def check_copy(content: bytes, what: str) -> None:
     """Raise ConfigError if a serialized database has a newer format."""
     with contextlib.suppress(sqlite3.Error), open_copy(content) as connection:

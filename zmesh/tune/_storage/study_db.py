@@ -48,6 +48,7 @@ from zmesh.tune._storage.schema import (
     connect_to_read,
     disconnect,
     format_version,
+    is_intact,
     open_copy,
     pickle_trial,
     report_row,
@@ -109,6 +110,12 @@ class StudyDB:
         copy = None if storage is None or is_new else storage.read(FILE)
         if storage is not None and copy:
             check_copy(copy, redact(join(storage.url, FILE)))
+            if not is_intact(copy):
+                if not StudyDB.exists_in(folder):
+                    raise ConfigError(
+                        f"{redact(join(storage.url, FILE))} is damaged. Resume the run on the host that wrote it"
+                    )
+                copy = None
         try:
             os.makedirs(folder, exist_ok=True)
             self._lock = open(os.path.join(folder, LOCK), "a+")  # noqa: SIM115 - open as long as the search runs
@@ -462,8 +469,12 @@ class StudyDB:
                 continue
             self._holders[path], named[report] = checkpoint, path
             changes.append((path, trial.number, *report))
-        self.save([trial], self._goals)  # the backups must reference the objects before the driver releases them
         retained = {trial.rows[index][:2] for _, index in kept}
+        # Otherwise the controller saves a finished trial together with the reports of others that decided its end.
+        if not last or named.keys() - retained:
+            self.save([trial], self._goals)
+        elif self._backups is not None:  # the backups must reference the objects before the driver releases them
+            self._backups.write([], {trial.number: _backup_checkpoints(trial)})
         for report in named.keys() - retained if failure is None else ():
             del named[report]
             changes.append((None, trial.number, *report))

@@ -16,7 +16,7 @@ from zmesh._base.files.local import files_below, is_directory
 from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, is_checkpoint_folder, is_lent_path, linked_copy
 from zmesh._runs.storage import Storage
 from zmesh.tune._storage.backups import snapshot
-from zmesh.tune._storage.schema import FILE, open_copy
+from zmesh.tune._storage.schema import FILE, is_intact, open_copy
 from zmesh.tune.experiment import Trial
 
 RETRY_DELAYS_S = (0.2, 1.0, 4.0)  # between the attempts at a run's last upload; earlier ones are repeated by the next
@@ -143,7 +143,7 @@ class Uploader:
         place, names = self._place(entry), list(files_below(source))
         if leftovers := {name for name, _, _ in self._storage.files(place)}:  # an earlier attempt at this iteration
             database = self._storage.read(FILE)
-            if database and (changed := _without(database, {entry})) != database:
+            if database and is_intact(database) and (changed := _without(database, {entry})) != database:
                 self._storage.write(FILE, changed)
             for name in sorted(leftovers - {f"{place}/{name}" for name in names}):
                 self._storage.remove(name)
