@@ -148,7 +148,7 @@ def test_a_directory_that_takes_no_files_is_an_error_before_the_first_task(tmp_p
 def test_a_full_disk_is_an_os_error_also_if_polars_writes(tmp_path: pathlib.Path) -> None:
     def write(table: Any, stream: Any) -> None:
         with pa.OSFile("/dev/full", "w") as full:
-            kernels.write_parquet(kernels.sort(table, ["id"], [False]), full)
+            kernels.write_parquet(kernels.as_frame(table), full)
 
     with pytest.raises(OSError, match="No space left") as raised:
         write_files(data.range(1), tmp_path / "out", "full", write, {})
@@ -225,16 +225,10 @@ def test_a_key_that_only_some_rows_have_is_explained() -> None:
     rows = [{"a": 1}, {"a": 1, "b": 2}]
     mapped = data.range(2, override_num_blocks=2).map(lambda row: rows[row["id"]])
     flat = data.range(2, override_num_blocks=2).flat_map(lambda row: [rows[row["id"]]])
-    uses = (
-        lambda source: source.sum("b"),
-        lambda source: source.sort("b").take_all(),
-        lambda source: source.map(lambda row: {"c": row["b"]}).take_all(),
-    )
     for source in (mapped, flat, mapped.materialize(), data.from_items(rows)):
-        for use in uses:
-            with pytest.raises(KeyError, match=r"only some rows have this key.*repartition\(1\)"):
-                use(source)
-            assert use(source.repartition(1))
+        with pytest.raises(KeyError, match=r"only some rows have this key.*select_columns"):
+            source.map(lambda row: {"c": row["b"]}).take_all()
+        assert source.select_columns("b").map(lambda row: {"c": row["b"]}).take_all() == [{"c": None}, {"c": 2}]
 
 
 def test_flat_map_says_that_it_got_a_single_row():

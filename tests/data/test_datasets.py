@@ -26,6 +26,8 @@ from zmesh.data import aggregate as agg  # noqa: E402
 from zmesh.data._engine import exchange, executor, kernels  # noqa: E402
 from zmesh.data._engine.formats import files  # noqa: E402
 from zmesh.data._engine.plan import known_row_count  # noqa: E402
+from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data._engine.sorting import Order  # noqa: E402
 from zmesh.data.datasource import FilenameProvider, Partitioning, PathPartitionFilter  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
@@ -344,8 +346,9 @@ def test_types_widen_and_else_are_an_error_that_names_them() -> None:
 def test_a_sort_cuts_blocks_that_are_alike_into_equal_parts() -> None:
     """Of many parts some were twice as large as meant, and others nearly empty."""
     table = pa.table({"key": range(10_000)})
-    keys = [key for number in range(50) for key in exchange._sample_keys(["key"], number, 100, 0, len(table), table)]
-    borders = [key for key, *_ in kernels.range_boundaries(keys, 500, [False])]
+    order = Order(["key"], [False])
+    samples = [order.sample(table, number * len(table), exchange.SAMPLES) for number in range(50)]
+    borders = sorted(order.boundaries(samples, 500).keys["key"].to_pylist())
     assert max(np.diff([0, *borders, len(table)])) < 2 * len(table) / 500
 
 
@@ -541,7 +544,7 @@ def test_row_groups_without_wanted_rows_are_not_read(tmp_path: pathlib.Path) -> 
     for text, rows, read in (("n > 84 and t == 'x'", 15, 20), ("n == 7 or n < 3", 4, 10), ("n > 100", 0, 0)):
         found = source.filter(expr=text)
         assert found.count() == rows
-        assert known_row_count(found._node.input) == read  # type: ignore[union-attr]
+        assert known_row_count(optimize(found._node).input) == read  # type: ignore[union-attr]
     assert source.filter(expr="t > 3 or n > 98").input_files()  # a text is not compared with a number here
 
 
@@ -922,7 +925,7 @@ def test_a_line_on_the_terminal_says_who_waits_for_what(
     monkeypatch.setattr("zmesh.data._engine.report.REFRESH_INTERVAL_S", 0.0)
     data.range(4).map(dict).sort("id").take_all()
     lines = capsys.readouterr().err.split("\r\x1b[K")
-    assert any("map(dict) -> sort(id): " in line for line in lines)
+    assert any("map(dict): " in line for line in lines)
     assert all(line.endswith("\r") for line in lines if line)  # what a task prints erases it, and is not glued to it
     assert lines[-1] == ""  # nothing of it stays
 
@@ -930,9 +933,9 @@ def test_a_line_on_the_terminal_says_who_waits_for_what(
 def test_what_it_does_can_be_seen(capsys: pytest.CaptureFixture[str]) -> None:
     source = data.range(10).map(dict).sort("id")
     source.explain()
-    assert capsys.readouterr().out.splitlines() == ["merge", "  +- sort(id)", "    +- map(dict)", "      +- range"]
+    assert capsys.readouterr().out.splitlines() == ["sort(id)", "  +- map(dict)", "    +- range"]
     source.take_all()
-    assert "map(dict) -> sort(id): 2 tasks, 10 rows" in source.stats()
+    assert "map(dict): 2 tasks, 10 rows" in source.stats()
     waiting = data.range(10).map(dict, num_cpus=0.5)
     waiting.take_all()
     assert "map(dict): 4 tasks" in waiting.stats(), "as many as may run at once on 2 CPUs"
@@ -962,7 +965,7 @@ def test_only_columns_that_are_needed_are_read(kind: str, tmp_path: pathlib.Path
     assert columns_for(twice.select_columns("twice").sum("twice"), 24) == ["kind", "n"]
     assert columns_for(source.with_column("n", col("x")).max("n"), 4.5) == ["x"]
     joined = source.join(data.from_items([{"n": 2, "price": 9}]), "inner", on=("n",)).groupby("kind").sum("price")
-    wanted = ["kind", "n"] if kind == "parquet" else ["kind", "n", "text", "x"]
+    wanted = ["kind", "n"]
     assert columns_for(joined.take_all(), [{"kind": "a", "sum(price)": 9}]) == wanted
     assert columns_for(len(twice.take(1)[0]), 6) == ["kind", "n", "text", "x"]
     assert [row["count()"] for row in source.groupby("year").count().take_all()] == [10]

@@ -26,6 +26,7 @@ from zmesh.data._engine import (  # noqa: E402  # noqa: E402
 from zmesh.data._engine.block_builder import build_column  # noqa: E402
 from zmesh.data._engine.dependencies import needs_pandas  # noqa: E402
 from zmesh.data._engine.optimizer import fuse  # noqa: E402
+from zmesh.data._engine.pushdown import optimize  # noqa: E402
 from zmesh.data._engine.schemas import concat_tables  # noqa: E402
 from zmesh.data.expressions import col  # noqa: E402
 
@@ -121,7 +122,7 @@ def test_tasks_read_for_actors_if_the_rows_of_the_source_are_not_known(tmp_path:
 
 def test_pandas_is_preloaded_for_plans_that_convert_other_values_than_numbers(tmp_path):
     def is_needed(dataset):
-        source, chains = fuse(dataset._node, 2)
+        source, chains = fuse(optimize(dataset._node), 2)
         return needs_pandas(source, [step for chain in chains for step in chain.steps])
 
     table = pa.table({"id": [1], "text": ["a"]})

@@ -18,7 +18,8 @@ import pyarrow as pa
 
 from zmesh._base.urls import redacted_errors
 from zmesh.data._engine import exchange
-from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.counts import check_number, parse_optional_count
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
@@ -26,13 +27,14 @@ from zmesh.data._engine.formats.paths import check_url, resolve_path
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
 from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
-from zmesh.data._engine.plan import Exchange
+from zmesh.data._engine.plan import Exchange, is_uneven
 from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
     ParquetWriteOptions,
     Path,
 )
+from zmesh.exceptions import SchemaError
 
 if TYPE_CHECKING:
     from zmesh.data.dataset import Dataset
@@ -185,6 +187,21 @@ def write_files(
             raise
 
 
+def _write_block(sink: FileSink, table: Table | Frame, task: TaskContext) -> Any:
+    return sink(with_structs(table) if isinstance(table, pa.Table) and sink.ending != "json" else table, task)
+
+
+def _check_duration_units(schemas: Iterable[bytes]) -> None:
+    """Raise SchemaError if CSV files would count the durations of one column in different units."""
+    units: dict[str, str] = {}
+    for field in (field for text in schemas for field in pa.ipc.read_schema(pa.py_buffer(text))):
+        if pa.types.is_duration(field.type) and units.setdefault(field.name, field.type.unit) != field.type.unit:
+            raise SchemaError(
+                f"CSV stores durations without their unit, but the column {field.name!r} has both {units[field.name]} "
+                f'and {field.type.unit}; choose one, as with col({field.name!r}).cast("duration[us]")'
+            )
+
+
 def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: dict[str, Any]) -> set[str]:
     """Execute a dataset into a sink, and return the paths of the files. `least` is their minimum number of rows."""
     source = dataset
@@ -193,7 +210,14 @@ def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: 
     elif least is not None:
         source = dataset._add_exchange(f"at least {least:,} rows", partial(exchange.coalesce, least))
     written = source._add_step(
-        f"write {sink.ending}", sink, resources, whole=True, takes_frames=True, converts_objects=True
+        f"write {sink.ending}",
+        partial(_write_block, sink),
+        resources,
+        fills=tuple(sink.partition_cols) if is_uneven(source._node) else (),
+        verifies=True,
+        whole=True,
+        takes_frames=True,
+        converts_objects=True,
     )
     made = [one | {"where": block.origin} for block in written._run_for(dataset) for one in block.table().to_pylist()]
     paths = {one["path"] for one in made}
@@ -203,6 +227,8 @@ def _run_sink(dataset: "Dataset", sink: FileSink, least: int | None, resources: 
         )
     if sink.ending == "parquet":
         sink.unify_types(made)
+    elif sink.ending == "csv":
+        _check_duration_units({one["schema"] for one in made})
     if not made and sink.ending in ("parquet", "csv", "json"):  # readers refuse a directory without files
         schema = source.schema()
         empty = pa.table({}) if schema is None else schema.base_schema.empty_table()

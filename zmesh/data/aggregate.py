@@ -5,6 +5,7 @@ from typing import Any
 
 from zmesh._base.validation import as_integer
 from zmesh.data._engine.counts import check_number
+from zmesh.data.expressions import Expr
 
 
 class Aggregate:
@@ -13,7 +14,7 @@ class Aggregate:
     Nulls and NaN are ignored. With `ignore_nulls=False`, any of them makes the result null.
 
     Args:
-        on: The column to aggregate. Only `Count` accepts None.
+        on: The column or expression to aggregate. Only `Count` accepts None.
         ignore_nulls: Whether to ignore nulls and NaN.
         alias_name: The name of the result column. The default has the form `sum(x)`.
 
@@ -23,18 +24,21 @@ class Aggregate:
         is_mergeable: Whether blocks can be aggregated separately and their results merged.
 
     Raises:
-        TypeError: `on` is not a string.
+        TypeError: `on` is neither a string nor an expression.
         ValueError: `on` is missing.
     """
 
     kind = ""
     is_mergeable = True
+    expression: Expr | None = None
     ddof = 1
     q = 0.5
 
-    def __init__(self, on: str | None = None, ignore_nulls: bool = True, alias_name: str | None = None) -> None:
+    def __init__(self, on: str | Expr | None = None, ignore_nulls: bool = True, alias_name: str | None = None) -> None:
+        if isinstance(on, Expr):
+            self.expression, on = on, on.name or repr(on)
         if on is not None and not isinstance(on, str):
-            raise TypeError(f"{type(self).__name__} requires a column name; got {on!r}")
+            raise TypeError(f"{type(self).__name__} requires a column name or an expression; got {on!r}")
         if on is None and self.kind != "count":
             raise ValueError(f"{type(self).__name__} requires a column name, as in {type(self).__name__}('x')")
         self.on, self.ignore_nulls = on, ignore_nulls
@@ -49,7 +53,7 @@ class Count(Aggregate):
 
     kind = "count"
 
-    def __init__(self, on: str | None = None, ignore_nulls: bool = False, alias_name: str | None = None) -> None:
+    def __init__(self, on: str | Expr | None = None, ignore_nulls: bool = False, alias_name: str | None = None) -> None:
         super().__init__(on, ignore_nulls, alias_name)
 
 
@@ -83,7 +87,7 @@ class Std(Aggregate):
     kind = "std"
 
     def __init__(
-        self, on: str | None = None, ddof: int = 1, ignore_nulls: bool = True, alias_name: str | None = None
+        self, on: str | Expr | None = None, ddof: int = 1, ignore_nulls: bool = True, alias_name: str | None = None
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
         check_number("ddof", ddof)
@@ -103,7 +107,7 @@ class Quantile(Aggregate):
     is_mergeable = False
 
     def __init__(
-        self, on: str | None = None, q: float = 0.5, ignore_nulls: bool = True, alias_name: str | None = None
+        self, on: str | Expr | None = None, q: float = 0.5, ignore_nulls: bool = True, alias_name: str | None = None
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
         if not 0 <= q <= 1:
@@ -117,7 +121,7 @@ class Unique(Aggregate):
     kind = "unique"
     is_mergeable = False
 
-    def __init__(self, on: str | None = None, ignore_nulls: bool = False, alias_name: str | None = None) -> None:
+    def __init__(self, on: str | Expr | None = None, ignore_nulls: bool = False, alias_name: str | None = None) -> None:
         super().__init__(on, ignore_nulls, alias_name)
 
 
@@ -134,7 +138,7 @@ class AsList(Aggregate):
     kind = "list"
     is_mergeable = False
 
-    def __init__(self, on: str | None = None, alias_name: str | None = None, ignore_nulls: bool = False) -> None:
+    def __init__(self, on: str | Expr | None = None, alias_name: str | None = None, ignore_nulls: bool = False) -> None:
         super().__init__(on, ignore_nulls, alias_name)
 
 
@@ -144,7 +148,7 @@ class ValueCounter(Aggregate):
     kind = "value_counter"
     is_mergeable = False
 
-    def __init__(self, on: str, alias_name: str | None = None) -> None:
+    def __init__(self, on: str | Expr, alias_name: str | None = None) -> None:
         super().__init__(on, True, alias_name)
 
 
@@ -154,7 +158,7 @@ class MissingValuePercentage(Aggregate):
     kind = "missing_pct"
     is_mergeable = False
 
-    def __init__(self, on: str, alias_name: str | None = None) -> None:
+    def __init__(self, on: str | Expr, alias_name: str | None = None) -> None:
         super().__init__(on, False, alias_name)
 
 
@@ -172,7 +176,7 @@ class ApproximateQuantile(Aggregate):
     is_mergeable = False
 
     def __init__(
-        self, on: str, quantiles: Sequence[float], quantile_precision: int = 800, alias_name: str | None = None
+        self, on: str | Expr, quantiles: Sequence[float], quantile_precision: int = 800, alias_name: str | None = None
     ) -> None:
         super().__init__(on, True, alias_name)
         self.quantiles = list(quantiles)
@@ -190,7 +194,12 @@ class TopKUnique(Aggregate):
     is_mergeable = False
 
     def __init__(
-        self, on: str, k: int, ignore_nulls: bool = False, alias_name: str | None = None, encode_lists: bool = False
+        self,
+        on: str | Expr,
+        k: int,
+        ignore_nulls: bool = False,
+        alias_name: str | None = None,
+        encode_lists: bool = False,
     ) -> None:
         super().__init__(on, ignore_nulls, alias_name)
         k = as_integer("k", k, 1)
@@ -203,7 +212,7 @@ class ApproximateTopK(TopKUnique):
     kind = "approx_topk"
 
     def __init__(
-        self, on: str, k: int, log_capacity: int = 15, alias_name: str | None = None, encode_lists: bool = False
+        self, on: str | Expr, k: int, log_capacity: int = 15, alias_name: str | None = None, encode_lists: bool = False
     ) -> None:
         super().__init__(on, k, True, alias_name, encode_lists)
 
@@ -225,7 +234,7 @@ class AggregateFn:
 
     kind = "python"
     is_mergeable = False
-    on = None
+    on = expression = None
 
     def __init__(
         self,

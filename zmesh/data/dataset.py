@@ -14,13 +14,14 @@ from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
 from zmesh.data._engine import blocks, columns, exchange, plan
-from zmesh.data._engine.batch_formats import check_batch_format, to_arrays, to_batch
+from zmesh.data._engine.batch_formats import check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
 from zmesh.data._engine.executor import execute
 from zmesh.data._engine.expression_parser import parse_expression
 from zmesh.data._engine.formats import sinks
-from zmesh.data._engine.optimizer import push_down_projection
+from zmesh.data._engine.joins import Join
+from zmesh.data._engine.operations import Operation, Reduce
 from zmesh.data._engine.options import parse_resources
 from zmesh.data._engine.pieces import Block, Piece, check_block_types, collect_rows, split_blocks
 from zmesh.data._engine.plan import (
@@ -37,6 +38,7 @@ from zmesh.data._engine.plan import (
 from zmesh.data._engine.report import RunStats
 from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.settings import RunSettings
+from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import FILTER, FLAT_MAP, MAP, BatchStep, RowStep, Step, UdfStep
 from zmesh.data._engine.summary import summarize
 from zmesh.data._types import (
@@ -87,6 +89,7 @@ _ALTERNATIVES = {  # {unsupported method of Ray or pandas: what to use instead}
     "to_dask": "use write_parquet and dask.dataframe.read_parquet",
     "head": "use take(5)",
     "collect": "use take_all()",
+    "drop_duplicates": "use distinct",
     "merge": "use join",
     "group_by": "use groupby",
     "sort_values": "use sort",
@@ -132,10 +135,11 @@ class Dataset:
                 execute(self._node, RunSettings(report, stop=stop), rows_max, retains_blocks=retains_blocks)
             )
         except KeyError as error:
-            if plan.may_have_uneven_blocks(self._node):
+            is_of_function = any("raised this exception" in note for note in getattr(error, "__notes__", ()))
+            if is_of_function and any(map(plan.is_uneven, plan.inputs_of(self._node))):
                 error.add_note(
                     "zmesh.data: if only some rows have this key, it is missing from the blocks that have none of "
-                    "them; give every row the key, with None as its value, or call repartition(1) before this step"
+                    "them; read it with get(), or name it in select_columns before this step"
                 )
             raise
         finally:
@@ -259,11 +263,12 @@ class Dataset:
         function: Callable[..., Any],
         options: Mapping[str, Any] | None = None,
         names: Names = None,
+        operation: Operation | None = None,
         **attributes: Any,
     ) -> "Dataset":
-        """Add a built-in step. `options` are those of its tasks; see `Apply` for `names` and `Step` for the rest."""
+        """Add a built-in step. `options` are those of its tasks; see `Apply` and `Step` for the rest."""
         step = Step(name, function, **attributes)
-        return self._derive(Apply(self._node, step, parse_resources(len, dict(options or {})), names))
+        return self._derive(Apply(self._node, step, parse_resources(len, dict(options or {})), names, operation))
 
     # Columns
 
@@ -286,7 +291,10 @@ class Dataset:
         batch_format: BatchFormat = "pandas",
         **options: Unpack[AddColumnOptions],
     ) -> "Dataset":
-        """Add the column `col`, which `fn` computes from each batch. See `map_batches` for the options."""
+        """Add the column `col`, which `fn` computes from each batch. See `map_batches` for the options.
+
+        A pandas Series whose rows were reordered is aligned by its index. Other values are assigned by position.
+        """
         check_batch_format(batch_format)
         if batch_format == "pandas":
             require("add_column", "pandas", alternative='pass batch_format="numpy"')
@@ -294,26 +302,16 @@ class Dataset:
 
     def select_columns(self, cols: str | Sequence[str]) -> "Dataset":
         """Keep only these columns, in this order."""
-        names = tuple(plan.parse_columns(cols, unique=True))
-        plan.require_columns(self._node, names)
-        source = self._derive(push_down_projection(self._node, names))  # the step below still says which are missing
-        select = partial(columns.select, names)
-        name = f"select_columns({', '.join(names)})"
-        return source._add_step(name, select, names=names, keeps_rows=True, takes_frames=bool(names))
+        return self._derive(plan.select_node(self._node, plan.parse_columns(cols, unique=True)))
 
     def drop_columns(self, cols: str | Sequence[str]) -> "Dataset":
         """Remove these columns."""
-        names = tuple(plan.parse_columns(cols, unique=True))
-        rest = [name for name in plan.require_columns(self._node, names) or () if name not in names]
-        name = f"drop_columns({', '.join(names)})"
-        return self._add_step(name, partial(columns.drop, names), names=rest, keeps_rows=True)
+        return self._derive(plan.drop_node(self._node, plan.parse_columns(cols, unique=True)))
 
     def rename_columns(self, names: Mapping[str, str] | Sequence[str]) -> "Dataset":
         """Rename columns, given either {old name: new name} or a new name for every column, in order."""
         given = dict(names) if isinstance(names, Mapping) else tuple(names)
-        there = plan.require_columns(self._node, given if isinstance(given, dict) else ())
-        after = [given.get(name, name) for name in there or ()] if isinstance(given, dict) else given
-        return self._add_step("rename_columns", partial(columns.rename, given), names=after, keeps_rows=True)
+        return self._derive(plan.rename_node(self._node, given))
 
     # Rows
 
@@ -404,9 +402,16 @@ class Dataset:
             raise ValueError("sort requires at least one column name")
         if len(falls) != len(names):
             raise ValueError(f"descending has {len(falls)} values for {len(names)} columns")
-        sort, there = partial(columns.sort, names, falls), plan.known_columns(self._node)
-        by_itself = self._add_step(f"sort({', '.join(names)})", sort, names=there, whole=True, takes_frames=True)
-        return by_itself._add_exchange("merge", partial(exchange.sort, names, falls, boundaries))
+        order, there = Order(names, falls), plan.known_columns(self._node)
+        function = partial(exchange.sort, order, boundaries)
+        return self._derive(Exchange(f"sort({', '.join(names)})", (self._node,), function, names=there, order=order))
+
+    def distinct(self) -> "Dataset":
+        """Remove duplicate rows. Nulls count as equal, and the order of the result is undefined."""
+        within_blocks = self._add_step(
+            "distinct", columns.distinct_rows, names=plan.known_columns(self._node), takes_frames=True
+        )
+        return within_blocks._add_exchange("distinct", exchange.distinct)
 
     def groupby(self, key: str | Sequence[str] | None, num_partitions: int | None = None) -> GroupedData:
         """Group the rows by one or more columns. With `key=None`, all rows form one group."""
@@ -446,8 +451,8 @@ class Dataset:
         if len(names) != len(others):
             raise ValueError(f"on has {len(names)} columns, but right_on has {len(others)}")
         num_partitions = parse_optional_count("num_partitions", num_partitions, None)  # only a lower bound
-        function = partial(exchange.join, join_type, names, others, (left_suffix, right_suffix), num_partitions)
-        return self._derive(Exchange(f"join({join_type})", (self._node, ds._node), function, keys=(names, others)))
+        join = Join(join_type, names, others, (left_suffix, right_suffix))
+        return self._derive(plan.JoinNode((self._node, ds._node), join, num_partitions))
 
     def _add_exchange(
         self, name: str, function: Callable[..., Iterable[Piece]], *other: "Dataset", names: Names = None
@@ -465,32 +470,32 @@ class Dataset:
         return rows[0] if rows else {one.name: 0 if one.kind == "count" else None for one in aggs}
 
     def _aggregate_columns(
-        self, kind: type[aggregates.Aggregate], on: str | Sequence[str] | None, options: dict[str, Any]
+        self, kind: type[aggregates.Aggregate], on: str | Expr | Sequence[str] | None, options: dict[str, Any]
     ) -> Any:
         found = self.aggregate(*make_aggregates(kind, on, self.columns() if on is None else None, options))
         return next(iter(found.values()), None) if len(found) == 1 else found
 
     @shortened
-    def sum(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
-        """Return the sum of the column `on`, or of all columns by default.
+    def sum(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
+        """Return the sum of the column or expression `on`, or of all columns by default.
 
         For several columns, the result is a dict with keys of the form "sum(name)".
         """
         return self._aggregate_columns(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
 
-    def min(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
+    def min(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
         """Return the minimum of one or more columns; see `sum`."""
         return self._aggregate_columns(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
 
-    def max(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
+    def max(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
         """Return the maximum of one or more columns; see `sum`."""
         return self._aggregate_columns(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
 
-    def mean(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
+    def mean(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> Any:
         """Return the mean of one or more columns; see `sum`."""
         return self._aggregate_columns(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
 
-    def std(self, on: str | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> Any:
+    def std(self, on: str | Expr | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> Any:
         """Return the standard deviation of one or more columns, with the divisor n - ddof; see `sum`."""
         return self._aggregate_columns(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
 
@@ -505,8 +510,9 @@ class Dataset:
         known = known_row_count(self._node)
         if known is not None:
             return known
-        source = self._derive(push_down_projection(self._node, ()))
-        counted = source._add_step("count", columns.count, takes_frames=True, reduces=True)._run_for(self)
+        counted = self._add_step(
+            "count", columns.count, operation=Reduce(()), takes_frames=True, reduces=True
+        )._run_for(self)
         return sum(sum(block.table()["rows"].to_pylist()) for block in counted if block.rows)
 
     # Consumption
@@ -584,8 +590,13 @@ class Dataset:
         elif isinstance(self._node, Read) and self._node.schema is not None:
             found = [self._node.schema()]
         else:
-            parts = plan.without_unions(self._node) if fetch_if_missing else []
-            found = [columns.first_schema(Dataset(part)._run, rows_max) for part in parts]
+            parts = list(plan.without_unions(self._node)) if fetch_if_missing else []
+            try:
+                found = [columns.first_schema(Dataset(part)._run, rows_max) for part in parts]
+            except KeyError:  # a step may need a column that only another input of a union has
+                if len(parts) == 1:
+                    raise
+                found = [columns.first_schema(Dataset(self._node)._run, rows_max)]
         return Schema(unify_schemas(found)) if any(map(len, found)) else None
 
     @shortened
@@ -609,7 +620,12 @@ class Dataset:
     @shortened
     def to_arrow_refs(self) -> "list[ObjectRef[pa.Table]]":
         """Return an object ref to a `pyarrow.Table` for each block."""
-        return [api.put(blocks.compact(block.table())) if block.is_part else block.ref for block in self._run()]
+        return [
+            block.ref
+            if not (block.is_part or block.is_narrow) and blocks.arrow_schema(block.schema) == block.schema
+            else api.put(with_structs(blocks.compact(block.table())))
+            for block in self._run()
+        ]
 
     def to_pandas_refs(self) -> "list[ObjectRef[pandas.DataFrame]]":
         """Return an object ref to a `pandas.DataFrame` for each block."""

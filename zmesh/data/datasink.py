@@ -10,6 +10,8 @@ import pyarrow as pa
 
 from zmesh import cloudpickle
 from zmesh.data._engine import exchange
+from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._engine.blocks import arrow_schema
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.plan import Exchange
 from zmesh.data._engine.settings import RunSettings
@@ -123,12 +125,12 @@ class _Writer:
 
     def pieces(self, source: Iterable[Block], settings: RunSettings) -> Iterator[Piece]:
         for number, block in enumerate(block for block in source if block.rows):
-            self.start(block.schema)
+            self.start(arrow_schema(block.schema))
             yield Piece(partial(_write_block, self._sink, number), (block,), 1, block.bytes, is_single_task=True)
 
 
 def _write_block(sink: Datasink[Any], number: int, table: pa.Table) -> Iterator[pa.Table]:
-    returned = cloudpickle.dumps(sink.write(iter([table]), WriteContext(number)))
+    returned = cloudpickle.dumps(sink.write(iter([with_structs(table)]), WriteContext(number)))
     yield pa.table({"rows": [table.num_rows], "bytes": [table.nbytes], "returned": [returned]})
 
 

@@ -18,32 +18,39 @@ round.
 - The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
   blocks. The result must fit in 64 bits, or 38 digits for decimals.
 - `.str.find` counts characters. In `.dt.strftime`, `%S` is whole seconds and `%f` is microseconds, as in Python.
+- A string that is compared with zoned times is in their zone, unless it has an offset. `.dt.floor`, `ceil` and `round`
+  follow the local clock.
+- `<` and `>` compare ordered categories by their order. `.list[n]` counts from the end if `n` is negative, and is null
+  for a list that is too short.
 
 If a column has integers in some blocks and floats in others, `/` treats them all as floats where that is known in
 advance: directly after `materialize()`, or after a `union` of files. Elsewhere, such as after `map`, the run raises
 SchemaError once one block has dropped a remainder and another has floats. Cast the column first.
 
 Floats follow IEEE 754, as in NumPy: they are rounded, and become infinite or NaN instead of raising an error. float16
-is computed as float32. Dividing an integer or a decimal by zero raises `pyarrow.ArrowInvalid`. `//` and `%` of
-decimals, and other operators whose result type would exceed 38 digits, are computed row by row in Python, which is
-slow.
+is computed as float32. Dividing an integer or a decimal by zero raises `pyarrow.ArrowInvalid`.
 """
 
+import contextlib
+import datetime
 import functools
 import inspect
 import numbers
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arithmetic, arrow_numpy, kernels
+from zmesh.data._engine import arithmetic, arrow_numpy, categories, kernels, lists, temporal
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.schemas import concat_tables, unify_schemas
 from zmesh.data._engine.task_context import record_division
 from zmesh.data._types import (
     TypeLike,
@@ -51,6 +58,7 @@ from zmesh.data._types import (
 from zmesh.data.datatype import DataType
 
 Text = str  # the property `str` of Expr hides the type there
+_TEXT_MAX = 2000  # characters; each part of a long expression would otherwise repeat all the text below it
 
 
 class Expr:
@@ -66,7 +74,28 @@ class Expr:
     """
 
     def __init__(self, function: Callable[..., Any], parts: Sequence[Any], text: str, name: str | None = None) -> None:
+        if len(text) > _TEXT_MAX:  # the checksum keeps different expressions apart
+            text = f"{text[: _TEXT_MAX // 4]} ...{zlib.crc32(ascii(text).encode()):08x}... {text[-_TEXT_MAX // 4 :]}"
         self._function, self._parts, self._text, self.name = function, parts, text, name
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Pickle the expression as a flat list, because it may be nested too deeply for recursion."""
+        if not _children(self):
+            return super().__reduce_ex__(protocol)
+        nodes = list(_walk(self))
+        slots = {id(node): _Slot(number) for number, node in enumerate(nodes)}
+        return _rebuild, (
+            [
+                (
+                    type(node),
+                    {
+                        **vars(node),
+                        "_parts": [slots[id(part)] if isinstance(part, Expr) else part for part in node._parts],
+                    },
+                )
+                for node in nodes
+            ],
+        )
 
     def compute(self, column: Callable[[str], Any], step: int | None = None) -> Any:
         """Evaluate the expression to an array or a scalar.
@@ -75,9 +104,19 @@ class Expr:
             column: Returns the column with a given name.
             step: Identifies the step in which integer divisions are recorded. With None, they are not recorded.
         """
+        return _fold(
+            self, lambda node, values: node._apply(values, column, step), lambda node: node._function is not _choose
+        )
+
+    def _apply(self, values: Any, column: Callable[[Text], Any], step: int | None) -> Any:
+        """Return the value of this expression, given those of its parts."""
         if self._function is _column:
-            return column(self._parts[0])
-        values = [part.compute(column, step) if isinstance(part, Expr) else part for part in self._parts]
+            return column(values[0])
+        if self._function is _choose:
+            return _choose(values, column, step)
+        if self._function is arithmetic.is_in:
+            values = [values[0], [_as_time(value, values[0]) for value in values[1]]]
+            values[1] = [value.as_py() if isinstance(value, pa.Scalar) else value for value in values[1]]
         is_comparison = self._function in (*_range_predicates(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]
@@ -97,20 +136,35 @@ class Expr:
         Args:
             bounds: {column: (minimum, maximum), or None if they are unknown}.
         """
-        one: Any = next(iter(self._parts), None)
-        two: Any = self._parts[-1] if self._parts else None
-        if self._function is pc.and_kleene:
-            return bool(one.may_hold(bounds) and two.may_hold(bounds))
-        if self._function is pc.or_kleene:
-            return bool(one.may_hold(bounds) or two.may_hold(bounds))
-        compare = _range_predicates().get(self._function)
-        if compare is None or one._function is not _column or two._function is not _identity:
+
+        def visit(node: Expr, values: Any) -> bool:
+            if _is_connective(node):
+                return all(values) if node._function is pc.and_kleene else any(values)
+            if node._function is arithmetic.is_in:
+                column, listed = values
+                return any(value is None or column._may_compare(pc.equal, value, bounds) for value in listed)
+            if node._function in _range_predicates() and values[1]._function is _identity:
+                return bool(values[0]._may_compare(node._function, values[1]._parts[0], bounds))
             return True
-        found, value = bounds.get(one.name), two._parts[0]
-        if found is not None and {type(found[0]), type(value)} == {Decimal, float}:
+
+        return bool(_fold(self, visit, _is_connective))
+
+    def _may_compare(self, function: Any, value: Any, bounds: "dict[Text, tuple[Any, Any] | None]") -> bool:
+        """Return False if this is a column of which no value within the bounds fulfills a comparison."""
+        found = bounds.get(self._parts[0]) if self._function is _column else None
+        if found is None or isinstance(value, Expr) or (isinstance(value, float | np.floating) and np.isnan(value)):
+            return True
+        if type(found[0]) is datetime.date and isinstance(value, Text):
+            with contextlib.suppress(ValueError):
+                value = datetime.date.fromisoformat(value)
+        if isinstance(found[0], float) and isinstance(value, int | float | Decimal) and function is pc.equal:
+            value = (
+                float(np.float32(value)) if abs(value) < 1e38 and float(np.float32(value)) in found else value
+            )  # as `is_in` may round it
+        if {type(found[0]), type(value)} == {Decimal, float}:
             found, value = (float(found[0]), float(found[1])), float(value)  # as `compute` compares them
         try:
-            return found is None or isinstance(value, Expr) or bool(compare(*found, value))
+            return bool(_range_predicates()[function](*found, value))
         except TypeError:  # the column has another type, which is converted when it is compared
             return True
 
@@ -141,6 +195,10 @@ class Expr:
     def is_in(self, values: Iterable[object]) -> "Expr":
         """Test whether the value is one of `values`. A string or bytes object is a single value."""
         return self._call(arithmetic.is_in, "is_in", (values,) if isinstance(values, Text | bytes) else tuple(values))
+
+    def between(self, lower: object, upper: object) -> "Expr":
+        """Test whether the value is at least `lower` and at most `upper`."""
+        return (self >= lower) & (self <= upper)
 
     def not_in(self, values: Iterable[object]) -> "Expr":
         """Test whether the value is none of `values`."""
@@ -256,6 +314,60 @@ class Expr:
         return self._text
 
 
+class _When:
+    """A condition that waits for its value; see `when`."""
+
+    def __init__(self, earlier: Sequence[Expr], condition: Expr) -> None:
+        if not isinstance(condition, Expr):
+            raise TypeError(f"when requires an expression such as col('price') > 3; got {condition!r}")
+        self._parts = [*earlier, condition]
+
+    def then(self, value: object) -> "_Cases":
+        """Give the value of the rows for which the condition is true."""
+        parts = [*self._parts, value if isinstance(value, Expr) else lit(value)]
+        cases = zip(parts[::2], parts[1::2], strict=True)
+        return _Cases(_choose, parts, ".".join(f"when({condition}).then({result})" for condition, result in cases))
+
+
+class _Cases(Expr):
+    """A conditional expression that can take further cases."""
+
+    def when(self, condition: Expr) -> _When:
+        """Add a case for the rows that no earlier one has matched."""
+        return _When(self._parts, condition)
+
+    def otherwise(self, value: object) -> Expr:
+        """Give the value of the rows that no case has matched."""
+        return Expr(_choose, self.when(lit(True)).then(value)._parts, f"{self}.otherwise({value!r})")
+
+
+def _choose(parts: Sequence[Expr], column: Callable[[str], Any], step: int | None) -> Any:
+    """Evaluate alternating conditions and values, each only on the rows that reach it."""
+    names = referenced_columns(*parts)
+    count = len(column(names[0])) if names else 1
+
+    def evaluate(part: Expr, rows: Any) -> Any:
+        indexes = arrow_numpy.array(rows)
+        return _as_array(
+            part.compute(column if len(rows) == count else lambda name: column(name).take(indexes), step), len(rows)
+        )
+
+    remaining, positions, results = np.arange(count), np.empty(count, "int64"), []
+    for condition, value in zip([*parts[::2], lit(True)], [*parts[1::2], lit(None)], strict=True):
+        tested = evaluate(condition, remaining)
+        if tested.type not in (pa.bool_(), pa.null()):
+            raise TypeError(f"when requires a boolean condition, but {condition} is {tested.type}")
+        is_true = np.zeros(len(remaining), bool)
+        if len(remaining):
+            is_true[arrow_numpy.to_numpy(pc.indices_nonzero(tested.cast(pa.bool_())))] = True
+        rows, done = remaining[is_true], count - len(remaining)
+        positions[rows], remaining = np.arange(done, done + len(rows)), remaining[~is_true]
+        results.append(pa.table({"then": evaluate(value, rows)}))
+    unify_schemas([result.schema for result in results], [*map(repr, parts[1::2]), "None"])  # even of unused cases
+    values = concat_tables(results)[0].take(arrow_numpy.array(positions))
+    return values if names else values[0]
+
+
 class _Namespace:
     """Exposes Arrow functions as methods of an expression, as `.str` and `.dt` do."""
 
@@ -267,12 +379,16 @@ class _Namespace:
         if function is None:
             raise AttributeError(f".{self._space} has no function {name!r}; available: {', '.join(self._names)}")
         called = f"{self._space}.{name}".lstrip(".")
-        return lambda *args, **named: self._value._call(partial(function, **named), called, *args)
+        return lambda *args, **named: self._value._call(partial(_on_values, function, **named), called, *args)
 
     def __getitem__(self, key: Any) -> Expr:
         if isinstance(key, slice):
             return self.slice(key.start or 0, key.stop, key.step or 1)
         return self.field(key) if self._space == "struct" else self.get(key)
+
+
+def _on_values(function: Callable[..., Any], value: Any, /, *args: Any, **options: Any) -> Any:
+    return function(categories.decode(value), *args, **options)
 
 
 def _stripped(side: str, value: Any, characters: str | None = None) -> Any:
@@ -318,10 +434,6 @@ def _strftime(value: Any, format: str = "%Y-%m-%dT%H:%M:%S", locale: str = "C") 
     return pc.binary_join_element_wise(*parts, pc.binary_join_element_wise(*digits, arrow_numpy.scalar("")))
 
 
-def _rounded(how: str, value: Any, unit: str) -> Any:
-    return getattr(pc, f"{how}_temporal")(value, unit=unit)
-
-
 _CASES = ("upper", "lower", "capitalize", "title", "swapcase")
 _SHAPES = ("reverse", "lpad", "rpad", "center", "replace_slice", "split_whitespace")
 _TRANSCENDENTAL = ("ln", "log10", "log2", "exp", "sin", "cos", "tan", "asin", "acos", "atan")
@@ -365,13 +477,13 @@ def _temporal_functions() -> dict[str, Any]:
             for name in ("year", "month", "day", "hour", "minute", "second", "quarter", "day_of_week")
         }
         | {"strftime": _strftime}
-        | {how: partial(_rounded, how) for how in ("floor", "ceil", "round")}
+        | {how: partial(temporal.round_time, how) for how in ("floor", "ceil", "round")}
     )
 
 
 @functools.cache
 def _list_functions() -> dict[str, Any]:
-    return {"len": pc.list_value_length, "get": pc.list_element, "slice": pc.list_slice, "sort": kernels.sort_lists}
+    return {"len": pc.list_value_length, "get": lists.list_item, "slice": lists.list_slice, "sort": kernels.sort_lists}
 
 
 @functools.cache
@@ -423,7 +535,8 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
 def _as_time(value: Any, other: object) -> Any:
     """Return a text that is compared with times as one of them; anything else as it is."""
     kind = _type_of(other)
-    return arrow_numpy.scalar(value).cast(kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return temporal.parse_time(value, kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 
 def _compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
@@ -463,6 +576,20 @@ def col(name: str) -> Expr:
 def lit(value: object) -> Expr:
     """Return an expression with the same value for every row."""
     return Expr(_identity, [value], repr(value))
+
+
+def when(condition: Expr) -> _When:
+    """Begin a conditional expression: `when(a).then(x).when(b).then(y).otherwise(z)`.
+
+    A row gets the value of the first condition that is true, or null if there is none and no `otherwise`. A value is
+    computed only for its own rows, so a condition can guard a division. Strings are values, not column names.
+
+    Example:
+        >>> from zmesh.data.expressions import col, when
+        >>> zmesh.data.range(3).sum(when(col("id") > 0).then(6 / col("id")).otherwise(0))
+        9
+    """
+    return _When((), condition)
 
 
 def udf(return_dtype: "TypeLike | None" = None) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -534,33 +661,73 @@ def _call_udf(function: Callable[..., Any], kind: Any, names: Sequence[str], *ar
 # Used by the engine
 
 
+class _Slot(int):
+    """The position of a part in a pickled expression."""
+
+
+def _rebuild(states: Sequence[tuple[type[Expr], dict[str, Any]]]) -> Expr:
+    nodes: list[Expr] = []
+    for cls, state in states:
+        node = object.__new__(cls)
+        vars(node).update(state, _parts=[nodes[part] if isinstance(part, _Slot) else part for part in state["_parts"]])
+        nodes.append(node)
+    return nodes[-1]
+
+
+def _children(node: Expr) -> list[Expr]:
+    return [part for part in node._parts if isinstance(part, Expr)]
+
+
+def _walk(*roots: Any, enters: Callable[[Expr], bool] = lambda node: True) -> Iterator[Expr]:
+    """Yield each distinct subexpression after its parts, without recursion. `enters` says whose parts to visit."""
+    seen: set[int] = set()
+    stack = [(root, False) for root in reversed(roots) if isinstance(root, Expr)]
+    while stack:
+        node, is_done = stack.pop()
+        if is_done:
+            yield node
+        elif id(node) not in seen:
+            seen.add(id(node))
+            stack += [(node, True), *((part, False) for part in reversed(_children(node)) if enters(node))]
+
+
+def _fold(
+    root: Expr, visit: Callable[[Expr, list[Any]], Any], enters: Callable[[Expr], bool] = lambda node: True
+) -> Any:
+    """Call `visit` with each subexpression and the results for its parts, or the parts themselves if not entered."""
+    results: list[Any] = []
+    stack: list[tuple[Any, bool]] = [(root, False)]
+    while stack:
+        node, is_done = stack.pop()
+        if is_done:
+            start = len(results) - len(node._parts)
+            results[start:] = [visit(node, results[start:])]
+        elif isinstance(node, Expr) and enters(node):
+            stack += [(node, True), *((part, False) for part in reversed(node._parts))]
+        else:
+            results.append(visit(node, list(node._parts)) if isinstance(node, Expr) else node)
+    return results[0]
+
+
+def _is_connective(node: Expr) -> bool:
+    return node._function in (pc.and_kleene, pc.or_kleene)
+
+
 def referenced_columns(*parts: Any) -> list[str]:
     """Return the names of the columns that the expressions read."""
-    names: list[str] = []
-    for one in parts:
-        if isinstance(one, Expr):
-            names += one._parts if one._function is _column else referenced_columns(*one._parts)
-    return names
+    return list(dict.fromkeys(node._parts[0] for node in _walk(*parts) if node._function is _column))
 
 
 def divided_columns(*parts: Any) -> list[str]:
     """Return the names of the columns that the expressions use in a division."""
-    names: list[str] = []
-    for one in parts:
-        if isinstance(one, Expr):
-            names += referenced_columns(one) if one._function is _divide else divided_columns(*one._parts)
-    return names
+    return referenced_columns(*(node for node in _walk(*parts) if node._function is _divide))
 
 
 def has_only_numbers(*parts: object) -> bool:
     """Return whether all literals in the expressions are numbers, booleans or None."""
-    for one in parts:
-        if isinstance(one, Expr):
-            if one._function is not _column and not has_only_numbers(*one._parts):
-                return False
-        elif not (has_only_numbers(*one) if isinstance(one, tuple) else isinstance(one, numbers.Real | None)):
-            return False
-    return True
+    literals = (part for node in _walk(*parts) if node._function is not _column for part in node._parts)
+    values = (value for part in literals for value in (part if isinstance(part, tuple) else (part,)))
+    return all(isinstance(value, Expr | numbers.Real | None) for value in values)
 
 
 def where(expression: Expr, table: Table, task: Any, step: int | None = None) -> Any:
@@ -572,6 +739,9 @@ def where(expression: Expr, table: Table, task: Any, step: int | None = None) ->
 def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step: int | None = None) -> Any:
     """Return the table with columns added or replaced by the values of expressions."""
     made = {name: _evaluate(table, one, step) for name, one in expressions.items()}
+    if not isinstance(table, pa.Table) and made and kernels.fits_frame(added := pa.table(made)):
+        return table.with_columns(kernels.as_frame(added).get_columns())
+    table = kernels.as_table(table)
     columns = dict(zip(table.column_names, table.columns, strict=True)) | made
     return pa.table(columns)
 
@@ -579,16 +749,20 @@ def with_columns(expressions: Mapping[str, Expr], table: Table, task: Any, step:
 def _evaluate(table: Table, expression: Expr, step: int | None) -> Any:
     """Return an array with the value for each row."""
     try:
-        value = expression.compute(partial(kernels.column, table), step)
+        value = expression.compute(functools.cache(partial(kernels.column, table)), step)
     except (pa.ArrowException, OverflowError, TypeError) as error:
         error.add_note(f"zmesh.data: while computing {expression!r}")
         raise
+    return _as_array(value, len(table))
+
+
+def _as_array(value: Any, rows: int) -> Any:
     if isinstance(value, pa.Array | pa.ChunkedArray):
         return value
     value = value if isinstance(value, pa.Scalar) else arithmetic.operand(value)
-    return pa.repeat(value, len(table))
+    return pa.repeat(value, rows)
 
 
 # The names of these functions in pickles of earlier releases.
-_same, _called, _is_in = _identity, _call_udf, arithmetic.is_in
+_same, _called, _is_in, _rounded = _identity, _call_udf, arithmetic.is_in, temporal.round_time
 _floor_divide, _modulo = partial(arithmetic.calculate, "//"), partial(arithmetic.calculate, "%")

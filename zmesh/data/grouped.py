@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from zmesh.data import aggregate as aggregates
 from zmesh.data._engine import blocks, columns, exchange, plan
-from zmesh.data._engine.optimizer import push_down_projection
+from zmesh.data._engine.operations import Reduce
+from zmesh.data._engine.options import parse_resources
 from zmesh.data._engine.steps import BatchStep
 from zmesh.data._types import (
     BatchFormat,
     BatchFunction,
     MapOptions,
 )
+from zmesh.data.expressions import Expr
 
 if TYPE_CHECKING:
     from zmesh.data.dataset import Dataset
@@ -46,30 +48,32 @@ class GroupedData:
             raise ValueError(
                 f"expected aggregations whose names differ from the keys (see alias_name=); got {list(aggs)}"
             )
-        reads = [one.on for one in aggs if one.on is not None]
-        plan.require_columns(self._dataset._node, reads)
-        is_partial = all(one.is_mergeable for one in aggs)
         source = self._dataset
-        if not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows
-            source = source._derive(push_down_projection(source._node, [*self._keys, *reads]))
-        if is_partial:  # each block tells little, and only that is moved
-            partial_step = partial(columns.partial_aggregates, self._keys, aggs)
-            source = source._add_step("aggregate", partial_step, takes_frames=True, reduces=not self._keys)
-        make = partial(exchange.finish_aggregates, self._keys, aggs, is_partial)
-        return source._add_exchange(
-            "groupby", partial(exchange.hash_partition, self._keys, self._parts, make), names=names
-        )
+        computed = {one.on: one.expression for one in aggs if one.on is not None and one.expression is not None}
+        source = source.with_columns(computed) if computed else source
+        reads = list(dict.fromkeys([*self._keys, *(one.on for one in aggs if one.on is not None)]))
+        plan.require_columns(source._node, reads)
+        if all(one.is_mergeable for one in aggs):  # only the totals of each block are moved
+            step = partial(columns.partial_aggregates, self._keys, aggs)
+            source = source._add_step(
+                "aggregate", step, operation=Reduce(reads), takes_frames=True, reduces=not self._keys
+            )
+        elif not any(isinstance(one, aggregates.AggregateFn) for one in aggs):  # these get whole rows
+            source = source.select_columns(reads)
+        return source._add_exchange("groupby", partial(exchange.aggregate, self._keys, aggs, self._parts), names=names)
 
     def map_groups(
         self, fn: BatchFunction, *, batch_format: BatchFormat = "default", **options: Unpack[MapOptions]
     ) -> "Dataset":
         """Apply a function that takes all rows of a group as a batch and returns a batch; see `Dataset.map`."""
-        make = partial(exchange.split_groups, self._keys)
-        groups = self._dataset._add_exchange("groupby", partial(exchange.hash_partition, self._keys, self._parts, make))
+        pool = parse_resources(fn, {"compute": options.get("compute"), "concurrency": options.get("concurrency")}).pool
+        groups = self._dataset._add_exchange(
+            "groupby", partial(exchange.groups, self._keys, self._parts, max(1, pool[0]) if pool else 1)
+        )
         return groups._add_udf(BatchStep, "map_groups", fn, options, size=blocks.PER_TABLE, batch_format=batch_format)
 
     def _aggregated(
-        self, kind: type[aggregates.Aggregate], on: str | Sequence[str] | None, options: dict[str, Any]
+        self, kind: type[aggregates.Aggregate], on: str | Expr | Sequence[str] | None, options: dict[str, Any]
     ) -> "Dataset":
         names = self._dataset.columns() if on is None else None
         others = None if names is None else [name for name in names if name not in self._keys]
@@ -79,23 +83,23 @@ class GroupedData:
         """Return the number of rows in each group, in the column `count()`."""
         return self.aggregate(aggregates.Count())
 
-    def sum(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
+    def sum(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the sums of the columns `on` for each group. The default is all columns except the keys."""
         return self._aggregated(aggregates.Sum, on, {"ignore_nulls": ignore_nulls})
 
-    def min(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
+    def min(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the minimums for each group; see `sum`."""
         return self._aggregated(aggregates.Min, on, {"ignore_nulls": ignore_nulls})
 
-    def max(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
+    def max(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the maximums for each group; see `sum`."""
         return self._aggregated(aggregates.Max, on, {"ignore_nulls": ignore_nulls})
 
-    def mean(self, on: str | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
+    def mean(self, on: str | Expr | Sequence[str] | None = None, ignore_nulls: bool = True) -> "Dataset":
         """Return the means for each group; see `sum`."""
         return self._aggregated(aggregates.Mean, on, {"ignore_nulls": ignore_nulls})
 
-    def std(self, on: str | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> "Dataset":
+    def std(self, on: str | Expr | Sequence[str] | None = None, ddof: int = 1, ignore_nulls: bool = True) -> "Dataset":
         """Return the standard deviations for each group, with the divisor n - ddof; see `sum`."""
         return self._aggregated(aggregates.Std, on, {"ddof": ddof, "ignore_nulls": ignore_nulls})
 
@@ -105,12 +109,12 @@ class GroupedData:
 
 def make_aggregates(
     kind: type[aggregates.Aggregate],
-    on: str | Sequence[str] | None,
+    on: str | Expr | Sequence[str] | None,
     names: Sequence[str] | None,
     options: dict[str, Any],
 ) -> list[aggregates.Aggregate]:
     """Return an aggregate for each column: those of `on`, or all of `names`."""
-    wanted = [on] if isinstance(on, str) else on if on is not None else names or []
+    wanted = [on] if isinstance(on, str | Expr) else on if on is not None else names or []
     return [kind(name, **options) for name in wanted]
 
 
@@ -118,7 +122,9 @@ def _with_unique_names(aggs: Sequence[aggregates.AnyAggregate]) -> tuple[aggrega
     """Return copies of aggregates. The second of a name ends in `_2`, as in Ray."""
     seen: Counter[str] = Counter()
     made = tuple(map(copy, aggs))
-    for one in made:
+    for number, one in enumerate(made):
+        if isinstance(one, aggregates.Aggregate) and one.expression is not None:
+            one.on = f"{one.on} #{number}"  # different functions may have the same name
         seen[one.name] += 1
         if seen[one.name] > 1:
             one.name = f"{one.name}_{seen[one.name]}"

@@ -20,7 +20,7 @@ import pyarrow as pa
 from zmesh._api import functions as api
 from zmesh.data._engine import allocators, arrow_numpy, blocks, columns
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.block_builder import from_batch, from_rows
+from zmesh.data._engine.block_builder import from_batch, from_rows, is_masked
 from zmesh.data._engine.counts import parse_count, parse_num_blocks
 from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
@@ -28,6 +28,7 @@ from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
 from zmesh.data._engine.formats.paths import File, list_files, shuffle_files
 from zmesh.data._engine.formats.sql import read_query
+from zmesh.data._engine.operations import Inspect
 from zmesh.data._engine.options import check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
 from zmesh.data._engine.plan import Apply, Materialized, Read, parse_columns
@@ -48,6 +49,7 @@ from zmesh.data._types import (
 from zmesh.data.context import RandomSeedConfig
 from zmesh.data.dataset import Dataset, MaterializedDataset
 from zmesh.data.datasource import Datasource
+from zmesh.data.expressions import Expr
 from zmesh.remote_function import remote
 
 if TYPE_CHECKING:
@@ -176,6 +178,7 @@ def _from_tables(tables: Sequence[Table], name: str, wanted: int | None = None, 
             schema=schema,
             names=names,
             converts_objects=False,
+            is_uneven=not all(table.schema.equals(tables[0].schema) for table in tables),
             is_numeric=lambda: all(blocks.is_numeric(table.schema) for table in tables),
         )
     )
@@ -227,7 +230,16 @@ def _from_range(name: str, column: str, n: int, size: int, make: Callable[..., A
             yield Piece(partial(make, start, start + count), (), count, count * size)
             start += count
 
-    return Dataset(Read(name, pieces, lambda: n, names=[column], converts_objects=name == "from_torch"))
+    return Dataset(
+        Read(
+            name,
+            pieces,
+            lambda: n,
+            names=[column],
+            converts_objects=name == "from_torch",
+            is_uneven=name == "from_torch",
+        )
+    )
 
 
 def _numbers(start: int, end: int) -> Iterator[Any]:
@@ -252,9 +264,9 @@ def from_pandas(
 ) -> Dataset:
     """Create a dataset from a `pandas.DataFrame` or a list of them.
 
-    The index is dropped; call `reset_index()` to keep it. As in Ray, and in `from_arrow` and `from_numpy`, each table
-    of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you pass `batch_size` or
-    `override_num_blocks`.
+    A named index becomes the last column, and an unnamed one is dropped. As in Ray, and in `from_arrow` and
+    `from_numpy`, each table of up to 128 MiB is one block. `map_batches` gets all of it in one task, unless you pass
+    `batch_size` or `override_num_blocks`.
     """
     tables = [from_batch(copy.deepcopy(one), "from_pandas") for one in _as_list(dfs)]
     return _from_tables(tables, "from_pandas", parse_num_blocks(override_num_blocks), are_blocks=True)
@@ -263,9 +275,11 @@ def from_pandas(
 def from_numpy(ndarrays: "ArrayLike | Sequence[ArrayLike]", *, override_num_blocks: int | None = None) -> Dataset:
     """Create a dataset from an array or a list of them. The first axis becomes the rows of the column `data`.
 
-    Writable arrays are copied, because the program could modify them before the dataset executes.
+    Writable arrays are copied, because the program could modify them before the dataset executes. Masked values
+    become null, or NaN if the rows are arrays.
     """
-    arrays = [one.copy() if one.flags.writeable else one for one in map(np.asarray, _as_list(ndarrays))]
+    given = [one if is_masked(one) else np.asarray(one) for one in _as_list(ndarrays)]
+    arrays = [one.copy() if one.flags.writeable else one for one in given]
     tables = [from_batch({"data": one}, "from_numpy") for one in arrays]
     return _from_tables(tables, "from_numpy", parse_num_blocks(override_num_blocks), are_blocks=True)
 
@@ -327,7 +341,9 @@ def from_huggingface(
     if hasattr(dataset, "__len__"):
         check_options("from_huggingface", options, READ_OPTIONS)
         return _from_tables([tables[:]], "from_huggingface", override_num_blocks)
-    return _with_read_options(Read("from_huggingface", lambda *_: [Piece(partial(tables.iter, ITEMS_MAX))]), options)
+    return _with_read_options(
+        Read("from_huggingface", lambda *_: [Piece(partial(tables.iter, ITEMS_MAX))], is_uneven=True), options
+    )
 
 
 def from_torch(dataset: "torch.utils.data.Dataset[Any]") -> Dataset:
@@ -431,7 +447,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool) -> Read:
     def narrow(columns: Sequence[str]) -> Read:
         # A column that was left out stays so: what needs it says that it is missing.
         is_fewer = source.columns is None or set(columns) <= set(source.columns)
-        return _parquet_node(replace(source, columns=tuple(columns) if is_fewer else source.columns), may_narrow=True)
+        return _parquet_node(source.narrowed(columns) if is_fewer else source, may_narrow=True)
 
     def prune(keep: Any) -> Read:
         return _parquet_node(replace(source, keep=keep), may_narrow=True)
@@ -447,6 +463,7 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool) -> Read:
         names=source.names,
         converts_objects=any(one.extra for one in source.files),
         is_numeric=source.is_numeric,
+        find_names=lambda: source.schema().names,
     )
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 
@@ -466,7 +483,7 @@ def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
     given |= given.pop("ray_remote_args", {})
     check_options(node.name, given, READ_OPTIONS)
     step = Step("read", columns.identity, takes_frames=True)
-    return Dataset(Apply(node, step, parse_resources(len, given), reads=()) if given else node)
+    return Dataset(Apply(node, step, parse_resources(len, given), operation=Inspect(())) if given else node)
 
 
 def _pop_listing(paths: Paths, endings: Sequence[str], options: dict[str, Any], **defaults: Any) -> Listing:
@@ -505,17 +522,22 @@ def _read_files(
         None,
         lambda: [one.path for one in found],
         converts_objects=converts_objects,
+        is_uneven=name == "read_json" or len({frozenset(one.extra) for one in found}) > 1,
     )
     return _with_read_options(node, options)
 
 
-def _inferred_node(name: str, inference: SchemaInference, columns: Sequence[str] = ()) -> Read:
+def _inferred_node(
+    name: str, inference: SchemaInference, columns: Sequence[str] = (), keep: Expr | None = None
+) -> Read:
     """Return the source that reads at least these columns of files with an inferred schema; by default all."""
     return Read(
         name,
-        partial(inference.pieces, columns=columns),
+        partial(inference.pieces, columns=columns, keep=keep),
         files=lambda: [one.path for one in inference.found],
-        narrow=partial(_inferred_node, name, inference),
+        narrow=partial(_inferred_node, name, inference, keep=keep),
+        prune=partial(_inferred_node, name, inference, columns),
+        find_names=inference.find_names,
         inference=inference,
         guess=partial(inference.guess, columns=columns),
         warnings=inference.warnings,
@@ -536,6 +558,7 @@ def read_csv(
     decimal: Literal[".", ","] | None = None,
     skip_rows: int | None = None,
     skip_empty_rows: bool | None = None,
+    ragged_rows: Literal["error", "pad", "truncate"] = "error",
     column_types: Mapping[str, pa.DataType | type | str] | pa.Schema | None = None,
     **options: Unpack[CsvReadOptions],
 ) -> Dataset:
@@ -551,6 +574,8 @@ def read_csv(
         decimal: The decimal mark, "." or ",". If it is given, thousands separators are accepted too.
         skip_rows: The number of lines above the header.
         skip_empty_rows: Whether to drop rows that have only delimiters.
+        ragged_rows: What to do with rows that have fewer or more values than the header. "pad" fills short rows with
+            nulls, and accepts long ones if their extra values are empty. "truncate" also drops any extra values.
         column_types: {column: a pyarrow type, its name, or str, int, float or bool}, or a `pyarrow.Schema`.
         options: `read_options`, `parse_options` and `convert_options` of `pyarrow.csv`, and see `read_parquet`.
 
@@ -572,6 +597,7 @@ def read_csv(
         decimal=decimal,
         skip_rows=skip_rows,
         skip_empty_rows=skip_empty_rows,
+        ragged_rows=ragged_rows,
         column_types=column_types,
         **_pop_options(remaining, "read_options", "parse_options", "convert_options"),
     )
@@ -711,7 +737,7 @@ def read_datasource(
             where = ", ".join(known.input_files or ()) or f"part {number} of {datasource.get_name()}"
             yield Piece(task, (), known.num_rows, known.size_bytes or 0, where)
 
-    return _with_read_options(Read(datasource.get_name(), pieces), options)
+    return _with_read_options(Read(datasource.get_name(), pieces, is_uneven=True), options)
 
 
 def read_sql(
@@ -734,4 +760,4 @@ def read_sql(
         options: Options of the read task; see `read_parquet`.
     """
     piece = Piece(partial(read_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
-    return _with_read_options(Read("read_sql", lambda *_: [piece]), options)
+    return _with_read_options(Read("read_sql", lambda *_: [piece], is_uneven=True), options)

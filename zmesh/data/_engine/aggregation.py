@@ -24,7 +24,7 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
     if kind == "count":
         return {}
     if kind in ("min", "max"):
-        return {kind: getattr(value, kind)()}
+        return {kind: _extreme(kind, value, dtype)}
     if kind == "std":
         return _moments(value, series)
     if dtype == pl.Null:  # other blocks decide the type
@@ -43,6 +43,13 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
             return {"sum": pl.coalesce(exact.cast(pl.Float64), estimate / 10.0**dtype.scale)}
         return {"sum": exact, "overflow": ~fits}
     return {"sum": (value.cast(pl.Float64) if kind == "mean" else value).sum()}
+
+
+def _extreme(kind: str, value: Any, dtype: Any) -> Any:
+    """Return the minimum or maximum. For lists and structs, those of polars are null or an error."""
+    if dtype == pl.Null:
+        return pl.lit(None)
+    return value.drop_nulls().sort(descending=kind == "max").first() if dtype.is_nested() else getattr(value, kind)()
 
 
 def _exact_totals(kind: str, value: Any, dtype: Any) -> dict[str, Any]:
@@ -104,9 +111,9 @@ class AggregateMerger:
         if kind == "std":
             return self._deviation()
         if kind == "min":
-            return self._part("min").min()
+            return _extreme("min", self._part("min"), self._types["min"])
         if kind in ("max", "abs_max"):
-            return self._part("max").max()
+            return _extreme("max", self._part("max"), self._types["max"])
         if self._types["sum"] == pl.Null:
             return pl.lit(None, pl.Float64 if kind == "mean" else pl.Null)
         is_exact = self._types["sum"].is_decimal()
@@ -133,7 +140,7 @@ class AggregateMerger:
         Raises:
             OverflowError: A result does not fit its type.
         """
-        values = groups[f"{self._prefix}value"].alias(self._aggregate.name)
+        values = groups[f"{self._prefix}value"]
         totals, like = self._types.get("sum", self._types.get("max")), self._types.get("like")
         if totals is None or not totals.is_decimal() or values.dtype.is_float():
             return values
@@ -151,7 +158,9 @@ class AggregateMerger:
         wrapped = groups.get_column(f"{self._prefix}wrapped", default=None)
         if results.null_count() > values.null_count() or (wrapped is not None and wrapped.any()):
             wider = '"float64"' if kind.is_decimal() else "pyarrow.decimal128(38, 0)"
-            raise OverflowError(f"overflow: {values.name} does not fit {kind}; cast the column to {wider} first")
+            raise OverflowError(
+                f"overflow: {self._aggregate.name} does not fit {kind}; cast the column to {wider} first"
+            )
         return results
 
 

@@ -1,8 +1,8 @@
 """Arithmetic on Arrow columns and scalars that returns the right value or raises OverflowError.
 
 A result has the type that Arrow gives it. Arrow's checked kernels compute it where they can, and NumPy computes `//`
-and `%`. For operands without a common Arrow type, such as a huge uint64 and a negative integer, Python does it row by
-row. Floats follow IEEE 754: they are rounded, and become infinite or NaN instead of raising.
+and `%`. For operands without a common Arrow type, such as a huge uint64 and a negative integer, `decimals` does it in
+256 bits. Floats follow IEEE 754: they are rounded, and become infinite or NaN instead of raising.
 """
 
 import contextlib
@@ -12,14 +12,14 @@ import math
 import operator
 import re
 from collections.abc import Callable, Iterator, Sequence
-from decimal import Context, Decimal
+from decimal import Decimal
 from fractions import Fraction
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine import arrow_numpy, blocks, categories, decimals
 from zmesh.data._engine.lazy_modules import pc
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
@@ -49,7 +49,7 @@ def calculate(sign: str, one: Any, two: Any) -> Any:
         OverflowError: A result does not fit its type.
         pyarrow.ArrowInvalid: An integer or a decimal is divided by zero.
     """
-    one, two = operand(one), operand(two)
+    one, two = _in_one_zone(operand(one), operand(two))
     kinds = (one.type, two.type)
     with overflow_errors():
         if not all(map(is_number, kinds)):
@@ -70,7 +70,12 @@ def has_remainder(dividend: Any, divisor: Any, quotient: Any) -> bool:
 
 def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
     """Apply a comparison of `pyarrow.compute`. Integers are compared exactly; a decimal and a float, as floats."""
-    one, two = operand(one), operand(two)
+    is_ordered = any(categories.is_ordered(value.type) for value in (one, two) if _is_arrow(value))
+    if is_ordered and function not in (pc.equal, pc.not_equal):
+        one, two = _category_ranks(one, two)
+    one, two = _in_one_zone(operand(one), operand(two))
+    if isinstance(one.type, pa.BaseExtensionType) and one.type == two.type and not blocks.is_tensor_or_object(one.type):
+        one, two = (value.value if isinstance(value, pa.Scalar) else _column(value).storage for value in (one, two))
     if not (is_number(one.type) and is_number(two.type)):
         return function(one, two)
     kinds = (one.type, two.type)
@@ -78,11 +83,36 @@ def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
         return function(_float64(one), _float64(two))
     with contextlib.suppress(pa.ArrowInvalid):  # no type holds all values of both
         return function(one, two)
+    if not any(map(pa.types.is_floating, kinds)):
+        scale = max(map(decimals.scale_of, kinds))
+        with contextlib.suppress(pa.ArrowInvalid):
+            return function(*(value.cast(pa.decimal256(76, scale)) for value in (one, two)))
+        return _like(pa.array(_row_by_row(_EXACT[function.__name__], one, two), pa.bool_()), one, two)
+    # Rounding keeps the order of values that stay different. In the other rows, the float is a whole number.
     rounded = _float64(one), _float64(two)
-    # Rounding keeps the order of integers that stay different.
-    if not (any(map(pa.types.is_decimal, kinds)) or pc.any(_column(pc.equal(*rounded))).as_py()):
-        return function(*rounded)
-    return _like(pa.array(_row_by_row(_EXACT[function.__name__], one, two), pa.bool_()), one, two)
+    is_tie, zero = pc.equal(*rounded), arrow_numpy.scalar(0.0)
+    exact = (
+        pc.if_else(is_tie, _float64(value), zero) if pa.types.is_floating(value.type) else value for value in (one, two)
+    )
+    return pc.if_else(is_tie, function(*(value.cast(pa.decimal128(38, 0)) for value in exact)), function(*rounded))
+
+
+def _in_one_zone(one: Any, two: Any) -> tuple[Any, Any]:
+    """Give two zoned times the same zone. Arrow lacks kernels for those that differ in both zone and unit."""
+    if getattr(one.type, "tz", None) and getattr(two.type, "tz", None):
+        return one, two.cast(pa.timestamp(two.type.unit, one.type.tz))
+    return one, two
+
+
+def _category_ranks(one: Any, two: Any) -> list[Any]:
+    """Return operands as their ranks among the ordered categories of one of them."""
+    ordered = next(value for value in (one, two) if categories.is_ordered(getattr(value, "type", pa.null())))
+    ordered = categories.unify(pa.chunked_array(getattr(ordered, "chunks", [ordered]), ordered.type))
+    if not categories.is_ordered(ordered.type) or ordered.null_count == len(ordered):
+        return [one, two]
+    dictionary = categories.dictionary_of(ordered)
+    values = [value if _is_arrow(value) else operand(value) for value in (one, two)]
+    return [_like(categories.ranks_in(_column(value), dictionary), value, value) for value in values]
 
 
 def negate(value: Any) -> Any:
@@ -101,9 +131,10 @@ def power(base: Any, exponent: Any) -> Any:
         count = exponent.as_py() or 0
         digits, scale = base.type.precision * count, base.type.scale * count
         if 0 < digits <= 76:
-            exact = Context(prec=digits).power
-            kind = (pa.decimal128 if digits <= 38 else pa.decimal256)(digits, scale)
-            return _like(pa.array(_row_by_row(exact, base, exponent), kind), base, exponent)
+            result = base
+            for factors in range(2, count + 1):
+                result = _exactly("*", result, base, pa.decimal256(76, base.type.scale * factors))
+            return result.cast((pa.decimal128 if digits <= 38 else pa.decimal256)(digits, scale))
     with overflow_errors():
         if all(map(pa.types.is_integer, kinds)):
             try:
@@ -130,6 +161,12 @@ def approximate(name: str, value: Any) -> Any:
 def fill_null(value: Any, filler: Any) -> Any:
     """Replace nulls. The column keeps its type if that holds the filler, and otherwise gets one that holds both."""
     value = value if _is_arrow(value) else operand(value)
+    if pa.types.is_dictionary(value.type):
+        array = _column(value)
+        known = array.dictionary.to_pylist()
+        if not _is_arrow(filler) and filler in known:
+            return categories.from_ranks(array.indices.fill_null(known.index(filler)), array.dictionary, array.type)
+    value, filler = categories.decode(value), categories.decode(filler)
     if _is_finer(filler, value.type):
         zone = getattr(value.type, "tz", None)
         value = value.cast(pa.duration("us") if pa.types.is_duration(value.type) else pa.timestamp("us", zone))
@@ -189,9 +226,8 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
     for one in wanted if is_number(kind) else ():
         if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
             raise TypeError(f"is_in cannot compare {kind} with the string {one!r}: pass numbers, or cast the column")
-    plain = kind.value_type if pa.types.is_dictionary(kind) else kind
-    if pa.types.is_temporal(plain) or pa.types.is_boolean(plain):
-        return pc.is_in(value, _representable(values, plain))
+    if pa.types.is_temporal(kind) or pa.types.is_boolean(kind):
+        return pc.is_in(value, _representable(values, kind))
     if not is_number(kind) or not all(one is None or type(one) in (int, float, Decimal) for one in wanted):
         return pc.is_in(value, arrow_numpy.array(list(values)))
     numbers = [one for one in wanted if one is not None]
@@ -229,8 +265,7 @@ def operand(value: Any) -> Any:
         return pa.scalar(value, pa.uint64()) if 0 < value < 2**64 else pa.scalar(Decimal(value))
     if not _is_arrow(value):
         value = arrow_numpy.scalar(value)
-    if pa.types.is_dictionary(value.type) and is_number(value.type.value_type):
-        value = value.cast(value.type.value_type)
+    value = categories.decode(value)
     if pa.types.is_float16(value.type):
         return value.cast(pa.float32())
     if pa.types.is_decimal(value.type) and value.type.bit_width < 128:
@@ -271,10 +306,10 @@ def _integer_arithmetic(sign: str, one: Any, two: Any) -> Any:
     for kind in (pa.int64(), pa.uint64()):
         with contextlib.suppress(pa.ArrowInvalid):
             return _narrowed(_apply(sign, one.cast(kind), two.cast(kind)))
-    results = [None if result is None else int(result) for result in _row_by_row(_EXACT[sign], one, two)]
+    results = _exactly(sign, one, two, pa.decimal256(76, 0))
     for kind in (pa.int64(), pa.uint64()):
-        with contextlib.suppress(OverflowError):
-            return _like(pa.array(results, kind), one, two)
+        with contextlib.suppress(pa.ArrowInvalid):
+            return results.cast(kind)
     raise pa.ArrowInvalid("overflow")
 
 
@@ -292,11 +327,23 @@ def _narrowed(value: Any) -> Any:
 def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
     if sign in _CHECKED:
         with contextlib.suppress(pa.ArrowInvalid):  # Arrow's type for the result would have too many digits
-            return _apply(sign, one, two)
+            kind = _apply(sign, pa.nulls(0, one.type), pa.nulls(0, two.type)).type
+            result = decimals.calculate_small(sign, _column(one), _column(two), kind)
+            return _apply(sign, one, two) if result is None else _like(result, one, two)
     scales = [getattr(value.type, "scale", 0) for value in (one, two)]
     scale = {"*": sum(scales), "/": max(*scales, QUOTIENT_SCALE_MIN), "//": 0}.get(sign, max(scales))
     is_wide = scale > 38 or any(pa.types.is_decimal256(value.type) for value in (one, two))
     kind = pa.decimal256(76, scale) if is_wide else pa.decimal128(38, scale)
+    return _exactly(sign, one, two, kind)
+
+
+def _exactly(sign: str, one: Any, two: Any, kind: Any) -> Any:
+    """Return the result for integers or decimals, as decimals of the given type."""
+    for method in (decimals.calculate_small, decimals.calculate):
+        result = method(sign, _column(one), _column(two), kind)
+        if result is not None:
+            return _like(result, one, two)
+    scale = kind.scale
     unit = Fraction(10) ** scale
 
     def exact(left: Any, right: Any) -> Decimal:
@@ -345,7 +392,7 @@ def _like(result: Any, one: Any, two: Any) -> Any:
 def _column(value: Any) -> Any:
     """Return a scalar or a chunked column as one array."""
     if isinstance(value, pa.ChunkedArray):
-        return value.combine_chunks() if len(value) else pa.nulls(0, value.type)
+        return blocks.single_chunk(value)
     return pa.repeat(value, 1) if isinstance(value, pa.Scalar) else value
 
 

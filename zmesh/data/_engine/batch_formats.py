@@ -1,6 +1,6 @@
 """Converts Arrow tables into what user code receives: NumPy or pandas batches, and rows."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import cloudpickle
@@ -8,10 +8,11 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._base.extras import require
-from zmesh.data._engine import arrow_numpy
+from zmesh.data._engine import arrow_numpy, categories
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.blocks import (
     EXACT_MAX,
+    Dicts,
     NestedList,
     Objects,
     RaggedTensor,
@@ -19,6 +20,7 @@ from zmesh.data._engine.blocks import (
     is_tensor_or_object,
     single_chunk,
 )
+from zmesh.exceptions import SchemaError
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
 
@@ -30,7 +32,7 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
         writable: Return arrays that the caller may modify, instead of views of the object store.
     """
     if batch_format in ("pyarrow", None):
-        return table
+        return with_structs(table)
     if batch_format == "pandas":
         require("Conversion to a DataFrame", "pandas")
         import pandas
@@ -42,6 +44,8 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
                 tensors[name] = list(column_to_numpy(one))
             elif pa.types.is_nested(one.type):  # as below, for numbers in lists and dicts
                 tensors[name] = single_chunk(one).to_pandas(integer_object_nulls=True).tolist()
+            elif pa.types.is_dictionary(one.type) and isinstance(one.type.value_type, pa.BaseExtensionType):
+                tensors[name] = _categorical(single_chunk(one))
         frame = table.drop_columns(list(tensors)).to_pandas(split_blocks=writable)
         for name, one in columns.items():
             if one.null_count and pa.types.is_integer(one.type):  # as floats, large ones would change
@@ -51,20 +55,58 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
             frame = frame.copy()
         for place, name in enumerate(columns):
             if name in tensors:
-                frame.insert(place, name, pandas.Series(tensors[name], index=frame.index, dtype=object))
+                dtype = object if isinstance(tensors[name], list) else None
+                frame.insert(place, name, pandas.Series(tensors[name], index=frame.index, dtype=dtype))
         return frame
     arrays = {name: column_to_numpy(table[name]) for name in table.column_names}
     return {name: one.copy() if writable and not one.flags.writeable else one for name, one in arrays.items()}
 
 
+def _categorical(array: pa.DictionaryArray) -> Any:
+    """Convert categories such as the intervals of `pandas.cut`, which Arrow would turn into dicts."""
+    import pandas
+
+    return pandas.Categorical.from_codes(array.indices.fill_null(-1), array.dictionary.to_pandas(), array.type.ordered)
+
+
+def _is_period(kind: pa.DataType) -> bool:
+    return getattr(kind, "extension_name", "") == "pandas.period"
+
+
+def with_structs(table: Table) -> Table:
+    """Convert the columns of `Dicts` to their Arrow types, in which a missing key is null."""
+    for index, field in enumerate(table.schema):
+        if isinstance(field.type, Dicts):
+            try:
+                values = pa.array(list(_objects(table[index])), field.type.arrow_type)
+            except (pa.ArrowException, OverflowError) as error:
+                raise SchemaError(f"the dicts in the column {field.name!r} have no common type: {error}") from None
+            table = table.set_column(index, field.name, values)
+    return table
+
+
+def column_to_cells(column: pa.ChunkedArray) -> Any:
+    """Return the values that a column has in rows."""
+    if _is_period(column.type):
+        return column.to_pandas().to_numpy(object, na_value=None)
+    return list(column_to_numpy(column)) if is_tensor_or_object(column.type) else column.to_pylist()
+
+
 def column_to_numpy(chunks: pa.ChunkedArray) -> Any:
     """Convert a column to an array. Strings, lists and the like have the dtype object."""
+    chunks = categories.decode(chunks)
     kind = chunks.type
+    if _is_period(kind):
+        return np.fromiter(column_to_cells(chunks), object, len(chunks))
     if isinstance(kind, pa.FixedShapeTensorType) and not chunks.null_count:
         return _stacked(chunks)
     if is_tensor_or_object(kind):
         read = (
-            _ragged if isinstance(kind, RaggedTensor) else _objects if isinstance(kind, Objects) else _nullable_tensors
+            _ragged
+            if isinstance(kind, RaggedTensor)
+            else _objects
+            if isinstance(kind, Objects | Dicts)
+            else _nullable_tensors
         )
         cells = np.empty(len(chunks), dtype=object)
         for place, cell in enumerate(read(chunks)):
@@ -153,8 +195,12 @@ def to_arrays(table: Table, column: str | None) -> Any:
 
 def to_rows(table: Table) -> Iterator[dict[str, Any]]:
     """Yield the rows: dicts of Python values. Cells of tensor columns are arrays."""
+    return rows_from_cells(table, [column_to_cells(one) for one in table.columns])
+
+
+def rows_from_cells(table: Table, columns: Sequence[Any]) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a table, given `column_to_cells` of each column."""
     names = table.column_names
-    columns = [column_to_numpy(one) if is_tensor_or_object(one.type) else one.to_pylist() for one in table.columns]
     for values in zip(*columns, strict=True) if columns else [()] * len(table):
         yield dict(zip(names, values, strict=True))
 

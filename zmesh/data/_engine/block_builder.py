@@ -2,8 +2,10 @@
 
 import datetime
 import itertools
+import operator
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 import cloudpickle
@@ -13,6 +15,8 @@ import pyarrow as pa
 from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.blocks import (
+    EXACT_MAX,
+    Dicts,
     NestedList,
     Objects,
     RaggedTensor,
@@ -20,6 +24,7 @@ from zmesh.data._engine.blocks import (
     deduplicate_names,
     table_without_columns,
     tensor_value_type,
+    without_views,
 )
 from zmesh.exceptions import SchemaError
 
@@ -27,8 +32,10 @@ SCALARS = (bool, int, float, str, bytes, np.generic)  # those of unlike types ar
 NON_ARROW_KINDS = "OcV"  # kinds of dtypes for which Arrow has no type: objects, complex numbers, records
 NUMPY_ONLY_UNITS = {"M": ("[Y]", "[M]", "[W]", "[h]", "[m]"), "m": ("[W]", "[D]", "[h]", "[m]")}  # {kind: not Arrow's}
 
+Restore = Callable[[str, Any], "Column | None"]  # takes a name and values, and returns their column if it knows it
 
-def from_batch(batch: Any, caller: str) -> Table:
+
+def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table:
     """Convert a dict of columns, or an Arrow, pandas or polars table, to an Arrow table.
 
     Args:
@@ -41,25 +48,59 @@ def from_batch(batch: Any, caller: str) -> Table:
     """
     if isinstance(batch, pa.Table | pa.RecordBatch):
         table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
-        return (
-            canonicalize(table) if pa.string_view() in table.schema.types else table
-        )  # Arrow can do little with views
+        return without_views(table)
     if isinstance(batch, dict):
-        columns = {str(name): build_column(values, str(name), caller) for name, values in batch.items()}
+        columns = {str(name): _column(values, str(name), caller, restore) for name, values in _aligned(batch).items()}
         lengths = {name: len(values) for name, values in columns.items()}
         if len(set(lengths.values())) > 1:
             raise ValueError(f"{caller} returned columns of different lengths: {lengths}")
         return pa.table(columns)
     module = type(batch).__module__.partition(".")[0]
     if module == "pandas" and hasattr(batch, "columns"):
-        each = (from_series(series) for _, series in batch.items())
-        return from_batch(dict(zip(deduplicate_names(map(str, batch.columns)), each, strict=True)), caller)
+        names = deduplicate_names(map(str, batch.columns))
+        series = dict(zip(names, (values for _, values in batch.items()), strict=True))
+        for level, name in enumerate(batch.index.names):
+            if name is not None and str(name) not in series:
+                series[str(name)] = batch.index.get_level_values(level).to_series()
+        columns = {name: _column(values, name, caller, restore, from_series) for name, values in series.items()}
+        return pa.table(columns)
     if module == "polars" and hasattr(batch, "to_arrow"):
         return canonicalize(batch.to_arrow())
     raise TypeError(
         f"{caller} returned {type(batch).__name__}; a batch must be a dict of arrays or lists, a pandas.DataFrame or a "
         "pyarrow.Table"
     )
+
+
+def _column(
+    values: Any, name: str, caller: str, restore: Restore | None, prepare: Callable[[Any], Any] | None = None
+) -> Column:
+    restored = None if restore is None else restore(name, values)
+    return build_column(values if prepare is None else prepare(values), name, caller) if restored is None else restored
+
+
+def _aligned(batch: dict[Any, Any]) -> dict[Any, Any]:
+    """Put the pandas Series in a dict into the row order of the first one."""
+    series = {name: values for name, values in batch.items() if hasattr(values, "iloc")}
+    index = next((values.index for values in series.values()), None)
+    return batch | {name: align(values, index) for name, values in series.items()}
+
+
+def align(values: Any, index: Any) -> Any:
+    """Reorder a Series or DataFrame whose index is a permutation of `index`, as assigning it in pandas would.
+
+    Levels that `groupby` has put in front are ignored. With any other index, the values count by position.
+    """
+    own = values.index.get_level_values(-1) if index.nlevels == 1 else values.index
+    if (
+        own.equals(index)
+        or own.names != index.names
+        or len(own) != len(index)
+        or not (own.is_unique and index.is_unique)
+    ):
+        return values
+    positions = own.get_indexer(index)
+    return values if (positions < 0).any() else values.iloc[positions]
 
 
 def from_series(series: Any) -> Any:
@@ -74,7 +115,7 @@ def _has_nan(values: list[Any]) -> bool:
     return any(isinstance(value, float) and value != value for value in values)
 
 
-def from_rows(rows: Sequence[Any], caller: str) -> Table:
+def from_rows(rows: Sequence[Any], caller: str, restore: Restore | None = None) -> Table:
     """Convert dicts to a table. A key that a row lacks becomes null.
 
     Raises:
@@ -87,7 +128,7 @@ def from_rows(rows: Sequence[Any], caller: str) -> Table:
     names = dict.fromkeys(itertools.chain.from_iterable(rows))
     if not names:
         return table_without_columns(len(rows))
-    return pa.table({str(name): build_column([row.get(name) for row in rows], str(name), caller) for name in names})
+    return pa.table({str(name): _column([row.get(name) for row in rows], str(name), caller, restore) for name in names})
 
 
 def build_column(values: Any, name: str, caller: str) -> Column:
@@ -96,6 +137,11 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         return values
     if hasattr(values, "detach"):  # a tensor of torch
         values = values.detach().cpu().numpy()
+    if hasattr(getattr(values, "dtype", None), "na_value"):  # a dtype of pandas, such as categories or periods
+        with suppress(pa.ArrowException, TypeError):
+            return pa.array(values, from_pandas=True)
+    if is_masked(values) and values.ndim > 1:
+        values = _unmasked(values, name, caller)
     if isinstance(values, np.ndarray) and values.dtype.kind not in NON_ARROW_KINDS:
         if values.ndim == 0:
             raise ValueError(f"{caller} returned a scalar for the column {name!r}; expected a list or an array")
@@ -107,6 +153,8 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         values = [value.detach().cpu().numpy() if hasattr(value, "detach") else value for value in values]
     else:
         values = list(values)
+    if "numpy.ma" in sys.modules and any(issubclass(kind, np.ma.MaskedArray) for kind in set(map(type, values))):
+        values = [_unmasked(value, name, caller) if is_masked(value) else value for value in values]
     first = next((value for value in values if value is not None), None)
     if isinstance(first, np.ndarray):
         if any(isinstance(value, NestedList) for value in values):
@@ -117,7 +165,13 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         raise SchemaError(f"{caller}: the column {name!r} cannot hold date and datetime")  # Arrow would drop the hours
     try:
         if isinstance(first, np.datetime64 | np.timedelta64):
-            return _from_vector(np.array(values, dtype=first.dtype))
+            missing = type(first)("NaT")
+            times = [missing if value is None else type(first)(value) for value in values]
+            return _from_vector(_in_finest_unit(times))
+        if type(first).__module__.startswith("pandas") and type(first).__name__ in ("Period", "Interval"):
+            return pa.array(sys.modules["pandas"].array(values))
+        if _contains_dict(first) and _has_uneven_keys(values, inferred := pa.infer_type(values)):
+            return _dict_column(values, inferred)  # before Arrow makes a column of every key
         if type(first).__module__.startswith("pandas") and any(map(_nanoseconds, values)):
             return pa.array(sys.modules["pandas"].Series(values))  # Arrow would cut them off
         array = arrow_numpy.array(values)
@@ -135,6 +189,8 @@ def build_column(values: Any, name: str, caller: str) -> Column:
         return object_column(values)
     if _has_time_offsets(values, array.type):
         return object_column(values)
+    if not _contains_dict(first) and _has_uneven_keys(values, array.type):
+        return _dict_column(values, array.type)
     mixture = _coerced(values, array.type)
     if mixture and _has_nan(values):
         return build_column([None if isinstance(one, float) and one != one else one for one in values], name, caller)
@@ -143,14 +199,64 @@ def build_column(values: Any, name: str, caller: str) -> Column:
     return array
 
 
-def _has_time_offsets(values: Iterable[Any], kind: pa.DataType) -> bool:
-    """Return whether there are times of day with an offset, which Arrow drops, also within lists and dicts."""
+def is_masked(values: Any) -> bool:
+    """Return whether a value is a masked array, without importing `numpy.ma`."""
+    return "numpy.ma" in sys.modules and isinstance(values, np.ma.MaskedArray)
+
+
+def _unmasked(array: Any, name: str, caller: str) -> Any:
+    """Return None for a masked scalar, and NaN for the masked numbers of a tensor, which cannot hold nulls."""
+    if not np.ma.is_masked(array):
+        return array.data
+    if not array.ndim:
+        return None
+    if array.dtype.kind == "f":
+        return array.filled(np.nan)
+    if array.dtype.kind in "iub" and not (np.abs(array.compressed().astype(float)) >= EXACT_MAX).any():
+        return array.astype(float).filled(np.nan)
+    raise SchemaError(f"{caller}: the column {name!r} cannot hold masked arrays of {array.dtype}; use filled() first")
+
+
+def _in_finest_unit(times: list[Any]) -> Any:
+    """Return NumPy times as one array. Raises OverflowError where NumPy would wrap around."""
+    array = np.array(times)
+    for time, converted in zip(times, array, strict=True):
+        if time.dtype != array.dtype and not np.isnat(time) and converted.astype(time.dtype) != time:
+            raise OverflowError(f"{time} does not fit {array.dtype}")
+    return array
+
+
+def _contains_dict(value: Any) -> bool:
+    return isinstance(value, dict) or (isinstance(value, list) and bool(value) and _contains_dict(value[0]))
+
+
+def _nested_values(values: Iterable[Any], kind: pa.DataType) -> Iterator[tuple[Iterable[Any], pa.DataType]]:
+    """Yield the values and type of each part of a column that is not a list: its dicts, their fields, and so on."""
     if pa.types.is_list(kind):
-        return _has_time_offsets((item for value in values if value is not None for item in value), kind.value_type)
-    if pa.types.is_struct(kind):
+        yield from _nested_values((item for value in values if value is not None for item in value), kind.value_type)
+    elif pa.types.is_struct(kind):
         dicts = [value for value in values if isinstance(value, dict)]
-        return any(_has_time_offsets((value.get(field.name) for value in dicts), field.type) for field in kind)
-    return pa.types.is_time(kind) and any(getattr(value, "tzinfo", None) is not None for value in values)
+        yield dicts, kind
+        for field in kind:
+            yield from _nested_values(map(operator.methodcaller("get", field.name), dicts), field.type)
+    else:
+        yield values, kind
+
+
+def _has_uneven_keys(values: list[Any], kind: pa.DataType) -> bool:
+    """Return whether a dict lacks a field of its struct."""
+    parts = _nested_values(values, kind)
+    return any(pa.types.is_struct(own) and set(map(len, cells)) - {own.num_fields} for cells, own in parts)
+
+
+def _has_time_offsets(values: list[Any], kind: pa.DataType) -> bool:
+    """Return whether there are times of day with an offset, which Arrow drops."""
+    parts = _nested_values(values, kind)
+    return any(pa.types.is_time(own) and any(getattr(cell, "tzinfo", None) for cell in cells) for cells, own in parts)
+
+
+def _dict_column(values: list[Any], kind: pa.DataType) -> Column:
+    return object_column(values, None if _has_time_offsets(values, kind) else Dicts(kind))
 
 
 def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
@@ -167,10 +273,10 @@ def _coerced(values: list[Any], kind: pa.DataType) -> str | None:
     return None
 
 
-def object_column(values: Iterable[Any]) -> Column:
+def object_column(values: Iterable[Any], kind: Objects | Dicts | None = None) -> Column:
     """Return a column of Python objects."""
     cells = [None if value is None else cloudpickle.dumps(value) for value in values]
-    return pa.ExtensionArray.from_storage(Objects(), pa.array(cells, pa.binary()))
+    return pa.ExtensionArray.from_storage(kind or Objects(), pa.array(cells, pa.binary()))
 
 
 def _nanoseconds(value: Any) -> int:

@@ -13,12 +13,18 @@ import pyarrow as pa
 
 from zmesh.data._engine import allocators, arrow_numpy
 from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.lazy_modules import pc
 
 CHUNKS_MAX = 16  # of a column: each costs some 20 us when a block is pickled
 ROW_TEXT_MAX = 200  # characters of a row in an error
 EXACT_MAX = 2**53  # a float holds every integer up to this
 PER_TABLE = 0  # as the size of batches: each table is one
-CANONICAL_TYPES = {pa.large_string(): pa.string(), pa.string_view(): pa.string(), pa.large_binary(): pa.binary()}
+CANONICAL_TYPES = {
+    pa.large_string(): pa.string(),
+    pa.string_view(): pa.string(),
+    pa.large_binary(): pa.binary(),
+    pa.binary_view(): pa.binary(),
+}
 
 
 class RaggedTensor(pa.ExtensionType):  # type: ignore[misc]  # pyarrow is Any to mypy
@@ -55,6 +61,47 @@ class Objects(pa.ExtensionType):  # type: ignore[misc]  # as above
     def __arrow_ext_deserialize__(cls, storage: Any, serialized: bytes) -> "Objects":
         return cls()
 
+    def __hash__(self) -> int:
+        return hash(self.extension_name)
+
+
+class Dicts(pa.ExtensionType):  # type: ignore[misc]  # as above
+    """The type of pickled dicts with different keys, or of lists of them. A struct would give each dict all keys.
+
+    Attributes:
+        arrow_type: The type with structs that the column has wherever Arrow sees it, as in expressions and files.
+    """
+
+    def __init__(self, arrow_type: pa.DataType) -> None:
+        self.arrow_type = arrow_type
+        super().__init__(pa.binary(), "zmesh.dicts")
+
+    def __arrow_ext_serialize__(self) -> bytes:
+        return bytes(pa.schema({"": self.arrow_type}).serialize())
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage: Any, serialized: bytes) -> "Dicts":
+        return cls(pa.ipc.read_schema(pa.py_buffer(serialized)).types[0])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Dicts) and self.arrow_type == other.arrow_type
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.extension_name)
+
+
+def arrow_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type that a column has outside the engine."""
+    return kind.arrow_type if isinstance(kind, Dicts) else kind
+
+
+def arrow_schema(schema: pa.Schema) -> pa.Schema:
+    """Return a schema with the `arrow_type` of each column."""
+    return pa.schema([field.with_type(arrow_type(field.type)) for field in schema], schema.metadata)
+
 
 class NestedList(np.ndarray):
     """A cell of equally long nested lists, viewed as one array. A column of these converts back to lists."""
@@ -62,26 +109,44 @@ class NestedList(np.ndarray):
 
 def canonicalize(table: Table) -> Table:
     """Cast large and view types, which other engines prefer, to Arrow's standard types."""
-    is_plain = all(_canonical_type(kind) == kind for kind in table.schema.types)
+    is_plain = all(canonical_type(kind) == kind for kind in table.schema.types)
     return table if is_plain else table.cast(canonical_schema(table.schema))
+
+
+def without_views(table: Table) -> Table:
+    """Convert views and run-end encoded columns, for which Arrow lacks kernels, to the standard types."""
+    for index, field in enumerate(table.schema):
+        if pa.types.is_run_end_encoded(field.type):
+            table = table.set_column(index, field.name, pc.run_end_decode(table[index]))
+        elif isinstance(field.type, pa.ListViewType | pa.LargeListViewType):
+            views = single_chunk(table[index])
+            offsets = np.cumsum(np.append(0, views.value_lengths().fill_null(0)))
+            table = table.set_column(
+                index, field.name, pa.ListArray.from_arrays(offsets, views.flatten(), mask=views.is_null())
+            )
+    has_views = pa.string_view() in table.schema.types or pa.binary_view() in table.schema.types
+    return canonicalize(table) if has_views else table
 
 
 def canonical_schema(schema: pa.Schema) -> pa.Schema:
     """Return a schema with Arrow's usual types."""
-    return pa.schema([field.with_type(_canonical_type(field.type)).remove_metadata() for field in schema])
+    return pa.schema([field.with_type(canonical_type(field.type)).remove_metadata() for field in schema])
 
 
-def _canonical_type(kind: pa.DataType) -> pa.DataType:
+def canonical_type(kind: pa.DataType) -> pa.DataType:
+    """Return a type with the standard strings, bytes and lists in place of large ones and views."""
     if kind.id in arrow_numpy.DTYPES:  # the hash of a type is that of its text, which takes long to make
         return kind
     if pa.types.is_struct(kind):
-        return pa.struct([pa.field(field.name, _canonical_type(field.type)) for field in kind])
+        return pa.struct([pa.field(field.name, canonical_type(field.type)) for field in kind])
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
-        return pa.list_(_canonical_type(kind.value_type))
-    return CANONICAL_TYPES.get(kind, kind)
+        return pa.list_(canonical_type(kind.value_type))
+    return kind if isinstance(kind, pa.BaseExtensionType) else CANONICAL_TYPES.get(kind, kind)
 
 
 def single_chunk(chunks: pa.ChunkedArray) -> pa.Array:
+    if not chunks.num_chunks:
+        return pa.nulls(0, chunks.type)
     if chunks.num_chunks > 1 and chunks.type.id in arrow_numpy.DTYPES and not chunks.null_count:
         # numpy uses pages that the C library has kept, and Arrow would take fresh ones.
         return arrow_numpy.array(np.concatenate([arrow_numpy.to_numpy(one) for one in chunks.chunks]))
@@ -90,7 +155,7 @@ def single_chunk(chunks: pa.ChunkedArray) -> pa.Array:
 
 def is_tensor_or_object(kind: pa.DataType) -> bool:
     """Return whether a column of this type holds tensors or Python objects."""
-    return isinstance(kind, RaggedTensor | pa.FixedShapeTensorType | Objects)
+    return isinstance(kind, RaggedTensor | pa.FixedShapeTensorType | Objects | Dicts)
 
 
 def tensor_value_type(kind: pa.DataType) -> pa.DataType:
@@ -123,9 +188,14 @@ def deduplicate_names(names: Iterable[str]) -> list[str]:
     return list(found)
 
 
+def column_names(table: Table | Frame) -> list[str]:
+    """Return the names of the columns."""
+    return list(table.column_names if isinstance(table, pa.Table) else table.columns)
+
+
 def check_columns(table: Table | Frame, names: Iterable[str]) -> None:
     """Raise a KeyError that lists the available columns if one of `names` is missing."""
-    check_names(table.column_names if isinstance(table, pa.Table) else table.columns, names)
+    check_names(column_names(table), names)
 
 
 def check_names(there: Sequence[str], names: Iterable[str], source: str = "") -> None:

@@ -11,12 +11,15 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
+
+import pyarrow as pa
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
-from zmesh.data._engine import allocators, blocks, kernels
+from zmesh.data._engine import allocators, blocks, kernels, missing_columns
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.steps import (
@@ -28,8 +31,10 @@ from zmesh.data._engine.steps import (
     Step,
 )
 from zmesh.data._engine.task_context import (
+    ColumnReports,
     TaskContext,
     collect_diagnostics,
+    column_reports,
     last_file,
 )
 from zmesh.data._types import (
@@ -37,6 +42,7 @@ from zmesh.data._types import (
 )
 
 SLICE_ROWS_MAX = 1 << 20  # rows
+SMALL_TABLE_BYTES = 1 << 20  # for smaller tables, the fixed cost of a built-in step outweighs that of the rows
 
 
 @dataclass(frozen=True)  # as above
@@ -47,7 +53,7 @@ class TaskResult:
         blocks: The blocks in order. The one without a ref is the task's first return value.
         rest: The row of the piece from which another task must resume, or None if the piece is finished.
         seconds: The duration of the task.
-        skipped, warnings, divisions: See `Diagnostics`.
+        skipped, warnings, divisions, columns: See `Diagnostics`.
     """
 
     blocks: Sequence[Block]
@@ -56,6 +62,7 @@ class TaskResult:
     skipped: Sequence[tuple[int | None, SkippedRecord]] = ()
     warnings: Sequence[tuple[str, str]] = ()
     divisions: Sequence[tuple[int, str, bool]] = ()
+    columns: ColumnReports = field(default_factory=dict)
 
 
 class _ChainInput:
@@ -129,7 +136,7 @@ class _ChainInput:
         size = allocators.size_of(table) if hasattr(table, "column_names") else table.estimated_size()
         if size > self._most:
             table = kernels.as_table(table)
-            size = table.nbytes - table.slice(0, 0).nbytes  # each part has all words of a column of categories
+            size = allocators.size_of(table) - allocators.size_of(table.slice(0, 0))  # each part has all categories
         if size <= self._most or len(table) < 2:
             yield table, size
             return
@@ -175,42 +182,79 @@ def run_chain(
     made: list[Block] = []
     last = None
     with collect_diagnostics() as notes:
-        for table in _apply_steps(source, steps, task, rows_max):
-            if last is not None:
-                made.append(_store_replicated(last))
-            last = blocks.compact(table)
+        try:
+            for table in _apply_steps(source, steps, task, rows_max):
+                if last is not None:
+                    made.append(_store_replicated(last))
+                last = blocks.compact(table)
+        except Exception as error:
+            for name in missing_columns.unseen(notes.columns):
+                with suppress(AttributeError):  # it may be a frozen dataclass
+                    error.add_note(f"zmesh.data: these rows have no column {name!r}, so it was read as null")
+            raise
     assert last is not None
     made.append(_store_replicated(last) if keeps else Block(None, len(last), allocators.size_of(last), last.schema))
     seconds = time.perf_counter() - began
     return None if keeps else last, TaskResult(
-        made, source.rest, seconds, notes.skipped, notes.warnings, [*notes.divisions]
+        made, source.rest, seconds, notes.skipped, notes.warnings, [*notes.divisions], notes.columns
     )
 
 
 def _apply_steps(source: _ChainInput, steps: Sequence[Step], task: TaskContext, rows_max: int | None) -> Iterator[Any]:
     """Return the blocks that a chain makes: one at least."""
     stream: Iterable[Any] = source
-    for before, step in zip([None, *steps], steps, strict=False):
+    for number, (before, step) in enumerate(zip([None, *steps], steps, strict=False)):
         # A key that only some rows of a function have is a column of their block, but not of each share.
         is_uneven = isinstance(before, RowStep) and before.kind != FILTER and not step.is_udf and rows_max is None
         if before is None and task.has_batches:
             stream = (batch for table in source for batch in source.gathered([table]))
         elif step.gathers or is_uneven:
             stream = source.gathered(stream)
+        elif before is None and rows_max is None and not any(one.is_udf for one in steps):
+            stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, task.block_bytes))
+        if step.fills:
+            stream = missing_columns.fill(stream, step, number)
         stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), task)
         task = replace(task, is_shifted=True) if step.shifts and step is not steps[-1] else task
     stream = map(kernels.as_table, stream)
-    if steps and steps[-1].whole:  # two tables that are sorted would not be so as one
+    if steps and steps[-1].whole:
         return stream
     return source.gathered(stream if rows_max is None else _limit(stream, rows_max, source))
+
+
+def coalesce_tables(tables: Iterable[Table | Frame], enough: int) -> Iterator[Table | Frame]:
+    """Concatenate consecutive small tables with the same schema, such as those of small files."""
+    held: list[Table | Frame] = []
+    size = 0
+    for table in tables:
+        own = table.get_total_buffer_size() if isinstance(table, pa.Table) else table.estimated_size()
+        if held and (size + own >= enough or type(table) is not type(held[0]) or table.schema != held[0].schema):
+            yield _merged(held)
+            size = 0
+        if own >= enough:
+            yield table
+        else:
+            held.append(table)
+            size += own
+    if held:
+        yield _merged(held)
+
+
+def _merged(tables: list[Table | Frame]) -> Table | Frame:
+    """Return the tables of a list as one with few chunks, and empty the list."""
+    table, count = kernels.concat(tables), len(tables)
+    tables.clear()
+    if count <= blocks.CHUNKS_MAX:
+        return table
+    return blocks.compact(table) if isinstance(table, pa.Table) else table.rechunk()
 
 
 def _limit(tables: Iterable[Table | Frame], rows: int, source: _ChainInput) -> Iterator[Any]:
     """Yield so many rows at most. If there are as many, no other task has to go on."""
     for table in tables:
         yield table.slice(0, rows) if len(table) > rows else table
-        rows -= len(table)
-        if rows <= 0:
+        rows = max(0, rows - len(table))
+        if not rows and not missing_columns.unseen(column_reports()):
             source.rest = None
             return
 

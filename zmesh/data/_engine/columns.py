@@ -1,19 +1,21 @@
 """Built-in steps on one table, such as `select_columns`, `sort` and `count`; and the public `Schema`."""
 
 import itertools
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine import arrow_numpy, blocks, categories, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
-from zmesh.data._engine.block_builder import build_column, from_series
+from zmesh.data._engine.block_builder import align, build_column, from_series
 from zmesh.data._engine.grouping import aggregate_block
 from zmesh.data._engine.pieces import Block
 from zmesh.data._engine.schemas import unify_schemas
+from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.task_context import TaskContext
 
 TYPED_ROWS_MAX = 10_000  # `schema()` looks no further for a value: a column may have none in a million images
@@ -29,7 +31,7 @@ class Schema:
     """
 
     def __init__(self, base_schema: pa.Schema) -> None:
-        self.base_schema = base_schema
+        self.base_schema = base_schema = blocks.arrow_schema(base_schema)
         self.names: list[str] = base_schema.names
         self.types: list[pa.DataType] = base_schema.types
 
@@ -103,8 +105,11 @@ def rename(names: Mapping[str, str] | Sequence[str], table: Table, task: TaskCon
 
 def add(name: str, function: Callable[[Any], Any], batch_format: str | None, table: Table) -> Table:
     """Return the table with the column that a function makes of it."""
-    values = function(to_batch(table, batch_format, writable=True))
+    batch = to_batch(table, batch_format, writable=True)
+    index = batch.index if batch_format == "pandas" else None
+    values = function(batch)
     if hasattr(values, "iloc"):  # of pandas
+        values = align(values, sys.modules["pandas"].RangeIndex(len(table)) if index is None else index)
         values = from_series(values) if values.ndim == 1 else values.to_numpy()
     elif not isinstance(values, list | tuple | pa.Array | pa.ChunkedArray) and np.ndim(values) == 0:
         values = np.full(len(table), values)
@@ -134,14 +139,25 @@ def split_indices(shares: Sequence[float], rows: int) -> list[int]:
     return ends[:0:-1]
 
 
+def distinct_rows(table: Table | Frame, task: TaskContext | None = None) -> Table | Frame:
+    """Return the first of each set of equal rows."""
+    names = blocks.column_names(table)
+    kernels.reject_objects(table, names)
+    return kernels.distinct(table, names) if names else blocks.table_without_columns(min(1, len(table)))
+
+
 def count(table: Table | Frame, task: TaskContext) -> Table:
     """Return the number of rows, as a table."""
     return pa.table({"rows": arrow_numpy.array([len(table)])})
 
 
-def sort(keys: Sequence[str], descending: Sequence[bool], table: Table | Frame, task: TaskContext) -> Table | Frame:
-    """Return the rows of a block in order."""
-    return kernels.sort(table, keys, descending)
+def top_rows(order: Order, count: int, table: Table | Frame, task: TaskContext) -> Table | Frame:
+    """Return the only rows of a table that can be among the first `count` of a sort."""
+    if isinstance(table, pa.Table) and any(
+        categories.is_ordered(table[name].type) for name in order.keys if name in table.column_names
+    ):
+        return table  # their order depends on the categories of the other blocks
+    return order.first_rows(count, table)
 
 
 def partial_aggregates(

@@ -6,7 +6,7 @@ block; a piece then consists of all parts with the same partition number. A smal
 Source: shuffles as a library over futures, Luan et al., Exoshuffle, SIGCOMM 2023.
 """
 
-import functools
+import itertools
 import logging
 import random
 from collections import deque
@@ -19,20 +19,21 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine import arrow_numpy, blocks, joins, kernels
+from zmesh.data._engine import allocators, arrow_numpy, blocks, joins, kernels, missing_columns
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.grouping import aggregate_groups, merge_aggregates, split_by_key
-from zmesh.data._engine.pieces import SLACK, Block, Piece, lineage_refs_of, pass_through, split_blocks
-from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
+from zmesh.data._engine.columns import distinct_rows
+from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_aggregates, partial_keys, split_by_key
+from zmesh.data._engine.pieces import SLACK, Block, Piece, Span, lineage_refs_of, pass_through, split_blocks
+from zmesh.data._engine.schemas import concat_tables, conform, unify_blocks
 from zmesh.data._engine.settings import RunSettings
+from zmesh.data._engine.sorting import KeyRows, Order
 from zmesh.data._types import (
     Seed,
 )
 from zmesh.data.context import RandomSeedConfig
 from zmesh.remote_function import remote
 
-SAMPLES = 100  # keys of a block of the usual size that are looked at before a sort
-GOLDEN = 0.618  # its multiples, without the whole part, are spread evenly. Source: Knuth, TAOCP 3, 6.4, theorem S
+SAMPLES = 400  # keys of a block of the usual size that are looked at before a sort
 PART_BYTES_MIN = (
     128 << 10
 )  # of a part, on average: smaller ones would lie in the memory of the program, not in the store
@@ -66,20 +67,36 @@ def _fits_store(size: int, settings: RunSettings) -> bool:
 
 
 def _collect(source: Blocks) -> list[Block]:
-    """Run an input, and return its blocks: those with rows, or one."""
+    """Run an input, and return the blocks that have rows, or that show a column that these lack; at least one."""
     found = list(source)
-    return [block for block in found if block.rows] or found[:1]
+    names = {name for block in found if block.rows for name in block.schema.names}
+    kept = []
+    for block in found:
+        if block.rows or not names.issuperset(block.schema.names):
+            kept.append(block)
+            names.update(() if block.rows else block.schema.names)
+    return kept or found[:1]
 
 
-def _collect_checked(source: Blocks) -> list[Block]:
-    """Return `_collect` for blocks that tasks will put together, which would not know where each is from.
+def collect_checked(source: Blocks, settings: RunSettings, needed: Sequence[str] = ()) -> list[Block]:
+    """Run an input, and return its blocks with rows, or one. Each has the schema of all, to which tasks `widen` it.
 
     Raises:
-        SchemaError: a column has types that do not fit together.
+        KeyError: No block has one of the `needed` columns.
+        SchemaError: A column has types that do not fit together.
     """
     found = _collect(source)
-    unify_schemas([block.schema for block in found], [block.origin for block in found])
-    return found
+    filled = [block for block in found if block.rows] or found[:1]
+    schema = unify_blocks([block.schema for block in filled], [block.origin for block in filled])
+    others = {field.name: field.type for block in found if not block.rows for field in block.schema}
+    if len(schema) or any(block.rows for block in filled):
+        missing_columns.require([*dict.fromkeys([*schema.names, *others])], needed, settings.has_unknown_columns)
+        others |= {name: pa.null() for name in needed if name not in others}
+    for name, kind in others.items():
+        schema = schema if name in schema.names else schema.append(pa.field(name, kind))
+    return [
+        replace(block, schema=schema, is_narrow=block.is_narrow or not block.schema.equals(schema)) for block in filled
+    ]
 
 
 def _piece(make: Callable[..., Iterable[Any]], found: Sequence[Block]) -> Piece:
@@ -101,10 +118,10 @@ def _partition(
         cut: Takes a table and the number of its block, and returns `parts` tables.
     """
 
-    def work(numbers: list[int], spans: list[tuple[int, int]], *tables: Table) -> list[Any]:
-        cuts = [cut(table.slice(*span), number) for number, span, table in zip(numbers, spans, tables, strict=True)]
+    def work(numbers: list[int], spans: list[Span], *tables: Table) -> list[Any]:
+        cuts = [cut(span.read(table), number) for number, span, table in zip(numbers, spans, tables, strict=True)]
         made = [blocks.compact(concat_tables(column)) for column in zip(*cuts, strict=True)]
-        return [*made, [(len(one), one.nbytes) for one in made]]
+        return [*made, [(len(one), allocators.size_of(one)) for one in made]]
 
     task = remote(num_returns=parts + 1, name=name, **settings.options_for({}))(work)
     columns: list[list[Block]] = [[] for _ in range(parts)]
@@ -120,9 +137,9 @@ def _partition(
                 some.append(waiting.popleft())
             given = [block for _, block in some]
             left -= _size(given)
-            spans = [(block.start, block.rows) for block in given]
+            spans = [block.span for block in given]
             *made, sizes = task.remote([number for number, _ in some], spans, *[block.ref for block in given])
-            running[sizes] = made, unify_schemas([block.schema for block in given]), lineage_refs_of(given)
+            running[sizes] = made, given[0].schema, lineage_refs_of(given)
             del some, given
         ref = next(iter(running))
         count.running, count.waiting = len(running), len(waiting)
@@ -137,10 +154,10 @@ def _partition(
     count.running = 0
     count.parts = [sum(block.rows for block in column) for column in columns]
     count.rows, count.bytes = sum(count.parts), sum(map(_size, columns))
-    return _drain(columns)
+    return drain(columns)
 
 
-def _drain(items: list[Any]) -> Iterator[Any]:
+def drain(items: list[Any]) -> Iterator[Any]:
     """Yield the items, and keep none."""
     waiting = deque(items)
     items.clear()
@@ -151,55 +168,49 @@ def _drain(items: list[Any]) -> Iterator[Any]:
 # Order
 
 
-def sort(
-    keys: Sequence[str],
-    descending: Sequence[bool],
-    boundaries: Sequence[Any] | None,
-    source: Blocks,
-    settings: RunSettings,
-) -> Iterator[Piece]:
-    """Sort by keys. The blocks are sorted already, each by itself."""
-    found = _collect_checked(source)
-    make = partial(_merge_sorted, keys, descending)
-    total = _size(found)
-    at = [border if isinstance(border, tuple) else (border,) for border in boundaries or ()]
-    if boundaries is None or not _fits_store(total // (len(at) + 1), settings):
-        parts = _partition_count(total, settings)
-        if parts == 1:
-            yield _piece(make if len(found) > 1 else pass_through, found)
-            return
-        look = remote(name="sort: sample", **settings.options_for({}))(_sample_keys)
-        counts = [-(-SAMPLES * len(found) * block.bytes // total) or 1 for block in found]
-        refs = [look.remote(keys, n, counts[n], block.start, block.rows, block.ref) for n, block in enumerate(found)]
-        at += kernels.range_boundaries([key for keys_ in api.get(refs) for key in keys_], parts, descending)
-    at.sort(
-        key=len, reverse=descending[0]
-    )  # see `partition_by_range` for a border of the program that is equal to others
-    at.sort(key=functools.cmp_to_key(partial(kernels.compare, descending=descending)))
-    cut = partial(_partition_by_range, keys, descending, at)
-    for column in _partition(found, cut, len(at) + 1, settings, "sort: cut"):
+def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
+    """Partition by ranges of the keys, and sort each partition."""
+    found = collect_checked(source, settings, order.keys)
+    make, total = partial(_sorted, order), _size(found)
+    given = [one if isinstance(one, tuple) else (one,) for one in boundaries or ()]
+    is_sampled = boundaries is None or not _fits_store(total // (len(given) + 1), settings)
+    parts = _partition_count(total, settings) if is_sampled else 1
+    firsts = [0, *itertools.accumulate(block.rows for block in found)]
+    if parts + len(given) == 1 or not firsts[-1]:
+        yield _piece(make, found)
+        return
+    sampled = None
+    if parts > 1:
+        task = remote(name="sort: sample", **settings.options_for({}))
+        look = task(_sample_keys)
+        refs = [
+            look.remote(order, first, -(-SAMPLES * len(found) * block.bytes // total) or 1, block.span, block.ref)
+            for first, block in zip(firsts, found, strict=False)
+        ]
+        sampled = api.get(task(_find_boundaries).remote(order, api.get(refs), parts))
+
+    def cut(table: Table, number: int) -> list[Table]:
+        return order.partition(sampled, given, table, firsts[number])
+
+    for column in _partition(found, cut, parts + len(given), settings, "sort: cut"):
         yield _piece(make, column)
 
 
-def _sample_keys(keys: Sequence[str], number: int, count: int, start: int, rows: int, table: Table) -> list[Any]:
-    """Return keys of a block. Of blocks that are alike each gives others, or there would be SAMPLES borders at most."""
-    return kernels.sample(table.slice(start, rows), keys, number, count, number * GOLDEN % 1)
+def _sample_keys(order: Order, first: int, count: int, span: Span, table: Table) -> KeyRows:
+    return order.sample(span.read(table), first, count)
 
 
-def _partition_by_range(
-    keys: Sequence[str], descending: Sequence[bool], at: Sequence[Any], table: Table, number: int
-) -> list[Table]:
-    return kernels.partition_by_range(table, keys, descending, at, number)
+def _find_boundaries(order: Order, samples: Sequence[KeyRows], parts: int) -> KeyRows:
+    return order.boundaries(samples, parts)
 
 
-def _merge_sorted(keys: Sequence[str], descending: Sequence[bool], *tables: Table) -> Iterator[Table]:
-    """Yield the rows of all tables, sorted."""
-    yield kernels.sort(concat_tables(tables), keys, descending)
+def _sorted(order: Order, *tables: Table) -> Iterator[Table]:
+    yield order.sort(concat_tables(tables))
 
 
 def shuffle(seed: Seed, wanted: int | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Shuffle all rows. The same seed and blocks give the same order."""
-    found = _collect_checked(source)
+    found = collect_checked(source, settings)
     seed = _resolve_seed(seed)
     parts = _partition_count(_size(found), settings, wanted)
     if parts == 1:
@@ -253,7 +264,7 @@ def _sample_rows(fraction: float, seed: int, first: int, table: Table) -> Iterat
 
 def repartition(count: int | None, rows_each: int | None, source: Blocks, settings: RunSettings) -> Iterator[Piece]:
     """Return `count` blocks of about the same number of rows, or blocks of `rows_each` rows. Rows keep their order."""
-    found = _collect_checked(source)
+    found = collect_checked(source, settings)
     rows = sum(block.rows for block in found)
     if count is not None:
         sizes = _evenly(rows, count)
@@ -268,7 +279,7 @@ def repartition_by(
     keys: Sequence[str], count: int | None, sorts: bool, source: Blocks, settings: RunSettings
 ) -> Iterator[Piece]:
     """Return blocks in which rows with equal keys are together."""
-    make = partial(_merge_sorted, keys, [False] * len(keys)) if sorts else _concatenate
+    make = partial(_sorted, Order(keys, [False] * len(keys))) if sorts else _concatenate
     missing = count or 0
     for piece in hash_partition(keys, count, make, source, settings):
         yield from _merged_pieces(make, list(piece.blocks), settings)
@@ -283,14 +294,16 @@ def coalesce(rows: int, source: Blocks, settings: RunSettings) -> Iterator[Piece
     for block in source:
         some.append(block)
         if sum(one.rows for one in some) >= rows:
-            yield from _merged_pieces(_concatenate, _collect_checked(full), settings) if full else ()
+            yield from _merged_pieces(_concatenate, collect_checked(full, settings), settings) if full else ()
             full, some = some, []
-    yield from _merged_pieces(_concatenate, _collect_checked([*full, *some]), settings)
+    yield from _merged_pieces(_concatenate, collect_checked([*full, *some], settings), settings)
 
 
 def _merged_pieces(make: Callable[..., Iterable[Any]], found: list[Block], settings: RunSettings) -> list[Piece]:
     """Return the piece of blocks that shall become one; several if the store has no room for that."""
-    make = pass_through if make is _concatenate and len(found) == 1 else make  # which needs no task
+    make = (
+        pass_through if make is _concatenate and len(found) == 1 and not found[0].is_narrow else make
+    )  # which needs no task
     return [
         _piece(make, some)
         for some in ([found] if _fits_store(_size(found), settings) else _group_blocks(found, settings))
@@ -308,11 +321,16 @@ def _evenly(rows: int, count: int) -> list[int]:
 
 
 def hash_partition(
-    keys: Sequence[str], wanted: int | None, make: Callable[..., Iterable[Any]], source: Blocks, settings: RunSettings
+    keys: Sequence[str],
+    wanted: int | None,
+    make: Callable[..., Iterable[Any]],
+    source: Blocks,
+    settings: RunSettings,
+    reads: Sequence[str] = (),
 ) -> Iterator[Piece]:
-    """Partition by the hash of the keys, and pass the tables of each partition to `make`."""
-    found = _collect_checked(source)
-    parts = _partition_count(_size(found), settings, wanted) if keys else 1
+    """Partition by the hash of the keys, and pass the tables of each partition to `make`, which also needs `reads`."""
+    found = collect_checked(source, settings, [*keys, *reads])
+    parts = _partition_count(_size(found), settings, wanted) if keys and any(block.rows for block in found) else 1
     if parts == 1:
         yield _piece(make, found)
         return
@@ -322,19 +340,55 @@ def hash_partition(
 
 
 def _partition_by_hash(keys: Sequence[str], parts: int, table: Table, number: int) -> list[Table]:
-    return kernels.partition_by_hash(table, keys, parts)
+    return kernels.partition_by_hash(table, [kernels.column(table, name) for name in keys], parts)
 
 
-def split_groups(keys: Sequence[str], *tables: Table) -> Iterator[Table]:
-    """Yield a table for each group."""
-    yield from split_by_key(concat_tables(tables), keys)
+def groups(
+    keys: Sequence[str], wanted: int | None, actors: int, source: Blocks, settings: RunSettings
+) -> Iterator[Piece]:
+    """Return pieces that yield a table for each group. Partitions are shared if there are fewer than `actors`."""
+    partitions = hash_partition(keys, wanted, pass_through, source, settings)
+    first = list(itertools.islice(partitions, actors))
+    shares = 1 if len(first) == actors else actors
+    for piece in itertools.chain(drain(first), partitions):
+        yield from (replace(piece, load=partial(_split_groups, keys, share, shares)) for share in range(shares))
 
 
-def finish_aggregates(
-    keys: Sequence[str], aggregates: Sequence[Any], is_partial: bool, *tables: Table
-) -> Iterator[Table]:
-    """Yield the results of all groups, from partial aggregates or from all rows."""
-    yield (merge_aggregates if is_partial else aggregate_groups)(concat_tables(tables), keys, aggregates)
+def _split_groups(keys: Sequence[str], share: int, shares: int, *tables: Table) -> Iterator[Table]:
+    found = split_by_key(concat_tables(tables), keys)
+    yield from found[len(found) * share // shares : len(found) * (share + 1) // shares]
+
+
+def distinct(source: Blocks, settings: RunSettings) -> Iterator[Piece]:
+    """Keep one of each set of equal rows."""
+    found = collect_checked(source, settings)
+    return hash_partition(found[0].schema.names if found else (), None, _distinct, drain(found), settings)
+
+
+def _distinct(*tables: Table) -> Iterator[Table]:
+    yield distinct_rows(concat_tables(tables))
+
+
+def aggregate(
+    keys: Sequence[str], aggregates: Sequence[Any], wanted: int | None, source: Blocks, settings: RunSettings
+) -> Iterator[Piece]:
+    """Compute the results of all groups: from partial aggregates if all are mergeable, and otherwise from the rows."""
+    if all(one.is_mergeable for one in aggregates):
+        found = list(source)
+        check_orders([block.schema for block in found if block.rows], aggregates)
+        return hash_partition(partial_keys(keys), wanted, partial(_merged, keys, aggregates), drain(found), settings)
+    reads = [one.on for one in aggregates if one.on is not None]
+    return hash_partition(keys, wanted, partial(_aggregated, keys, aggregates), source, settings, reads)
+
+
+def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:
+    table = concat_tables(tables)
+    check_orders([one.schema for one in (table, *tables) if len(one)], aggregates)
+    yield merge_aggregates(table, keys, aggregates)
+
+
+def _aggregated(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:
+    yield aggregate_groups(concat_tables(tables), keys, aggregates)
 
 
 # Two inputs
@@ -359,30 +413,41 @@ BROADCAST_LEFT_TYPES = ("inner", "right_outer", "right_semi", "right_anti")
 
 
 def join(
-    how: str,
-    on: Sequence[str],
-    right_on: Sequence[str],
-    suffixes: tuple[str | None, str | None],
+    joining: joins.Join,
     wanted: int | None,
     left: Blocks,
     right: Blocks,
     settings: RunSettings,
 ) -> Iterator[Piece]:
     """Join two inputs: by broadcasting one side if it is small, and otherwise by hash partitioning both."""
-    ones, others = _collect_checked(left), _collect_checked(right)
-    joining = joins.Join(how, on, right_on, suffixes, settings.block_bytes)
+    ones, others = collect_checked(left, settings, joining.on), collect_checked(right, settings, joining.right_on)
+    if not all(side and len(side[0].schema) for side in (ones, others)):
+        settings.has_unknown_columns = True
     found = _broadcast_join(joining, ones, others, settings.part_bytes, settings)
     if found:
-        yield from _drain(found)
+        yield from drain(found)
         return
     parts = max(_partition_count(_size(ones) + _size(others), settings), wanted or 1)
     empty = ones[0].view(0, 0), others[0].view(0, 0)  # a part without rows of one side needs its columns
-    of_left = _partition(ones, partial(_partition_by_hash, on, parts), parts, settings, "join: cut")
-    of_right = _partition(others, partial(_partition_by_hash, right_on, parts), parts, settings, "join: cut")
+    kinds = [
+        joins.key_type(here, ones[0].schema.field(here).type, others[0].schema.field(there).type)
+        for here, there in zip(*joining.keys, strict=True)
+    ]
+    of_left, of_right = (
+        _partition(side, partial(_partition_side, keys, kinds, parts), parts, settings, "join: cut")
+        for side, keys in zip((ones, others), joining.keys, strict=True)
+    )
     for here, there in zip(of_left, of_right, strict=True):
         here, there = here or [empty[0]], there or [empty[1]]
         found = _broadcast_join(joining, here, there, SLACK * settings.part_bytes, settings)
         yield from found or _skewed_join(joining, here, there, settings)
+
+
+def _partition_side(
+    keys: Sequence[str], kinds: Sequence[pa.DataType], parts: int, table: Table, number: int
+) -> list[Table]:
+    columns = [joins.key_column(table, name, kind) for name, kind in zip(keys, kinds, strict=True)]
+    return kernels.partition_by_hash(table, columns, parts)
 
 
 def _broadcast_join(
@@ -405,7 +470,10 @@ def _skewed_join(joining: joins.Join, ones: list[Block], others: list[Block], se
     """
 
     def keys_of(found: list[Block], keys: Sequence[str]) -> list[Block]:
-        return [*next(_partition([*found], lambda table, _: [joins.distinct(table, keys)], 1, settings, "join: keys"))]
+        def cut(table: Table, number: int) -> list[Table]:
+            return [kernels.distinct(table.select(list(dict.fromkeys(keys))), keys)]
+
+        return [*next(_partition([*found], cut, 1, settings, "join: keys"))]
 
     lefts, rights = list(_group_blocks(ones, settings)), list(_group_blocks(others, settings))
     side, _, kind = joining.how.partition("_")
@@ -425,7 +493,7 @@ def _unmatched_rows(joining: joins.Join, side: str, columns: Any, left: Any, rig
     if not joining.how.endswith("outer"):
         yield from joining.run(left, right)
         return
-    (rest,) = map(kernels.as_table, replace(joining, how=f"{side}_anti").run(left, right))
+    (rest,) = map(kernels.as_table, replace(joining, how=f"{side}_anti", outputs=()).run(left, right))
     nothing = conform(pa.table({}), columns)
     yield from joining.run(rest, nothing) if side == "left" else joining.run(nothing, rest)
 

@@ -3,14 +3,16 @@
 import functools
 import itertools
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from zmesh.data._engine import exchange, streamed_joins
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import identity
 from zmesh.data._engine.dependencies import modules_to_preload
 from zmesh.data._engine.formats.inference import SchemaInference, scan_results
+from zmesh.data._engine.operations import Filter, Select
 from zmesh.data._engine.optimizer import Chain, fuse
 from zmesh.data._engine.options import Resources
 from zmesh.data._engine.pieces import (
@@ -20,7 +22,8 @@ from zmesh.data._engine.pieces import (
     pass_through,
 )
 from zmesh.data._engine.pipeline import Pipeline
-from zmesh.data._engine.plan import Exchange, Limit, Materialized, Node, Read, Union, task_cpus
+from zmesh.data._engine.plan import Apply, Exchange, JoinNode, Limit, Materialized, Node, Read, Union, task_cpus
+from zmesh.data._engine.pushdown import optimize
 from zmesh.data._engine.schemas import as_floats, promoted_columns
 from zmesh.data._engine.settings import (
     RunSettings,
@@ -37,6 +40,13 @@ LARGE_PIECE_BYTES = 64 << 20  # for what becomes files, or is cut into parts: of
 
 
 def execute(
+    node: Node, settings: RunSettings, rows_max: int | None = None, *, retains_blocks: bool = False
+) -> Iterator[Block]:
+    """Optimize and execute a plan; see `_execute`."""
+    yield from _execute(optimize(node), settings, rows_max, retains_blocks=retains_blocks)
+
+
+def _execute(
     node: Node,
     settings: RunSettings,
     rows_max: int | None = None,
@@ -56,7 +66,7 @@ def execute(
         yield from node.blocks
     elif isinstance(node, Union):
         for one in node.inputs:
-            yield from execute(one, settings, rows_max, retains_blocks=retains_blocks)
+            yield from _execute(one, settings, rows_max, retains_blocks=retains_blocks)
     elif isinstance(node, Limit):
         yield from _execute_limit(node, settings)
     else:
@@ -71,6 +81,12 @@ def execute(
                 return
         line = _with_common_types(source, line, settings, sizes)
         pieces = _source_pieces(source, settings, sizes)
+        if isinstance(source, Read) and line[0].resources.pool is not None:
+            actors = line[0].resources.parallelism(settings.cpus)
+            first = list(itertools.islice(pieces, actors))
+            pieces = itertools.chain(first, pieces)
+            if len(first) < actors and not line[0].steps[0].gathers:  # unlike pieces, blocks can be split between them
+                line = [Chain((), Resources()), *line]
         if not any(one.steps for one in line):
             for piece in pieces:  # what is a block already needs no task
                 if piece.load is not pass_through or len(piece.blocks) != 1:
@@ -133,6 +149,8 @@ def _known_schemas(node: Node, settings: RunSettings, sizes: SizeHints) -> list[
         return [block.schema for block in node.blocks if block.rows]
     if isinstance(node, Union):
         return [schema for one in node.inputs for schema in _known_schemas(one, settings, sizes)]
+    if isinstance(node, Apply) and isinstance(node.operation, Filter | Select):
+        return _known_schemas(node.input, settings, sizes)
     if isinstance(node, Read) and node.inference is not None:
         _infer_schema(node, node.inference, settings, sizes)
         return [node.inference.schema()]
@@ -149,7 +167,7 @@ def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool
         # reader that dies is noticed by the block that waits for it.
         min_pieces *= 2 if len(line) > 1 or settings.is_followed else 1
     most = min(LARGE_PIECE_BYTES, settings.block_bytes)
-    are_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
+    are_large = any(step.whole for step in steps) or (allow_few_blocks and not any(step.is_udf for step in steps))
     batch = next((chain.min_rows for chain in line if chain.min_rows), 1)
     are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
     # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.
@@ -160,7 +178,8 @@ def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool
         batches = most
     elif batches and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
         batches = min(REDUCED_PIECE_BYTES, most)
-    return SizeHints(settings.cpus, usual, most, batch, min_pieces, are_seen, batches)
+    actors = [chain.resources.pool[0] for chain in line if chain.resources.pool and chain.steps[0].gathers]
+    return SizeHints(settings.cpus, usual, most, batch, min_pieces, are_seen, batches, max(actors, default=1))
 
 
 def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:
@@ -169,11 +188,30 @@ def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Itera
         if node.inference is not None:
             _infer_schema(node, node.inference, settings, sizes)
         yield from node.pieces(sizes)
+    elif isinstance(node, JoinNode):
+        yield from _join_pieces(node, settings)
     elif isinstance(node, Exchange):
-        inputs = [execute(one, settings, allow_few_blocks=node.needs_rows) for one in node.inputs]
+        inputs = [_execute(one, settings, allow_few_blocks=node.needs_rows) for one in node.inputs]
         yield from node.function(*inputs, settings)
     else:
-        yield from map(Piece.of, execute(node, settings))
+        yield from map(Piece.of, _execute(node, settings))
+
+
+def _join_pieces(node: JoinNode, settings: RunSettings) -> Iterator[Piece]:
+    """Yield the pieces of a join. If one side is small, the tasks that read the other join it without storing it."""
+    inputs: list[Iterable[Block]] = [_execute(one, settings, allow_few_blocks=True) for one in node.inputs]
+    joining = replace(node.join, block_bytes=settings.block_bytes)
+    side = streamed_joins.choose_side(node)
+    if side is not None:
+        small = exchange.collect_checked(inputs[1 - side], settings, joining.keys[1 - side])
+        if small and len(small[0].schema) and sum(block.bytes for block in small) <= settings.part_bytes:
+            source, line = fuse(node.inputs[side], settings.cpus)
+            settings.modules = max(settings.modules, modules_to_preload(source, line), key=len)
+            for piece in _source_pieces(source, settings, _size_hints(line, settings, True)):
+                yield streamed_joins.joined_piece(piece, line[0].steps, joining, side, small)
+            return
+        inputs[1 - side] = exchange.drain(small)
+    yield from exchange.join(joining, node.partitions, inputs[0], inputs[1], settings)
 
 
 def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings, sizes: SizeHints) -> None:
@@ -192,7 +230,7 @@ def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings,
 
 def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:
     missing = node.rows
-    source = execute(node.input, settings, max(1, missing))  # of no rows the columns are still wanted
+    source = _execute(node.input, settings, max(1, missing))  # of no rows the columns are still wanted
     try:
         for block in source:
             yield block.view(0, min(missing, block.rows))

@@ -7,14 +7,15 @@ need all rows of a group in `aggregate_groups`.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import aggregation, arrow_numpy, blocks
+from zmesh.data._engine import aggregation, blocks, categories, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_rows
+from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, reject_objects, slices
 from zmesh.data._engine.lazy_modules import pc, pl
+from zmesh.exceptions import SchemaError
 
 MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
 HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
@@ -28,66 +29,113 @@ HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from al
     "missing_pct": lambda value, aggregate: value.is_null().mean() * 100,
     "zero_pct": lambda value, aggregate: value.eq_missing(0).mean() * 100,
     "approx_quantile": lambda value, aggregate: pl.concat_list([value.quantile(q) for q in aggregate.quantiles]),
-    "topk_unique": lambda value, aggregate: _most_frequent(value, aggregate.k, "value").struct.field("value"),
-    "approx_topk": lambda value, aggregate: _most_frequent(value, aggregate.k, aggregate.on),
+    "topk_unique": lambda value, aggregate: _most_frequent(value, aggregate.k).struct.field("value"),
+    "approx_topk": lambda value, aggregate: _most_frequent(value, aggregate.k),
 }
 NUMERIC = ("sum", "mean", "std", "abs_max", "quantile", "zero_pct", "approx_quantile")
-INDEX_COLUMN = "zmesh.place"  # a column with the numbers of rows or groups; no key has this name
+COLLECTING = ("unique", "list", "value_counter", "topk_unique", "approx_topk")  # their results contain input values
 
 
-def _most_frequent(value: Any, k: int, name: str) -> Any:
-    """Return the k most frequent values as structs with the fields `name` and "count"."""
+def _most_frequent(value: Any, k: int) -> Any:
+    """Return the k most frequent values as structs with the fields "value" and "count"."""
     ordered = value.sort(nulls_last=True)
     counts = ordered.unique_counts().cast(pl.Int64)
-    pairs = pl.struct(ordered.unique(maintain_order=True).alias(name), counts.alias("count"))
+    pairs = pl.struct(ordered.unique(maintain_order=True).alias("value"), counts.alias("count"))
     return pairs.sort_by(counts, descending=True, maintain_order=True).head(k)
 
 
-def _values(aggregate: Any, frame: Frame, with_nan: set[str]) -> Any:
+def _input_frame(table: Table | Frame, keys: Sequence[str], aggregates: Sequence[Any]) -> Frame:
+    """Return the keys as `key0` and so on, and the input of each aggregate under its number."""
+    blocks.check_columns(table, [*keys, *(one.on for one in aggregates if one.on is not None)])
+    reject_objects(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
+    series = kernels.key_frame(table, keys).get_columns() if keys else []
+    for number, one in enumerate(aggregates):
+        if one.on is None:
+            continue
+        if not isinstance(table, pa.Table):
+            series.append(table[one.on].alias(str(number)))
+            continue
+        column = table[one.on] if one.kind == "count" else kernels.column(table, one.on)
+        column = categories.decode(column) if one.kind in (*NUMERIC, "count") else column
+        if one.kind in ("count", "missing_pct") and not pa.types.is_floating(column.type):
+            column = pc.or_kleene(column.is_valid(), pa.nulls(1, pa.bool_())[0])  # polars may lack its type
+        elif one.kind in NUMERIC and isinstance(column.type, pa.BaseExtensionType):
+            raise TypeError(f"{one.kind} requires numbers, but the column {one.on!r} has the type {column.type}")
+        series.append(as_frame(pa.table({str(number): column})).to_series())
+    return pl.DataFrame(series) if series else as_frame(pa.table({"rows": pa.nulls(len(table), pa.int8())}))
+
+
+def _values(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
     """Return the column of an aggregate. NaN becomes null."""
-    value, kind = pl.col(aggregate.on), frame[aggregate.on].dtype
+    value, kind = pl.col(series.name), series.dtype
     is_time = kind.is_temporal() and aggregate.kind == "std"
     if is_time or (aggregate.kind in NUMERIC and (kind.is_nested() or kind in (pl.String, pl.Binary))):
         raise TypeError(f"{aggregate.kind} requires numbers, but the column {aggregate.on!r} has the type {kind}")
-    if kind == pl.Null and aggregate.kind == "std":
+    if kind == pl.Null and aggregate.kind in ("std", "quantile", "approx_quantile", "count_distinct"):
         return value.cast(pl.Float64)
     if kind.is_float():
-        value = value.fill_nan(None) if aggregate.on in with_nan else value
+        value = value.fill_nan(None) if series.name in with_nan else value
         return value.cast(pl.Float64) if kind != pl.Float64 and aggregate.kind not in ("min", "max") else value
     return value.cast(pl.Int64) if kind == pl.Boolean and aggregate.kind in ("sum", "abs_max") else value
 
 
+def partial_keys(keys: Sequence[str]) -> list[str]:
+    """Return the names of the keys among partial aggregates, whose other columns begin with a digit."""
+    return [f" {name}" if name[:1].isdigit() or name[:1] == " " else name for name in keys]
+
+
 def aggregate_block(table: Table | Frame, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
-    """Return the partial aggregates of each group of a block, in columns named `<number>.<total>`."""
-    names = [one.on for one in aggregates if one.on is not None]
-    blocks.check_columns(table, [*keys, *names])
-    reject_objects(table, [*keys, *(one.on for one in aggregates if one.kind != "count")])
+    """Return the `partial_keys` of each group of a block, and its totals in columns named `<number>.<total>`."""
+    frame = _input_frame(table, keys, aggregates)
     if not (len(table) or keys):
         return pa.table({})
-    frame = as_frame(table.select(list(dict.fromkeys([*keys, *names]))) if keys or names else _counted(table))
     wanted, with_nan = [], columns_with_nan(frame)
     for number, one in enumerate(aggregates):
         totals = {"count": pl.len()}
         if one.on is not None and (one.kind != "count" or one.ignore_nulls):
-            value, column = _values(one, frame, with_nan), frame[one.on]
-            if column.null_count() or one.on in with_nan:
+            column = frame[str(number)]
+            value = _values(one, column, with_nan)
+            if column.null_count() or column.name in with_nan:
                 totals["count"] = value.count()
             if not one.ignore_nulls:
                 totals["nulls"] = value.null_count()
             totals |= aggregation.partial_expressions(one.kind, value, column)
         wanted += [total.alias(f"{number}.{what}") for what, total in totals.items()]
-    return as_table(_grouped(frame, keys, wanted) if keys else frame.select(wanted))
+    groups = as_table(_grouped(frame, len(keys), wanted) if keys else frame.select(wanted))
+    columns = dict(zip(partial_keys(keys), _key_columns(groups, table, keys), strict=True))
+    columns |= {name: groups[name] for name in groups.column_names[len(keys) :]}
+    for name, one in _extremes(aggregates).items():
+        columns[name] = kernels.restore(groups[name], table, one.on)
+    return pa.table(columns)
 
 
-def _counted(table: Table | Frame) -> Any:
-    return pa.table({"rows": pa.nulls(len(table), pa.int8())})
+def _extremes(aggregates: Sequence[Any]) -> dict[str, Any]:
+    """Return {name of the total: aggregate} for those whose result is one of the input values."""
+    return {f"{number}.{one.kind}": one for number, one in enumerate(aggregates) if one.kind in ("min", "max")}
 
 
-def _grouped(frame: Frame, keys: Sequence[str], wanted: list[Any]) -> Frame:
-    """Return a row for each group; without keys all rows are one."""
-    if keys:
-        return frame.group_by(list(keys), maintain_order=True).agg(wanted)
+def _key_columns(groups: Table, table: Table | Frame, keys: Sequence[str]) -> list[Any]:
+    return [kernels.restore(groups[number], table, name) for number, name in enumerate(keys)]
+
+
+def _grouped(frame: Frame, key_count: int, wanted: list[Any]) -> Frame:
+    """Group by the first columns, in the order in which the groups appear. Without keys, all rows are one group."""
+    if key_count:
+        return frame.group_by(frame.columns[:key_count], maintain_order=True).agg(wanted)
     return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
+
+
+def _in_order(groups: Frame, key_count: int) -> Frame:
+    keys = [name for name in groups.columns[:key_count] if groups[name].dtype != pl.Null]
+    return groups.sort(keys, nulls_last=True) if keys else groups
+
+
+def check_orders(schemas: Sequence[pa.Schema], aggregates: Sequence[Any]) -> None:
+    """Raise SchemaError if blocks have found their minimum or maximum by an order that others do not share."""
+    for name, one in _extremes(aggregates).items():
+        kinds = [schema.field(name).type for schema in schemas]
+        if len({categories.is_ordered(kind) for kind in kinds if kind != pa.null()}) > 1:
+            raise SchemaError(f"{one.name} is ambiguous, because the blocks have different categories; cast the column")
 
 
 def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
@@ -98,47 +146,69 @@ def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any
     """
     if not table.num_columns:
         return table
-    frame = as_frame(table)
+    names = partial_keys(keys)
+    frame = as_frame(table.drop_columns(names))
+    frame = kernels.key_frame(table, names).hstack(frame) if keys else frame
     merges = [aggregation.AggregateMerger(one, f"{number}.", frame.schema) for number, one in enumerate(aggregates)]
-    found = _in_order(_grouped(frame, keys, [one for merge in merges for one in merge.expressions()]), keys)
-    return as_table(pl.DataFrame([*(found[key] for key in keys), *(merge.result(found) for merge in merges)]))
-
-
-def _in_order(frame: Frame, keys: Sequence[str]) -> Frame:
-    return frame.sort(list(keys), nulls_last=True) if keys else frame
+    found = _in_order(_grouped(frame, len(keys), [one for merge in merges for one in merge.expressions()]), len(keys))
+    groups = as_table(pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)]))
+    columns = dict(zip(keys, _key_columns(groups, table, names), strict=True))
+    columns |= zip((one.name for one in aggregates), groups.columns[len(keys) :], strict=True)
+    for name, one in _extremes(aggregates).items():
+        columns[one.name] = kernels.restore(columns[one.name], table, name)
+    return pa.table(columns)
 
 
 def aggregate_groups(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
-    """Return the results of all groups from all of their rows."""
+    """Return the results of all groups from all of their rows, sorted by key."""
     if not (len(table) or (keys and table.num_columns)):
         return pa.table({})
-    blocks.check_columns(table, [*keys, *(one.on for one in aggregates if getattr(one, "on", None) is not None)])
-    ours = [one for one in aggregates if one.kind in HOLISTIC]
-    reject_objects(table, [*keys, *(one.on for one in ours)])
-    mergeable = [one for one in aggregates if one.kind in MERGEABLE]
-    frame = as_frame(table)
+    holistic = [one for one in aggregates if one.kind in HOLISTIC]
+    frame = _input_frame(table, keys, holistic)
     with_nan = columns_with_nan(frame)
-    columns = [_grouped(frame, keys, [_holistic_expression(one, frame, with_nan).alias(one.name) for one in ours])]
-    if mergeable:
-        results = as_frame(_unordered(table, keys, mergeable))
-        columns.append(results.drop(list(keys)))
-    own = [one for one in aggregates if one.kind == "python"]
-    columns += [pl.DataFrame({one.name: _fold_groups(table, keys, one)}, strict=False) for one in own]
-    together = pl.concat([one for one in columns if one.width], how="horizontal")
-    return as_table(_in_order(together.select([*keys, *(one.name for one in aggregates)]), keys))
+    wanted = [_holistic_expression(one, frame[str(n)], with_nan).alias(str(n)) for n, one in enumerate(holistic)]
+    groups = as_table(_in_order(_grouped(frame, len(keys), wanted), len(keys)))
+    columns = dict(zip(keys, _key_columns(groups, table, keys), strict=True))
+    for one, values in zip(holistic, groups.columns[len(keys) :], strict=True):
+        columns[one.name] = (
+            _restore_collected(blocks.single_chunk(values), table, one) if one.kind in COLLECTING else values
+        )
+    if mergeable := [one for one in aggregates if one.kind in MERGEABLE]:
+        merged = merge_aggregates(aggregate_block(table, keys, mergeable), keys, mergeable)
+        columns |= {one.name: merged[one.name] for one in mergeable}
+    for one in aggregates:
+        if one.kind == "python":
+            results = _fold_groups(table, keys, one)
+            has_dicts = any(isinstance(result, dict) for result in results)
+            columns[one.name] = (
+                build_column(results, one.name, "AggregateFn")
+                if has_dicts
+                else as_table(pl.DataFrame({"result": results}, strict=False))[0]
+            )
+    return pa.table({name: columns[name] for name in (*keys, *(one.name for one in aggregates))})
 
 
-def _unordered(table: Table, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:
-    """Aggregate in both phases, and keep the groups in the order of their first appearance."""
-    numbered = aggregate_block(table, keys, aggregates)
-    number = arrow_numpy.array(np.arange(len(numbered)))
-    result = merge_aggregates(numbered.append_column(INDEX_COLUMN, number), [*keys, INDEX_COLUMN], aggregates)
-    return result.take(pc.sort_indices(result[INDEX_COLUMN])).drop_columns([INDEX_COLUMN])
+def _restore_collected(results: pa.Array, table: Table, aggregate: Any) -> pa.Array:
+    """Give the values within the results of a `COLLECTING` aggregate the type of its column."""
+    lists = results.field("values") if aggregate.kind == "value_counter" else results
+    values = lists.values.field("value") if aggregate.kind == "approx_topk" else lists.values
+    kind = table[aggregate.on].type
+    is_exploded = getattr(aggregate, "encode_lists", False) and isinstance(kind, pa.ListType | pa.LargeListType)
+    if not (is_exploded or isinstance(kind, pa.FixedShapeTensorType | blocks.RaggedTensor)):
+        values = categories.decode(kernels.restore(values, table, aggregate.on))
+    if aggregate.kind == "approx_topk":
+        values = pa.StructArray.from_arrays(
+            [values, lists.values.field("count")], blocks.deduplicate_names([aggregate.on, "count"])
+        )
+    lists = pa.ListArray.from_arrays(lists.offsets, values)
+    if aggregate.kind == "value_counter":
+        return pa.StructArray.from_arrays([lists, results.field("counts")], ["values", "counts"])
+    return lists
 
 
-def _holistic_expression(aggregate: Any, frame: Frame, with_nan: set[str]) -> Any:
-    value = _values(aggregate, frame, with_nan)
-    if getattr(aggregate, "encode_lists", False) and frame[aggregate.on].dtype == pl.List:
+def _holistic_expression(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
+    value = _values(aggregate, series, with_nan)
+    if getattr(aggregate, "encode_lists", False) and series.dtype == pl.List:
         value = value.filter(value.list.len().fill_null(1) > 0).explode()
     result = HOLISTIC[aggregate.kind](value.drop_nulls() if aggregate.ignore_nulls else value, aggregate)
     if aggregate.kind == "quantile" and not aggregate.ignore_nulls:
@@ -147,9 +217,9 @@ def _holistic_expression(aggregate: Any, frame: Frame, with_nan: set[str]) -> An
 
 
 def _fold_groups(table: Table, keys: Sequence[str], aggregate: Any) -> list[Any]:
-    """Return the results of a user's AggregateFn, with the groups in the order in which they appear."""
+    """Return the results of a user's AggregateFn, sorted by key."""
     results = []
-    for group in split_by_key(table, keys, in_order=False):
+    for group in split_by_key(table, keys):
         key = tuple(group[name][0].as_py() for name in keys)
         state = aggregate.init(key[0] if len(key) == 1 else key or None)
         for row in to_rows(group):
@@ -162,16 +232,13 @@ def _fold_groups(table: Table, keys: Sequence[str], aggregate: Any) -> list[Any]
     return results
 
 
-def split_by_key(table: Table, keys: Sequence[str], *, in_order: bool = True) -> list[Table]:
-    """Return a table for each group of rows with equal keys, in the order of the keys or in that of the rows."""
+def split_by_key(table: Table, keys: Sequence[str]) -> list[Table]:
+    """Return a table for each group of rows with equal keys, sorted by key."""
     if not keys or not len(table):
         return [table] if len(table) else []
-    blocks.check_columns(table, keys)
-    frame = as_frame(table.select(list(dict.fromkeys(keys)))).with_row_index(INDEX_COLUMN)
-    found = frame.group_by(list(keys), maintain_order=True).agg(pl.col(INDEX_COLUMN))
-    if in_order:
-        found = found.sort(list(keys), nulls_last=True)
+    frame = kernels.key_frame(table, keys).with_columns(row=pl.int_range(pl.len(), dtype=pl.UInt32))
+    found = _in_order(_grouped(frame, len(keys), [pl.col("row")]), len(keys))
     # Moved once: a take for each group would put the chunks of texts together each time.
-    moved = table.take(found[INDEX_COLUMN].explode().to_arrow())
-    ends = found[INDEX_COLUMN].list.len().cum_sum().to_list()
+    moved = table.take(found["row"].explode().to_arrow())
+    ends = found["row"].list.len().cum_sum().to_list()
     return slices(moved, [0, *ends])

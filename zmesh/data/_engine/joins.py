@@ -2,19 +2,19 @@
 
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import blocks
-from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, foreign_types
+from zmesh.data._engine import allocators, blocks, kernels, polars_types
+from zmesh.data._engine.aliases import Column, Frame, Table
+from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import SLACK, LazyTable
-from zmesh.data._engine.schemas import cast_column, common_type
+from zmesh.data._engine.schemas import cast_column, common_type, concat_tables
 from zmesh.exceptions import SchemaError
 
 POLARS_JOIN_TYPES = {
@@ -31,34 +31,90 @@ STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer t
 SPREAD_MAX = 8  # numbers between the least and the greatest id, for each row: the array has a place for each
 
 
-def _plain_type(kind: Any) -> Any:
-    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-    return blocks.CANONICAL_TYPES.get(kind, kind)
+def key_type(name: str, left: pa.DataType, right: pa.DataType) -> pa.DataType:
+    """Return the type in which the keys of both sides are compared."""
+    kinds = (kind.value_type if pa.types.is_dictionary(kind) and not kind.ordered else kind for kind in (left, right))
+    left, right = (blocks.canonical_type(blocks.arrow_type(kind)) for kind in kinds)
+    return common_type(name, left, right, ("the left side of the join", "the right"))
 
 
-def _cast(table: Table, name: str, kind: Any) -> Table:
-    if table[name].type == kind:
-        return table
+def key_column(table: Table | Frame, name: str, kind: pa.DataType) -> Column:
+    """Return a key in its `key_type`."""
+    column = kernels.column(table, name)
     try:
-        return table.set_column(table.column_names.index(name), name, cast_column(table[name], kind))
+        return column if column.type == kind else cast_column(column, kind)
     except pa.ArrowInvalid as error:
         raise SchemaError(
-            f"the join key {name!r} is {table[name].type} on one side, and does not fit the common type {kind}: "
+            f"the join key {name!r} is {column.type} on one side, and does not fit the common type {kind}: "
             f"{error}; cast both keys to one type, such as pyarrow.decimal128(38, 0)"
         ) from None
 
 
-def _without_nan(frame: Frame, names: Sequence[str]) -> Frame:
-    """Return a frame with null for NaN in some columns."""
-    found = columns_with_nan(frame.select(list({*names})))
-    return frame.with_columns(pl.col(found).fill_nan(None)) if found else frame
+class Output(NamedTuple):
+    """A column of the result of a join: its name, and the side (0 or 1) and column that it comes from."""
+
+    name: str
+    side: int
+    source: str
 
 
-def distinct(table: Table, keys: Sequence[str]) -> Table:
-    """Return the columns of the keys, with a row for each key."""
-    blocks.check_columns(table, keys)
-    table = table.select(list(dict.fromkeys(keys)))
-    return as_table(as_frame(table).unique(maintain_order=True), foreign_types(table))
+class _Operands:
+    """Both sides as frames whose columns are named by position, and the way back from their join to the result.
+
+    In place of a column whose type polars lacks, a frame has the numbers of its rows.
+
+    Attributes:
+        keys: The names of the keys in both frames.
+        hidden_bytes: The average size of a row's values that are not in the frames.
+    """
+
+    def __init__(self, join: "Join", sides: Sequence[Table | Frame]) -> None:
+        self.keys, self.hidden_bytes = [f"key{number}" for number in range(len(join.on))], 0
+        self._decoders: dict[str, Callable[[Column], Column]] = {}
+        self._sources: dict[str, str] = {}  # {name in the result: name in the frames}
+        series: tuple[list[Any], list[Any]] = [], []
+        for key, *names in zip(self.keys, *join.keys, strict=True):
+            for own, values in zip(series, self._key_series(key, sides, names), strict=True):
+                own.append(values)
+        for number, (name, side, source) in enumerate(join.outputs or join.layout(*map(blocks.column_names, sides))):
+            if source in join.keys[side]:
+                self._sources[name] = self.keys[join.keys[side].index(source)]
+            else:
+                self._sources[name] = f"value{number}"
+                series[side].append(self._value_series(f"value{number}", sides[side], source))
+        self.frames = [pl.DataFrame(own) for own in series]
+
+    def _key_series(self, key: str, sides: Sequence[Table | Frame], names: Sequence[str]) -> Iterator[Any]:
+        pairs = list(zip(sides, names, strict=True))
+        kind = key_type(names[0], *(kernels.column(table.slice(0, 0), name).type for table, name in pairs))
+        tables = [pa.table({key: key_column(table, name, kind)}) for table, name in pairs]
+        if not polars_types.is_native(kind):
+            both = concat_tables(tables)  # categories get one dictionary
+            self._decoders[key] = functools.partial(polars_types.decode, original=both[0])
+            tables = [both.slice(0, len(tables[0])), both.slice(len(tables[0]))]
+        for frame in map(as_frame, tables):
+            yield frame[key].fill_nan(None) if columns_with_nan(frame) else frame[key]
+
+    def _value_series(self, name: str, table: Table | Frame, source: str) -> Any:
+        if source not in blocks.column_names(table):  # other blocks have it
+            return pl.repeat(None, len(table), eager=True).alias(name)
+        if not isinstance(table, pa.Table):
+            return table[source].alias(name)
+        values = kernels.without_unordered_categories(pa.table({name: table[source]}))
+        if kernels.fits_frame(values):
+            return as_frame(values).to_series()
+        self._decoders[name] = blocks.single_chunk(values[0]).take
+        self.hidden_bytes += allocators.size_of(values) // max(1, len(values))
+        return pl.int_range(len(table), dtype=pl.UInt32, eager=True).alias(name)
+
+    def result(self, frame: Frame) -> Table | Frame:
+        """Return joined rows with their own names and types."""
+        if not self._decoders and all(map(polars_types.is_plain_name, self._sources)):
+            return pl.DataFrame([frame[source].alias(name) for name, source in self._sources.items()])
+        table = as_table(frame)
+        columns = dict(zip(table.column_names, table.columns, strict=True))
+        columns |= {name: decode(columns[name]) for name, decode in self._decoders.items()}
+        return pa.table({name: columns[source] for name, source in self._sources.items()})
 
 
 @dataclass(frozen=True)
@@ -113,15 +169,54 @@ class Join:
         how: A key of `POLARS_JOIN_TYPES`.
         suffixes: Appended to the non-key columns that both sides have.
         block_bytes: A result much larger than this is produced in parts.
+        outputs: The columns of the result, if the optimizer has chosen them from the `layout`.
+        streamed_side: The side that is streamed, if any. The result then has the order of that side.
     """
 
     how: str
     on: Sequence[str]
     right_on: Sequence[str]
     suffixes: tuple[str | None, str | None]
-    block_bytes: int
+    block_bytes: int = 0
+    outputs: Sequence[Output] = ()
+    streamed_side: int | None = None
 
-    def run(self, left: Table, right: Table, *, only_pairs: bool = False) -> Iterator[Table | Frame | LazyTable]:
+    @property
+    def keys(self) -> tuple[Sequence[str], Sequence[str]]:
+        """The keys of each side."""
+        return self.on, self.right_on
+
+    def layout(self, left: Sequence[str], right: Sequence[str]) -> list[Output]:
+        """Return the columns of the result, given those of both sides. Only a right join keeps the right keys.
+
+        Raises:
+            ValueError: Both sides have a non-key column of the same name, and there is no suffix.
+        """
+        main = int(self.how.startswith("right_"))
+        if self.how.endswith(("semi", "anti")):
+            return [Output(name, main, name) for name in (left, right)[main]]
+        merged = {*self.right_on} & {*self.on} if main else self.right_on
+        shared = [name for name in left if name in right and name not in merged]
+        if shared and self.suffixes == (None, None):
+            raise ValueError(
+                f"both sides of the join have the columns {', '.join(shared)}; pass left_suffix= or right_suffix="
+            )
+        outputs: dict[str, Output] = {}
+        for side, names in enumerate((left, right)):
+            for source in names:
+                is_key = source in self.keys[side]
+                if is_key and side != main:
+                    continue
+                name = source + (self.suffixes[side] or "") if source in shared and not is_key else source
+                name += "_right" if name in outputs and outputs[name].side != side else ""
+                if name in outputs:
+                    raise ValueError(f"two columns of the join would be named {name!r}; pass other suffixes")
+                outputs[name] = Output(name, side, source)
+        return list(outputs.values())
+
+    def run(
+        self, left: Table | Frame, right: Table | Frame, *, only_pairs: bool = False
+    ) -> Iterator[Table | Frame | LazyTable]:
         """Yield the joined rows.
 
         Args:
@@ -131,70 +226,48 @@ class Join:
             ValueError: Both sides have a non-key column of the same name, and there is no suffix.
             SchemaError: The keys have incompatible types.
         """
-        left, right = blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)
-        blocks.check_columns(left, self.on)
-        blocks.check_columns(right, self.right_on)
-        for here, there in zip(self.on, self.right_on, strict=True):
-            types = _plain_type(left[here].type), _plain_type(right[there].type)
-            kind = common_type(here, *types, ("the left side of the join", "the right"))
-            left, right = _cast(left, here, kind), _cast(right, there, kind)
-        one, other = _without_nan(as_frame(left), self.on), _without_nan(as_frame(right), self.right_on)
-        how = POLARS_JOIN_TYPES[self.how]
+        operands = _Operands(self, (blocks.with_keys(left, self.on), blocks.with_keys(right, self.right_on)))
+        (one, other), keys, how = operands.frames, operands.keys, POLARS_JOIN_TYPES[self.how]
+        if self.streamed_side and how in ("inner", "right"):
+            one, other, how = other, one, how.replace("right", "left")
         if how in ("semi", "anti"):
-            if self.how.startswith("right_"):
-                yield as_table(_joined(other, one, self.right_on, self.on, how), foreign_types(right))
-            else:
-                yield _typed(_joined(one, other, self.on, self.right_on, how), foreign_types(left))
+            one, other = (other, one) if self.how.startswith("right_") else (one, other)
+            yield operands.result(_joined(one, other, keys, how))
             return
-        gone = {*self.right_on} & {*self.on} if how == "right" else self.right_on  # a right join keeps the right keys
-        equal = [name for name in left.column_names if name in right.column_names and name not in gone]
-        if equal and self.suffixes == (None, None):
-            raise ValueError(
-                f"both sides of the join have the columns {', '.join(equal)}; pass left_suffix= or right_suffix="
-            )
-        one = one.rename({name: f"{name}{self.suffixes[0] or ''}" for name in equal if name not in self.on})
-        other = other.rename({name: f"{name}{self.suffixes[1] or ''}" for name in equal if name not in self.right_on})
-        kinds = foreign_types(left.rename_columns(one.columns), right.rename_columns(other.columns))
         if only_pairs:
-            one = _joined(one, other, self.on, self.right_on, "semi")
-            other = _joined(other, one, self.right_on, self.on, "semi")
-        has_twice = {*one.columns} & {*other.columns} - {*self.right_on}  # polars gives these names a suffix
-        is_plain = how in ("inner", "left") and len(self.on) == 1 and not has_twice
-        ids = DenseIndex.of(other, self.right_on[0]) if is_plain else None
-        if not self._is_small(one, other, has_ids=ids is not None):
-            yield from self._in_parts(one, other, kinds)
+            one = _joined(one, other, keys, "semi")
+            other = _joined(other, one, keys, "semi")
+        ids = DenseIndex.of(other, keys[0]) if how in ("inner", "left") and len(keys) == 1 else None
+        if not self._is_small(one, other, operands, has_ids=ids is not None):
+            yield from self._in_parts(one, other, how, operands)
         elif ids is None:
-            for some in _streamed(_lazy_join(one, other, self.on, self.right_on, how)):
-                yield _typed(some, kinds)
+            yield from map(operands.result, _streamed(_lazy_join(one, other, keys, how)))
         else:
             for some in one.iter_slices(STREAMED_ROWS) if len(one) else [one]:
-                yield _typed(ids.joined(some, self.on[0], is_outer=how == "left"), kinds)
+                yield operands.result(ids.joined(some, keys[0], is_outer=how == "left"))
 
-    def _is_small(self, one: Frame, other: Frame, *, has_ids: bool) -> bool:
+    def _is_small(self, one: Frame, other: Frame, operands: _Operands, *, has_ids: bool) -> bool:
         """Return whether the result is sure to be small, as far as that takes much less time than to make it."""
-        widths = [_widest(side) for side in (one, other)]
+        width = _widest(one) + _widest(other) + operands.hidden_bytes
         most = SLACK * self.block_bytes
-        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * sum(widths) <= most:
+        if (len(one) + 1) * (1 if has_ids else len(other) + 1) * width <= most:
             return True
-        keys = one.select(list({*self.on})) if len(one) < len(other) else other.select(list({*self.right_on}))
+        keys = min(other, one, key=len).select(operands.keys)
         rows = len(one) + len(other) if POLARS_JOIN_TYPES[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * sum(widths) <= most and keys.n_unique() == len(keys))
+        return bool(rows * width <= most and keys.n_unique() == len(keys))
 
-    def _in_parts(self, one: Frame, other: Frame, kinds: dict[str, Any]) -> Iterator[LazyTable]:
+    def _in_parts(self, one: Frame, other: Frame, how: str, operands: _Operands) -> Iterator[LazyTable]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""
-        how, names = POLARS_JOIN_TYPES[self.how], [str(number) for number in range(len(self.on))]
-
-        def keys(side: Any, own: Sequence[str]) -> Any:
-            return side.select(pl.col(key).alias(name) for key, name in zip(own, names, strict=True))
+        keys = operands.keys
 
         def made(some: Any, others: Any, is_paired: bool) -> Any:
             if is_paired and how in ("right", "full"):
-                others = _joined(others, some, self.right_on, self.on, "semi")
-            return as_table(_joined(some, others, self.on, self.right_on, how), kinds)
+                others = _joined(others, some, keys, "semi")
+            return as_table(operands.result(_joined(some, others, keys, how)))
 
-        own, others = _widths(one), _widths(other)
-        totals = keys(other, self.right_on).with_columns(size=others).group_by(names).agg(pl.len(), pl.sum("size"))
-        found = _joined(keys(one, self.on), totals, names, names, "left")
+        own, others = _widths(one) + operands.hidden_bytes, _widths(other)
+        totals = other.select(keys).with_columns(size=others).group_by(keys).agg(pl.len(), pl.sum("size"))
+        found = _joined(one.select(keys), totals, keys, "left")
         rows = found["len"].fill_null(int(how in ("left", "full"))).cast(pl.Int64)
         sizes = rows * own + found["size"].fill_null(rows * (others.min() or 0))
         del totals, found
@@ -203,8 +276,8 @@ class Join:
                 rows.slice(start, count).sum(), functools.partial(made, one.slice(start, count), other, True)
             )
         if how in ("right", "full"):
-            alone = _joined(other, one, self.right_on, self.on, "anti")
-            for start, count in self._spans(_widths(alone) + (own.min() or 0)):
+            alone = _joined(other, one, keys, "anti")
+            for start, count in self._spans(_widths(alone) + (own.min() or operands.hidden_bytes)):
                 yield LazyTable(count, functools.partial(made, one.clear(), alone.slice(start, count), False))
 
     def _spans(self, sizes: Any) -> Iterator[tuple[int, int]]:
@@ -214,15 +287,15 @@ class Join:
             yield start, end - start
 
 
-def _joined(one: Frame, other: Frame, on: Sequence[str], right_on: Sequence[str], how: str) -> Frame:
-    return _lazy_join(one, other, on, right_on, how).collect()  # lazy, it takes half the time of DataFrame.join
+def _joined(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Frame:
+    return _lazy_join(one, other, keys, how).collect()  # lazy, it takes half the time of DataFrame.join
 
 
-def _lazy_join(one: Frame, other: Frame, on: Sequence[str], right_on: Sequence[str], how: str) -> Any:
+def _lazy_join(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Any:
     """Return the lazy join of two frames. Its rows have one order each time, as several tasks may share them out."""
     is_filter = how in ("semi", "anti")
     facts = {"maintain_order": "left"} if is_filter else {"coalesce": True, "maintain_order": "left_right"}
-    return one.lazy().join(other.lazy(), left_on=list(on), right_on=list(right_on), how=how, **facts)
+    return one.lazy().join(other.lazy(), on=list(keys), how=how, **facts)
 
 
 def _streamed(query: Any) -> Iterator[Any]:
@@ -232,11 +305,6 @@ def _streamed(query: Any) -> Iterator[Any]:
         yield some
     if some is None:  # no rows, or a version of polars as `read_parquet` describes
         yield query.collect()
-
-
-def _typed(frame: Frame, kinds: dict[str, Any]) -> Table | Frame:
-    """Return a frame as it is, or as a table if it has types that polars does not keep."""
-    return as_table(frame, kinds) if kinds else frame
 
 
 def _lengths(frame: Frame) -> tuple[int, list[Any]]:

@@ -1,47 +1,20 @@
-"""Plan optimizations: projection pushdown, and the fusion of steps into chains that run in one task."""
+"""Fuses the steps of a plan into chains, each of which runs in one task."""
 
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from zmesh.data._engine.blocks import PER_TABLE
 from zmesh.data._engine.options import Resources
-from zmesh.data._engine.plan import Apply, Exchange, Limit, Materialized, Names, Node, Read, known_columns
+from zmesh.data._engine.plan import (
+    Apply,
+    Exchange,
+    JoinNode,
+    Materialized,
+    Node,
+    Read,
+    is_uneven,
+    known_columns,
+)
 from zmesh.data._engine.steps import Step
-
-
-def push_down_projection(node: Node, names: Iterable[str]) -> Node:
-    """Return an equivalent plan with at least these columns, whose sources read no others if possible."""
-    names = tuple(dict.fromkeys(names))
-    if isinstance(node, Limit):
-        return replace(node, input=push_down_projection(node.input, names))
-    if isinstance(node, Apply) and node.reads is not None:
-        passing = [name for name in names if name not in node.sets]
-        return replace(node, input=push_down_projection(node.input, [*passing, *node.reads]))
-    if isinstance(node, Exchange) and node.keys is not None:
-        return _project_join(node, node.keys, names)
-    return node.narrow(names) if names and isinstance(node, Read) and node.narrow is not None else node
-
-
-def _project_join(node: Exchange, keys: tuple[Sequence[str], Sequence[str]], names: Sequence[str]) -> Exchange:
-    """Return `narrowed` of a join, if it is known from which side each column is."""
-    left, right = map(_discover_columns, node.inputs)
-    if not (left and right and {*names} <= {*left, *right} and {*left} & {*right} <= {*keys[0]} & {*keys[1]}):
-        return node  # the join gives suffixes, or says what is wrong
-    sides = zip(node.inputs, (left, right), keys, strict=True)
-    return replace(
-        node,
-        inputs=tuple(push_down_projection(one, [*own, *(n for n in names if n in has)]) for one, has, own in sides),
-    )
-
-
-def _discover_columns(node: Node) -> Names:
-    """Return `known_columns`, or the names that a source can tell without a run, as by footers."""
-    if isinstance(node, Apply) and node.reads is not None:
-        before = _discover_columns(node.input)
-        return before and [*before, *node.sets]
-    if isinstance(node, Read) and not node.names and node.schema is not None:
-        node.schema()  # it fills them in, if it has seen all files
-    return known_columns(node)
 
 
 @dataclass(frozen=True)
@@ -50,11 +23,12 @@ class Chain:
 
     steps: tuple[Step, ...]
     resources: Resources
+    source: str = ""  # the operator whose work the tasks do before the steps, such as a join
 
     @property
     def name(self) -> str:
         """What it is called in `stats` and in the lists of tasks."""
-        return " -> ".join(step.name for step in self.steps) or "read"
+        return " -> ".join(filter(None, (self.source, *(step.name for step in self.steps)))) or "read"
 
     @property
     def takes_groups(self) -> bool:
@@ -76,18 +50,31 @@ def fuse(node: Node, cpus: int) -> tuple[Node, list[Chain]]:
     """
     chains: list[Chain] = []
     while isinstance(node, Apply):
+        step = _filling(node)
         following = chains[0] if chains and chains[0].resources.pool is None else None
         if following is not None and _can_fuse(node, following):
             resources = node.resources if following.resources == Resources() else following.resources
-            chains[0] = Chain((node.step, *following.steps), resources)
+            chains[0] = Chain((step, *following.steps), resources)
         else:
-            chains.insert(0, Chain((node.step,), node.resources))
+            chains.insert(0, Chain((step,), node.resources))
         node = node.input
     if chains and chains[0].resources.pool is not None:
         reads_itself = isinstance(node, Read) and node.count is not None and chains[0].resources.takes_all(cpus)
         if not (reads_itself or isinstance(node, Materialized) or chains[0].takes_groups):
             chains.insert(0, Chain((), Resources()))  # tasks read what the actors get
-    return node, chains or [Chain((), Resources())]
+    first, *others = chains or [Chain((), Resources())]
+    is_named = isinstance(node, JoinNode) or (
+        isinstance(node, Exchange) and (node.order is not None or not first.steps)
+    )
+    return node, [replace(first, source=getattr(node, "name", "")) if is_named else first, *others]
+
+
+def _filling(node: Apply) -> Step:
+    """Return the step of an operator, set up for blocks that may lack some of the columns that it reads."""
+    if node.operation is None or not node.operation.reads or not is_uneven(node.input):
+        return node.step
+    is_known = {*node.operation.reads} <= {*(known_columns(node.input) or ())}
+    return replace(node.step, fills=tuple(dict.fromkeys(node.operation.reads)), verifies=not is_known)
 
 
 def _can_fuse(node: Apply, following: Chain) -> bool:

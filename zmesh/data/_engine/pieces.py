@@ -1,16 +1,17 @@
 """The units of data flow: a `Block` is rows in the object store, and a `Piece` is the input of one task."""
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.batch_formats import to_rows
-from zmesh.data._engine.schemas import common_type, is_flat, promoted_columns
+from zmesh.data._engine.schemas import common_type, is_flat, promoted_columns, widen
 
 SLACK = 2  # blocks and parts are cut only if they are so many times as large as they should be
 
@@ -18,6 +19,19 @@ SLACK = 2  # blocks and parts are cut only if they are so many times as large as
 def pass_through(*tables: Table) -> Iterator[Table]:
     """Yield the tables unchanged. This is the `load` function of a piece that consists of blocks."""
     yield from tables
+
+
+class Span(NamedTuple):
+    """How a task obtains a block from the stored table: its rows, and the schema to widen them to, if any."""
+
+    start: int
+    rows: int
+    schema: pa.Schema | None
+
+    def read(self, table: Table) -> Table:
+        """Return the rows of the block."""
+        table = table.slice(self.start, self.rows)
+        return table if self.schema is None else widen(self.schema, table)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +48,7 @@ class Block:
         lineage_refs: Refs of the replicated tables that it derives from, which must live as long as it may be
             recomputed.
         origin: The file or other source of its rows, for error messages; "" if there are several.
+        is_narrow: `schema` is that of the whole dataset, and the table has fewer columns or narrower types.
     """
 
     ref: Any
@@ -45,6 +60,7 @@ class Block:
     is_replicated: bool = False
     lineage_refs: tuple[Any, ...] = ()
     origin: str = ""
+    is_narrow: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Block, tuple([getattr(self, name) for name in self.__slots__])  # in a third of the usual time
@@ -55,9 +71,20 @@ class Block:
             return self
         return replace(self, start=self.start + start, rows=rows, bytes=self.bytes * rows // self.rows, is_part=True)
 
+    @property
+    def span(self) -> Span:
+        """What a task needs besides the stored table."""
+        return Span(self.start, self.rows, self.schema if self.is_narrow else None)
+
+    def split(self, parts: int, unit: int) -> list["Block"]:
+        """Return up to `parts` views of about equal size, which begin at multiples of `unit` rows."""
+        units = -(-self.rows // unit)
+        ends = sorted({min(self.rows, units * part // parts * unit) for part in range(parts + 1)})
+        return [self.view(start, end - start) for start, end in itertools.pairwise(ends)] or [self]
+
     def table(self) -> Table:
         """Return the rows, as views of the store."""
-        return api.get(self.ref).slice(self.start, self.rows)
+        return self.span.read(api.get(self.ref))
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +139,7 @@ class SizeHints:
         sees_blocks: Block boundaries are observable, for example by a function that takes whole blocks.
         batches_bytes: Replaces `target_bytes` for a source whose tables are large enough to be a batch each, which
             avoids the copy that concatenates them. It is 0 unless the first step is a function without a batch size.
+        actors: The size of the largest actor pool that takes whole blocks, so that even a small file must be split.
     """
 
     cpus: int
@@ -121,6 +149,7 @@ class SizeHints:
     min_pieces: int
     sees_blocks: bool
     batches_bytes: int
+    actors: int = 1
 
 
 def check_block_types(blocks: Iterator[Block]) -> Iterator[Block]:
@@ -164,14 +193,12 @@ def lineage_refs_of(blocks: Iterable[Block]) -> tuple[Any, ...]:
     )
 
 
-PackedPiece = tuple[
-    Callable[..., Iterable[Any]], tuple[tuple[int, int], ...]
-]  # (make, (start, rows) of each of its blocks)
+PackedPiece = tuple[Callable[..., Iterable[Any]], tuple[Span, ...]]  # (load, the spans of its blocks)
 
 
 def pack_pieces(pieces: list[Piece]) -> tuple[list[PackedPiece], list[Any]]:
     """Return the arguments of a task for these pieces: their descriptions, and the refs of their blocks."""
-    parts = [(piece.load, tuple((block.start, block.rows) for block in piece.blocks)) for piece in pieces]
+    parts = [(piece.load, tuple(block.span for block in piece.blocks)) for piece in pieces]
     return parts, [block.ref for piece in pieces for block in piece.blocks]
 
 
@@ -179,7 +206,7 @@ def load_pieces(parts: list[PackedPiece], tables: Iterable[Table]) -> Iterator[A
     """Yield the tables of pieces in a worker. `tables` are the values of the refs."""
     rest = iter(tables)
     for make, spans in parts:
-        yield from make(*[next(rest).slice(*span) for span in spans])
+        yield from make(*[span.read(next(rest)) for span in spans])
 
 
 def split_blocks(blocks: Iterable[Block], sizes: Iterable[int]) -> Iterator[list[Block]]:

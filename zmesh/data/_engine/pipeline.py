@@ -1,23 +1,27 @@
 """Drives the `Scheduler`: submits the tasks that it assigns, and reports their results back to it."""
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from zmesh._api import functions as api
 from zmesh.data._engine.chain import TaskResult
+from zmesh.data._engine.missing_columns import ColumnTracker
 from zmesh.data._engine.optimizer import Chain
 from zmesh.data._engine.pieces import (
     Block,
     Piece,
     lineage_refs_of,
     pack_pieces,
+    pass_through,
 )
 from zmesh.data._engine.plan import Read
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, SourceWarnings
 from zmesh.data._engine.scheduler import Assignment, Scheduler, Stage
 from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.settings import (
+    TASKS_IN_FLIGHT,
     RunSettings,
 )
 from zmesh.data._engine.task_context import TaskContext
@@ -59,6 +63,8 @@ class Pipeline:
         may_skip: bool = True,
         keeps_order: bool = False,
     ) -> None:
+        self._line, self._columns = line, [ColumnTracker() for _ in line]
+        self._arrived = [0] * len(line)  # blocks of several batches, for each stage
         self._pieces, self._settings, self._source = pieces, settings, source.name if source else ""
         self._warnings, self._may_skip = source.warnings if source else SourceWarnings(), may_skip
         caps = [None] * (len(line) - 1) + [rows_max]  # only what the last chain makes counts
@@ -85,6 +91,7 @@ class Pipeline:
             REFRESH_INTERVAL_S  # an error is raised when the tasks beside it have ended, as they may write files
         )
         ready: list[Any] = []
+        held: deque[Block] = deque()
         try:
             while not self._scheduler.is_finished:
                 waits = self._grow()
@@ -96,10 +103,15 @@ class Pipeline:
                     block = self._scheduler.take()
                 if block is not None:
                     self._settings.report.hide()
-                    yield block
+                    held.append(block)
+                    while held and not any(one.is_waiting for one in self._columns):
+                        yield held.popleft()
                 elif self._calls or waits:
                     ready = self._settings.wait([*self._calls, *waits])
                     self._update_stats()
+            for tracker in self._columns:
+                tracker.check(self._settings.has_unknown_columns)
+            yield from held
         except GeneratorExit:
             timeout_s = 0
             raise
@@ -128,6 +140,9 @@ class Pipeline:
                 piece = next(self._pieces, None)
                 if piece is None:
                     scheduler.end()
+                elif piece.load is pass_through and len(piece.blocks) == 1 and self._line[0].resources.pool:
+                    for block in self._spread(0, piece.blocks[0]):
+                        scheduler.add(Piece.of(block))
                 else:
                     scheduler.add(piece)
             start = scheduler.start()
@@ -177,6 +192,7 @@ class Pipeline:
             self._workers[start.stage].done(ref)
             self._stats[start.stage].add(result)
             self._check_divisions(result)
+            self._columns[start.stage].add(result.columns)
             for topic, message in result.warnings:
                 self._warnings.log(topic, message)
             for row, one in result.skipped:
@@ -187,7 +203,19 @@ class Pipeline:
             found = [
                 replace(one, ref=one.ref or block, lineage_refs=lineage_refs, origin=origin) for one in result.blocks
             ]
-            self._scheduler.done(start, found, result.rest)
+            self._scheduler.done(
+                start, [part for one in found for part in self._spread(start.stage + 1, one)], result.rest
+            )
+
+    def _spread(self, stage: int, block: Block) -> list[Block]:
+        """Split the first blocks for an actor pool between batches, because there may be fewer blocks than actors."""
+        chain = self._line[stage] if stage < len(self._line) else None
+        if chain is None or chain.resources.pool is None or chain.steps[0].gathers or not block.rows:
+            return [block]
+        actors = chain.resources.parallelism(self._settings.cpus)
+        self._arrived[stage] += block.rows > chain.min_rows
+        parts = -(-TASKS_IN_FLIGHT * actors // max(1, self._arrived[stage])) if actors > 1 else 1
+        return block.split(parts, chain.min_rows or 1)
 
     def _check_divisions(self, result: TaskResult) -> None:
         """Raise a SchemaError if a division has dropped remainders in one block and kept them in another."""

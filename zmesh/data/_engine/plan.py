@@ -6,13 +6,16 @@ from functools import partial
 from typing import Any
 
 from zmesh._base.plural import plural
+from zmesh.data._engine import columns
 from zmesh.data._engine.blocks import check_names
-from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.joins import Join
+from zmesh.data._engine.operations import Compute, Drop, Filter, Operation, Rename, Select
 from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
 from zmesh.data._engine.report import SourceWarnings
-from zmesh.data._engine.steps import FILTER, RowStep, Step, UdfStep, is_callable_class
+from zmesh.data._engine.sorting import Order
+from zmesh.data._engine.steps import Step, UdfStep, is_callable_class
 from zmesh.data._engine.task_context import parse_on_error
 from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
 
@@ -69,6 +72,8 @@ class Read:
         warnings: The warnings logged about its files.
         converts_objects: Reading may convert strings or other non-numeric Python values to Arrow.
         is_numeric: Returns whether all columns are numeric; None if that need not be checked.
+        find_names: Returns the column names if that takes no run, as from footers.
+        is_uneven: Its tables may differ in their columns or types.
     """
 
     name: str
@@ -84,6 +89,8 @@ class Read:
     warnings: SourceWarnings = field(default_factory=SourceWarnings)
     converts_objects: bool = True
     is_numeric: Callable[[], bool] | None = None
+    find_names: Callable[[], Names] | None = None
+    is_uneven: bool = False
 
 
 @dataclass(frozen=True)
@@ -95,8 +102,8 @@ class Materialized:
     @property
     def name(self) -> str:
         """What `explain` shows of it."""
-        columns = ", ".join(next((block.schema.names for block in self.blocks if len(block.schema)), ()))
-        return f"{plural(sum(block.rows for block in self.blocks), 'row')}: {columns}"
+        names = ", ".join(next((block.schema.names for block in self.blocks if len(block.schema)), ()))
+        return f"{plural(sum(block.rows for block in self.blocks), 'row')}: {names}"
 
 
 @dataclass(frozen=True)
@@ -105,16 +112,14 @@ class Apply:
 
     Attributes:
         names: The output columns, if they are known.
-        reads: The columns that the step reads, if all others pass through unchanged; None if it may need any.
-        sets: The columns that it adds or replaces.
+        operation: What the step does; None if it may read and change any column.
     """
 
     input: "Node"
     step: Step
     resources: Resources = field(default_factory=Resources)
     names: Names = None
-    reads: Sequence[str] | None = None
-    sets: Sequence[str] = ()
+    operation: Operation | None = None
 
 
 @dataclass(frozen=True)
@@ -140,7 +145,7 @@ class Exchange:
         function: Takes the blocks of each input and the `RunSettings`, and returns pieces.
         needs_rows: Only the rows matter, not how they are divided into blocks.
         names: The output columns, if they are known.
-        keys: The key columns of each input of a join; None for other exchanges.
+        order: The order of a sort; None for other exchanges.
     """
 
     name: str
@@ -148,10 +153,25 @@ class Exchange:
     function: Callable[..., Iterable[Piece]]
     needs_rows: bool = True
     names: Names = None
-    keys: tuple[Sequence[str], Sequence[str]] | None = None
+    order: Order | None = None
 
 
-Node = Read | Materialized | Apply | Limit | Union | Exchange
+@dataclass(frozen=True)
+class JoinNode:
+    """A join of two inputs. `partitions` is the minimum number, if they are partitioned."""
+
+    inputs: tuple["Node", ...]
+    join: Join
+    partitions: int | None
+    names: Names = None
+
+    @property
+    def name(self) -> str:
+        """The name in `explain` and `stats`."""
+        return f"join({self.join.how})"
+
+
+Node = Read | Materialized | Apply | Limit | Union | Exchange | JoinNode
 
 
 def parse_columns(given: str | Sequence[str], *, unique: bool = False) -> list[str]:
@@ -179,21 +199,26 @@ def known_columns(node: Node) -> Names:
     elif isinstance(node, Materialized):  # without rows there may be columns that no function has made yet
         each = [block.schema.names for block in node.blocks if block.rows]
     else:
-        return node.names
+        return list(node.names) if node.names else None  # a source may fill in its own list later
     return list(dict.fromkeys(name for names in each for name in names or ())) if all(each) else None
 
 
-def may_have_uneven_blocks(node: Node) -> bool:
-    """Return whether some blocks that an operator of the plan receives may lack a column that others have."""
-
-    def is_uneven(one: Node) -> bool:
-        if isinstance(one, Apply):
-            return one is not node and isinstance(one.step, RowStep) and one.step.kind != FILTER
+def is_uneven(node: Node) -> bool:
+    """Return whether some blocks in a plan may have other columns or types than others."""
+    for one in walk(node):
         if isinstance(one, Materialized):
-            return len({frozenset(block.schema.names) for block in one.blocks if block.rows}) > 1
-        return isinstance(one, Union) or (isinstance(one, Read) and one.name == "from_items")
-
-    return any(map(is_uneven, walk(node)))
+            if not all(block.schema.equals(one.blocks[0].schema) for block in one.blocks):
+                return True
+        elif isinstance(one, Apply):
+            if one.step.makes_columns:
+                return True
+        elif (
+            isinstance(one, Union)
+            or (isinstance(one, Read) and one.is_uneven)
+            or (isinstance(one, Exchange) and len(one.inputs) > 1)
+        ):
+            return True
+    return False
 
 
 def require_columns(node: Node, needed: Iterable[str]) -> Names:
@@ -216,10 +241,9 @@ def checked_names(node: Node, given: str | Sequence[str]) -> list[str]:
 
 
 def filter_node(node: Node, condition: Expr) -> Apply:
-    """Return the operator that keeps the rows for which an expression is true. A source may pass over others."""
+    """Return the operator that keeps the rows for which an expression is true."""
     reads = referenced_columns(condition)
     there = require_columns(node, reads)
-    source = node.prune(condition) if isinstance(node, Read) and node.prune is not None else node
     divides = tuple(divided_columns(condition))
     function = partial(where, condition, step=_depth(node) if divides else None)
     step = Step(
@@ -229,7 +253,7 @@ def filter_node(node: Node, condition: Expr) -> Apply:
         divides=divides,
         converts_objects=not has_only_numbers(condition),
     )
-    return Apply(source, step, names=there, reads=reads)
+    return Apply(node, step, names=there, operation=Filter(reads, condition))
 
 
 def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
@@ -242,11 +266,47 @@ def with_columns_node(node: Node, expressions: Mapping[str, Expr]) -> Apply:
         f"with_column({', '.join(expressions)})",
         function,
         keeps_rows=True,
+        takes_frames=True,
         divides=divides,
         converts_objects=not has_only_numbers(*expressions.values()),
     )
     after = there and list(dict.fromkeys([*there, *expressions]))
-    return Apply(node, step, names=after, reads=reads, sets=tuple(expressions))
+    return Apply(node, step, names=after, operation=Compute(reads, dict(expressions)))
+
+
+def select_node(node: Node, names: Sequence[str]) -> Apply:
+    """Return the operator that keeps these columns, in this order."""
+    require_columns(node, names)
+    name = f"select_columns({', '.join(names)})"
+    step = Step(name, partial(columns.select, names), keeps_rows=True, takes_frames=bool(names))
+    return Apply(node, step, names=names, operation=Select(names))
+
+
+def drop_node(node: Node, names: Sequence[str]) -> Apply:
+    """Return the operator that removes these columns."""
+    step, operation = (
+        Step(f"drop_columns({', '.join(names)})", partial(columns.drop, names), keeps_rows=True),
+        Drop(names),
+    )
+    return Apply(node, step, names=operation.columns_after(require_columns(node, names) or ()), operation=operation)
+
+
+def rename_node(node: Node, names: Mapping[str, str] | Sequence[str]) -> Apply:
+    """Return the operator that renames some columns, or all by position."""
+    step = Step("rename_columns", partial(columns.rename, names), keeps_rows=True)
+    if not isinstance(names, Mapping):
+        before = known_columns(node)
+        if not before or len(before) != len(names) or len({*names}) < len(names) or not is_uneven(node):
+            return Apply(node, step, names=names)
+        return rename_node(node, dict(zip(before, names, strict=True)))  # the positions differ between blocks
+    operation = Rename(list(names), names)
+    return Apply(node, step, names=operation.columns_after(require_columns(node, names) or ()), operation=operation)
+
+
+def top_rows_node(node: Node, order: Order, count: int) -> Apply:
+    """Return the operator that keeps those rows of each table that come first in an order."""
+    step = Step(f"top({count})", partial(columns.top_rows, order, count), takes_frames=True)
+    return Apply(node, step, names=known_columns(node), operation=Operation(order.keys))
 
 
 def _depth(node: Node) -> int:
@@ -267,8 +327,7 @@ def union_node(*nodes: Node) -> Union:
     for one in (one for node in nodes[1:] for one in (node.inputs if isinstance(node, Union) else (node,))):
         own = list(known_columns(one) or ())
         names = [*(name for name in first if name in own), *(name for name in own if name not in first)]
-        step = Step("columns in one order", partial(reorder, names), keeps_rows=True)
-        inputs.append(one if names == own else Apply(one, step, names=names))
+        inputs.append(one if names == own else select_node(one, names))
     return Union(tuple(inputs))
 
 
@@ -317,7 +376,7 @@ def walk(node: Node) -> Iterator[Node]:
     nodes = [node]
     while nodes:
         node = nodes.pop()
-        nodes += _inputs(node)
+        nodes += inputs_of(node)
         yield node
 
 
@@ -327,20 +386,28 @@ def task_cpus(node: Node) -> float:
     return float(max([1, *(dict(one.options).get("num_cpus", 0) for one in in_tasks)]))
 
 
-def _inputs(node: Node) -> Sequence[Node]:
+def inputs_of(node: Node) -> Sequence[Node]:
+    """Return the operators whose rows an operator takes."""
     return [node.input] if isinstance(node, Apply | Limit) else getattr(node, "inputs", ())
+
+
+def with_inputs(node: Node, inputs: Sequence[Node]) -> Node:
+    """Return an operator with other inputs."""
+    if isinstance(node, Apply | Limit):
+        return replace(node, input=inputs[0])
+    return node if isinstance(node, Read | Materialized) else replace(node, inputs=tuple(inputs))
 
 
 def input_files(node: Node) -> list[str]:
     """Return the paths of all files that are read."""
     if isinstance(node, Read):
         return [] if node.files is None else node.files()
-    return [path for one in _inputs(node) for path in input_files(one)]
+    return [path for one in inputs_of(node) for path in input_files(one)]
 
 
 def explain_lines(node: Node, depth: int = 0) -> list[str]:
     """Return the tree as lines of text, the last operator first."""
-    inputs = _inputs(node)
+    inputs = inputs_of(node)
     if isinstance(node, Apply):
         text = node.step.name
         if node.resources.pool:

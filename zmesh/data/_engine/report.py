@@ -17,6 +17,7 @@ from zmesh.data._types import (
 from zmesh.util.metrics import Gauge
 
 REFRESH_INTERVAL_S = 1.0  # a run that takes longer is seen; so often the line and the dashboard get new numbers
+OPERATOR_TAG_MAX = 100  # characters; the name of a filter includes its expression
 OPERATORS_MAX = 100  # operators of a program on the dashboard, as a process has room for 1,000 numbers
 
 _log = logging.getLogger("zmesh.data")
@@ -160,6 +161,7 @@ class RunStats:
     def _publish_metrics(self) -> None:
         for one in self.operators:
             operator = f"{self.name}: {one.name}" if self.name else one.name
+            operator = operator[:OPERATOR_TAG_MAX]
             if operator in _published_operators or len(_published_operators) < OPERATORS_MAX:
                 _published_operators[operator] = None
                 for state, count in (("done", one.tasks), ("running", one.running), ("waiting", one.waiting)):

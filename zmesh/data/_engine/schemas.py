@@ -6,12 +6,16 @@ from typing import Any
 
 import pyarrow as pa
 
+from zmesh.data._engine import categories
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import column_to_numpy
-from zmesh.data._engine.block_builder import ragged_column
+from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy
+from zmesh.data._engine.block_builder import object_column, ragged_column
 from zmesh.data._engine.blocks import (
     PER_TABLE,
+    Dicts,
+    Objects,
     RaggedTensor,
+    arrow_type,
     is_tensor_or_object,
     single_chunk,
     table_without_columns,
@@ -37,18 +41,63 @@ def concat_tables(tables: Sequence[Table], origins: Sequence[str] | None = None)
     if len(known) == 1:
         return known[0]
     try:
-        schema = unify_schemas([table.schema for table in known])
+        schema = unify_blocks([table.schema for table in known])
     except SchemaError:  # the types of a table without rows may be anything: numpy takes an empty list for floats
         known = [table for table in known if len(table)] or known[:1]
         named = origins and [origin for origin, table in zip(origins, tables, strict=True) if len(table)]
-        schema = unify_schemas([table.schema for table in known], named)
+        schema = unify_blocks([table.schema for table in known], named)
     try:
-        return pa.concat_tables([conform(table, schema) for table in known])
+        return _concat_as(known, schema)
     except SchemaError:  # integers that no float holds; the floats may be integers too, with NaN for null
         for name in promoted_columns([table.schema for table in known]):
             known = _as_integers(known, name)
-        schema = unify_schemas([table.schema for table in known])
-        return pa.concat_tables([conform(table, schema) for table in known])
+        schema = unify_blocks([table.schema for table in known])
+        return _concat_as(known, schema)
+
+
+def _concat_as(tables: Sequence[Table], schema: pa.Schema) -> Table:
+    table = pa.concat_tables([conform(table, schema) for table in tables])
+    for index, field in enumerate(schema):
+        if categories.is_ordered(field.type):
+            table = table.set_column(index, field.name, categories.unify(table[index]))
+    return table
+
+
+def widen(schema: pa.Schema, *tables: Table) -> Table:
+    """Concatenate some blocks, with the columns and types that `unify_blocks` has found for all."""
+    if tables and all(table.schema.equals(schema) for table in tables):
+        return concat_tables(tables)
+    return concat_tables([conform(pa.table({}), schema), *filter(len, tables)])
+
+
+def unify_blocks(schemas: Sequence[pa.Schema], origins: Sequence[str] | None = None) -> pa.Schema:
+    """Return `unify_schemas`, but with `Dicts` where a struct would gain the fields of other blocks."""
+    schema = unify_schemas(schemas, origins)
+    for index, field in enumerate(schema):
+        if pa.types.is_nested(field.type):
+            kinds = (one.field(field.name).type for one in schemas if one.get_field_index(field.name) >= 0)
+            if any(_gains_fields(kind, field.type) for kind in kinds):
+                schema = schema.set(index, field.with_type(Dicts(field.type)))
+    return schema
+
+
+def _gains_fields(own: pa.DataType, kind: pa.DataType) -> bool:
+    if own == kind:
+        return False
+    if pa.types.is_struct(own) and pa.types.is_struct(kind):
+        return len(own) < len(kind) or any(_gains_fields(one.type, kind.field(one.name).type) for one in own)
+    return _is_list(own) and _is_list(kind) and _gains_fields(own.value_type, kind.value_type)
+
+
+def _is_list(kind: pa.DataType) -> bool:
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not pa.types.is_map(kind)
+
+
+def _element_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type of the numbers in tensors or nested lists."""
+    if isinstance(kind, RaggedTensor | pa.FixedShapeTensorType):
+        return tensor_value_type(kind)
+    return _element_type(kind.value_type) if _is_list(kind) else kind
 
 
 def _as_integers(tables: list[Table], name: str) -> list[Table]:
@@ -124,12 +173,35 @@ def common_type(name: str, one: pa.DataType, other: pa.DataType, origins: tuple[
         return pa.uint64()  # `build_column` takes it only in blocks whose numbers need it
     if any(map(pa.types.is_decimal, (one, other))) and any(map(pa.types.is_floating, (one, other))):
         return pa.float64()
-    if pa.types.is_dictionary(one) != pa.types.is_dictionary(other):  # categories become their words
+    kinds = (one, other)
+    if any(isinstance(kind, Objects) for kind in kinds) and (
+        not any(map(is_flat, kinds)) or any(map(pa.types.is_time, kinds))
+    ):
+        return Objects()
+    if any(isinstance(kind, Dicts) for kind in kinds) and not any(map(is_flat, kinds)):
+        try:
+            return Dicts(common_type(name, arrow_type(one), arrow_type(other)))
+        except SchemaError:
+            return Objects()
+    if any(map(pa.types.is_decimal, kinds)) and all(
+        pa.types.is_decimal(kind) or pa.types.is_integer(kind) for kind in kinds
+    ):
+        scale = max(getattr(kind, "scale", 0) for kind in kinds)
+        digits = scale + max(kind.precision - kind.scale if pa.types.is_decimal(kind) else 20 for kind in kinds)
+        is_wide = digits > 38 or any(map(pa.types.is_decimal256, kinds))
+        return (pa.decimal256 if is_wide else pa.decimal128)(min(digits, 76), scale)
+    for own, plain in (kinds, kinds[::-1]):  # a function has rebuilt some of the cells, and passed on others
+        if pa.types.is_map(own) and plain == pa.list_(pa.null()):
+            return own
+        if isinstance(own, pa.UuidType) and plain == pa.binary():
+            return plain
+    if getattr(one, "ordered", None) != getattr(other, "ordered", None):  # categories become their values
         return common_type(name, *(kind.value_type if pa.types.is_dictionary(kind) else kind for kind in (one, other)))
     if all(pa.types.is_timestamp(kind) and kind.tz for kind in (one, other)) and one.tz != other.tz:
         return common_type(name, pa.timestamp(one.unit, "UTC"), pa.timestamp(other.unit, "UTC"))
-    if all(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in (one, other)):
-        values = common_type(name, tensor_value_type(one), tensor_value_type(other), origins)
+    tensors = sum(isinstance(kind, RaggedTensor | pa.FixedShapeTensorType) for kind in kinds)
+    if tensors and tensors + sum(map(_is_list, kinds)) == len(kinds):
+        values = common_type(name, _element_type(one), _element_type(other), origins)
         if all(isinstance(kind, pa.FixedShapeTensorType) for kind in (one, other)) and one.shape == other.shape:
             return pa.fixed_shape_tensor(values, one.shape)
         return RaggedTensor(values)
@@ -176,6 +248,11 @@ def cast_column(values: pa.ChunkedArray, kind: pa.DataType, *, may_round: bool =
     Raises:
         pyarrow.ArrowInvalid: A value would change; see `conform`.
     """
+    if pa.types.is_null(values.type):
+        return pa.chunked_array([_nulls(len(values), kind)])
+    if pa.types.is_map(kind) and values.type == pa.list_(pa.null()):
+        return pa.chunked_array([pa.array(values.to_pylist(), kind)])
+    values = values if pa.types.is_dictionary(kind) else categories.decode(values)
     as_text = kind if values.type == kind else _decimals_as_text(values.type, kind)
     if as_text == values.type:
         return values.cast(kind)
@@ -227,6 +304,13 @@ def _nulls(count: int, kind: pa.DataType) -> Any:
 def _cast_extension(chunks: pa.ChunkedArray, kind: pa.DataType) -> Any:
     if pa.types.is_null(chunks.type):
         return _nulls(len(chunks), kind)
+    if isinstance(kind, Objects | Dicts) and not isinstance(chunks.type, Objects | Dicts):
+        return object_column(column_to_cells(chunks), kind)
+    if _is_list(chunks.type):  # a missing integer must raise an error, which NaN in an array would not
+        try:
+            return ragged_column(chunks.to_pylist(), kind)
+        except (TypeError, ValueError) as error:
+            raise SchemaError(f"a column has arrays in some rows, and other lists elsewhere: {error}") from None
     if isinstance(kind, RaggedTensor):
         return ragged_column(column_to_numpy(chunks), kind)
     return pa.ExtensionArray.from_storage(kind, single_chunk(chunks).storage.cast(kind.storage_type))

@@ -42,6 +42,7 @@ class RunSettings:
         is_followed: A consumer processes blocks while others are being computed.
         errors_left: The number of tasks that may still fail and have their output dropped; negative for no limit.
         warned_of_size: The warning about blocks that are smaller than requested has been logged.
+        has_unknown_columns: One side of a join had no rows, and so no columns.
         report: The statistics of the execution.
         task_cpus: The most CPUs that any task of the plan, or downstream of it, requests.
         modules: The modules to preload in workers, for the part of the plan examined so far.
@@ -63,7 +64,7 @@ class RunSettings:
         self.block_bytes = max(1, min(context.target_max_block_size or self.budget_bytes, self.budget_bytes // 2))
         self.part_bytes = max(1, min(PART_BYTES, self.budget_bytes // 2))
         self.keeps_order = context.execution_options.preserve_order
-        self.warned_of_size = False
+        self.warned_of_size = self.has_unknown_columns = False
         self.errors_left = context.max_errored_blocks
         self.report = report or RunStats()
         self.report.show_progress = context.enable_progress_bars and sys.stderr.isatty()

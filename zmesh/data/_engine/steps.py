@@ -12,9 +12,9 @@ from typing import Any
 
 from zmesh.data._engine import arrow_numpy, blocks
 from zmesh.data._engine.aliases import Frame, Table
-from zmesh.data._engine.batch_formats import to_batch, to_rows
-from zmesh.data._engine.block_builder import from_batch, from_rows
+from zmesh.data._engine.allocators import size_of
 from zmesh.data._engine.lazy_modules import asyncio
+from zmesh.data._engine.passthrough import BatchInput, RowInput
 from zmesh.data._engine.schemas import rebatch
 from zmesh.data._engine.task_context import (
     TaskContext,
@@ -43,6 +43,8 @@ class Step:
         reduces: The step reduces each table to a few numbers.
         divides: Columns used in divisions, whose results depend on whether they hold integers.
         converts_objects: The step converts strings or other non-numeric Python values to Arrow.
+        fills: Columns that the step reads, and that are null in the tables that lack them.
+        verifies: It is not known yet whether any table has these; see `missing_columns`.
     """
 
     name: str
@@ -53,6 +55,8 @@ class Step:
     reduces: bool = False
     divides: tuple[str, ...] = ()
     converts_objects: bool = False
+    fills: tuple[str, ...] = ()
+    verifies: bool = False
 
     def apply(self, tables: Iterable[Table | Frame], task: TaskContext) -> Iterator[Table | Frame]:
         """Yield the output tables."""
@@ -69,6 +73,11 @@ class Step:
     def is_udf(self) -> bool:
         """Whether the step calls a user function, whose output may be much larger than its input."""
         return False
+
+    @property
+    def makes_columns(self) -> bool:
+        """Whether a user function decides which columns there are."""
+        return self.is_udf
 
     @property
     def gathers(self) -> bool:
@@ -181,23 +190,23 @@ class BatchStep(UdfStep):
 
     def apply(self, tables: Iterable[Table], task: TaskContext) -> Iterator[Table]:
         """Yield the tables that the function returns."""
-        lengths: deque[int] = deque()
+        inputs: deque[BatchInput] = deque()
 
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    lengths.append(len(table))
-                    yield to_batch(table, self.batch_format, writable=self.writable)
+                    inputs.append(BatchInput(table, self.batch_format, writable=self.writable))
+                    yield inputs[-1].batch
 
         row = task.start
         for _, call in self.invocations(batches()):
             try:
                 made = call()
                 for one in made if hasattr(made, "__next__") else (made,):
-                    yield from_batch(one, self.name)
+                    yield inputs[0].to_table(one, self.name)
             except Exception as error:
                 self.fail(error, task, row)
-            row += lengths.popleft()
+            row += len(inputs.popleft().table)
 
 
 def is_callable_class(function: Any) -> bool:
@@ -227,6 +236,11 @@ class RowStep(UdfStep):
     kind: str = MAP
 
     @property
+    def makes_columns(self) -> bool:
+        """See `Step`."""
+        return self.kind != FILTER
+
+    @property
     def shifts(self) -> bool:
         """See `Step`."""
         return self.kind != MAP or self.skips
@@ -235,15 +249,16 @@ class RowStep(UdfStep):
         """Yield a table for each table, or several if the function makes much of it."""
         row = task.start
         for table in tables:
-            made = self._outputs(table, task, row)
+            given = RowInput(table)
+            made = self._outputs(given.rows, task, row)
             row += len(table)
             if self.kind == FILTER:
                 kept = [bool(one) for one in made]
                 yield table if all(kept) else table.filter(arrow_numpy.array(kept))
             else:
-                yield from self._tables(made, task.block_bytes / GROWTH)  # as dicts, rows take many times the room
+                yield from self._tables(given, made, task.block_bytes / GROWTH)  # as dicts, rows are much larger
 
-    def _tables(self, rows: Iterator[Any], enough: float) -> Iterator[Table]:
+    def _tables(self, given: RowInput, rows: Iterator[Any], enough: float) -> Iterator[Table]:
         """Yield rows as tables of about `enough` bytes. How large they are is asked of ever fewer of them."""
         held: list[Any] = []
         size, count = 0.0, FIRST_ROWS
@@ -252,18 +267,18 @@ class RowStep(UdfStep):
             held += itertools.islice(rows, count)
             if len(held) < before + count:
                 break
-            each = from_rows(held[-1:], self.name).nbytes + 1
+            each = size_of(given.to_table(held[-1:], self.name)) + 1
             size += each * count
             if size >= enough or len(held) >= BUFFERED_ROWS_MAX:
-                yield from_rows(held, self.name)
+                yield given.to_table(held, self.name)
                 held, size = [], 0.0
             count = max(1, min(GROWTH * count, int(enough / each), BUFFERED_ROWS_MAX))
         if held:
-            yield from_rows(held, self.name)
+            yield given.to_table(held, self.name)
 
-    def _outputs(self, table: Table | Frame, task: TaskContext, first: int) -> Iterator[Any]:
+    def _outputs(self, rows: Iterator[Any], task: TaskContext, first: int) -> Iterator[Any]:
         """Yield the rows that the function makes of a table; of a filter, whether each is kept."""
-        for row, (item, call) in enumerate(self.invocations(to_rows(table)), first):
+        for row, (item, call) in enumerate(self.invocations(rows), first):
             try:
                 if self.kind == FLAT_MAP:
                     yield from map(_copied, _checked_rows(call()))

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from zmesh.data._engine import plan
+from zmesh.data._engine.blocks import arrow_schema
 from zmesh.data._engine.plan import Limit, Materialized, Node, Read
 from zmesh.data._engine.schemas import unify_schemas
 
@@ -43,7 +44,7 @@ def _known_schema(node: Node) -> list[str] | None:
         schema = node.schema()
     else:
         return None
-    return [f"{field.name}: {_type_name(field.type)}" for field in schema]
+    return [f"{field.name}: {_type_name(field.type)}" for field in arrow_schema(schema)]
 
 
 def _type_name(kind: object) -> str:

@@ -15,6 +15,9 @@ SKIPPED_MAX = 1000  # files and rows that a task leaves out: more are not listed
 WARNINGS_MAX = 5  # of one topic, for each source
 ERROR_TEXT_MAX = 500  # characters of their errors
 
+# {(number of a step, a column that it reads): None once that was seen, or else the columns that there were}
+ColumnReports = dict[tuple[int, str], list[str] | None]
+
 
 @dataclass(frozen=True)  # with slots it takes longer to pickle
 class TaskContext:
@@ -59,6 +62,7 @@ class Diagnostics:
         divisions: See `record_division`.
         files: For each file read, (its first row in the piece, its path, the number of that row in the file).
         rows: The number of rows read.
+        columns: See `missing_columns`.
     """
 
     skipped: list[tuple[int | None, SkippedRecord]] = field(default_factory=list)
@@ -66,6 +70,7 @@ class Diagnostics:
     divisions: set[tuple[int, str, bool]] = field(default_factory=set)
     files: list[tuple[int, str, int | None]] = field(default_factory=list)
     rows: int = 0
+    columns: ColumnReports = field(default_factory=dict)
 
 
 @contextmanager
@@ -104,6 +109,12 @@ def warn(topic: str, message: str) -> None:
 def record_division(step: int, expression: str, is_truncated: bool) -> None:
     """Note that a division in a step has dropped a remainder, or else that its operands were not integers."""
     _local.notes.divisions.add((step, expression, is_truncated))
+
+
+def column_reports() -> ColumnReports:
+    """Return what this thread has recorded about missing columns."""
+    reports: ColumnReports = _local.notes.columns
+    return reports
 
 
 def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[Any]:

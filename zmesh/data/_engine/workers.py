@@ -1,6 +1,7 @@
 """The two ways to run a chain: `TaskPool` for functions and `ActorPool` for classes. Both have the same methods."""
 
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from zmesh.data._engine.task_context import TaskContext
 from zmesh.remote_function import remote
 
 ACTOR_TASK_RETRIES = 3  # of a call whose actor died, as of a task: there may be a batch at which each actor dies
+STARTUP_GRACE_S = 5.0  # how long the first actor waits for the others, for which the mesh may have no room
 
 
 class ChainActor:
@@ -114,6 +116,7 @@ class ActorPool:
         self._starting: dict[Any, Any] = {}  # {ref that is ready when the actor is: actor}
         self._busy: dict[Any, int] = {}  # {actor: its calls}
         self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that makes it}
+        self._first_ready_at: float | None = None
         self.slots = 0
 
     def grow(self, is_short: bool) -> list[Any]:
@@ -131,13 +134,16 @@ class ActorPool:
             for ref in api.wait(list(self._starting), num_returns=len(self._starting), timeout=0)[0]:
                 api.get(ref)
                 self._busy[self._starting.pop(ref)] = 0
-                self.slots += self._ahead
+        if self._busy:
+            self._first_ready_at = self._first_ready_at or time.monotonic()
+            if len(self._busy) >= self._least or time.monotonic() > self._first_ready_at + STARTUP_GRACE_S:
+                self.slots = self._ahead * len(self._busy)
         return list(self._starting)
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
-        """Call the least busy actor."""
+        """Call the least busy actor, or among those the one that was called longest ago."""
         actor = min(self._busy, key=lambda one: self._busy[one])
-        self._busy[actor] += 1
+        self._busy[actor] = self._busy.pop(actor) + 1
         block, result = actor.work.options(num_returns=2).remote(parts, task, *refs)
         self._calls[result] = actor
         return block, result

@@ -38,6 +38,7 @@ class Options:
     skip_rows: int | None = None
     skip_empty_rows: bool | None = None
     column_types: Mapping[str, Any] = field(default_factory=dict)
+    ragged_rows: str = "error"
 
     def declared_type(self, name: str, default: Any = None) -> Any:
         """Return the type that the user gave for a column, whose name files may spell in another case."""
@@ -419,9 +420,28 @@ def _title_rows(rows: Sequence[Record]) -> int:
     header, above = rows[index], rows[index - 1]
     is_spaced = all(row.start > header.end for row in rows[index + 1 : index + 2]) and index + 1 < len(rows)
     is_set_apart = (above.end < header.start and not is_spaced) or above.cells[0].startswith(("#", "//"))
+    if _is_table(rows[:index], header, is_set_apart):
+        return 0
     is_named = not _VALUE.fullmatch(header.cells[0]) and len(header.fields) == width and header.cells[-1]
     is_narrow = all(len(row.fields) < width or not row.cells[-1] or row.cells[0][:1] == "#" for row in rows[:index])
     return index if _heads_values(header, rows[index + 1 :]) or (is_set_apart and is_named and is_narrow) else 0
+
+
+def _is_table(rows: Sequence[Record], header: Record, is_set_apart: bool) -> bool:
+    """Return whether the rows above a header hold data, as in a log that has gained a column, and so are no title."""
+    rows = [row for row in rows if not row.cells[0].startswith(("#", "//"))]
+    for _, run in itertools.groupby(rows, lambda row: len(row.fields)):
+        first, *others = run
+        names = {*first.cells} - {""}
+        shares_names = 2 * len(names & {*header.cells}) > len(names)
+        if others and shares_names and (len(names) > 1 or (_heads_values(first, others) and not is_set_apart)):
+            return True
+        if len(names) > 1:
+            are_numbered = len(others) > 1 and all(_VALUE.fullmatch(row.cells[0]) for row in others)
+            is_long = len(others) > TITLE_ROWS_MAX and (_heads_values(first, others) or len(names) > 2)
+            if are_numbered or is_long:
+                return True
+    return False
 
 
 def _is_written_header(row: Record) -> bool:
@@ -463,7 +483,7 @@ def _check_names(rows: Sequence[Record], file: File) -> None:
     if len(rows) < 2 or _is_written_header(rows[0]) or not all(map(_VALUE.fullmatch, names)):
         return
     are_labels = names == [*map(str, range(len(names)))] or all(re.fullmatch(r"(19|20)\d\d", one) for one in names)
-    if not are_labels and any(re.fullmatch(r"-?\d+([.,]\d+)?", name) for name in names):
+    if not are_labels and any(re.fullmatch(r"[-+]?(\d+[.,]?\d*|\.\d+)([eE][-+]?\d+)?", name) for name in names):
         warn(
             "header",
             f"{file.path}: the header has only numbers; if the file has no header, pass "

@@ -133,11 +133,17 @@ class _Rows:
         if self._numbers is None:
             lines = [line.decode() for line in self._text.splitlines(keepends=True)]
             found = csv_dialect.records(lines, self._dialect.delimiter, self._options.parsing.quote_char)
-            self._numbers = [
-                one.start for one in found if len(one.fields) == self._dialect.width and one.fields != [""]
-            ]
+            self._numbers = [one.start for one in found if self._is_read(one)]
         row = row if self._kept is None else int(self._kept[row])
         return self._numbers[row] if row < len(self._numbers) else row
+
+    def _is_read(self, row: csv_dialect.Record) -> bool:
+        """Return whether `_parse` returns a row."""
+        width, mode = self._dialect.width, self._options.ragged_rows
+        if len(row.fields) == width:
+            return row.fields != [""]
+        is_filled = any(one.strip(BLANKS) for one in row.fields)
+        return is_filled and (mode == "truncate" or (mode == "pad" and not any(row.cells[width:])))
 
     def _table(self, names: Sequence[str]) -> Any:
         dialect = self._dialect
@@ -156,9 +162,13 @@ class _Rows:
                 )
                 warn("empty rows", f"{self._file.path}: empty rows were {done} them")
         self._kept = None
-        if dialect.has_trailing_delimiter:
+        if dialect.has_trailing_delimiter and self._options.ragged_rows != "truncate":
             for row in np.flatnonzero(~_blank_rows(table.select([every[-1]]))).tolist():
-                self.reject(self.line_of(row), "the row has more values than the header", "add the missing name")
+                self.reject(
+                    self.line_of(row),
+                    "the row has more values than the header",
+                    "add the missing name, or pass ragged_rows='truncate'",
+                )
                 is_dropped[row] = True
         if is_dropped.any():
             self._kept = np.flatnonzero(~is_dropped)
@@ -170,9 +180,14 @@ class _Rows:
 
         options, dialect = self._options, self._dialect
         invalid: list[Any] = []
+        ragged: list[Any] = []
+        skipped: list[int] = []
 
         def handle(row: Any) -> str:
-            if reports and row.text.strip(BLANKS + dialect.delimiter):
+            skipped.append(row.number)
+            if options.ragged_rows != "error" and self._accepts(row):
+                ragged.append(row)
+            elif reports and row.text.strip(BLANKS + dialect.delimiter):
                 invalid.append(row)
             return "skip" if self._file.skips or options.parsing.invalid_row_handler or not invalid else "error"
 
@@ -194,9 +209,30 @@ class _Rows:
             table = csv.read_csv(pa.BufferReader(self._text), reading, parsing, converting)
         finally:
             self._report_invalid(invalid)
+        if ragged:
+            numbers = [np.setdiff1d(np.arange(1, len(table) + len(skipped) + 1), skipped)]
+            tables, parsing.invalid_row_handler, converting.include_missing_columns = [table], None, True
+            ragged.sort(key=lambda row: row.actual_columns)
+            for width, run in itertools.groupby(ragged, lambda row: row.actual_columns):
+                rows = list(run)
+                text = "".join(f"{row.text}\n" for row in rows).encode()
+                reading.column_names = blocks.deduplicate_names([*every, *[""] * (width - len(every))])[:width]
+                tables.append(csv.read_csv(pa.BufferReader(text), reading, parsing, converting))
+                numbers.append(np.array([row.number for row in rows]))
+            table = pa.concat_tables(tables).take(arrow_numpy.array(np.argsort(np.concatenate(numbers))))
         if dialect.is_padded:
             table = pa.table([pc.ascii_trim(one, " ") for one in table.columns], table.column_names)
         return table
+
+    def _accepts(self, row: Any) -> bool:
+        """Return whether `ragged_rows` applies to a row that Arrow has found too short or too long."""
+        delimiter, quote = self._dialect.delimiter, self._options.parsing.quote_char or ""
+        if not row.text.strip(BLANKS + delimiter):
+            return False
+        extra = row.actual_columns - row.expected_columns
+        if extra < 0 or self._options.ragged_rows == "truncate":
+            return True
+        return all(cell.strip(BLANKS) in ("", 2 * quote) for cell in row.text.rsplit(delimiter, extra)[1:])
 
     def _report_invalid(self, rows: Sequence[Any]) -> None:
         handler, newline = self._options.parsing.invalid_row_handler, self._dialect.storage.newline
@@ -214,6 +250,10 @@ class _Rows:
                 f"it was read with delimiter={self._dialect.delimiter!r} and skip_rows={self._dialect.skip_rows}: "
                 "change these if the header is elsewhere, and quote values that contain the delimiter"
             )
+            if row.actual_columns < row.expected_columns:
+                advice += "; ragged_rows='pad' fills short rows with nulls"
+            else:
+                advice += "; ragged_rows='truncate' drops the extra values"
             if row.actual_columns == row.expected_columns + 1 and not self._options.reading.column_names:
                 advice += (
                     "; if each row begins with a name that the header lacks, as R writes it, pass "

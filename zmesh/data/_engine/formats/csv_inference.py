@@ -17,7 +17,7 @@ from zmesh.data._engine.formats import csv_dialect, files, streams
 from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
 from zmesh.data._engine.formats.csv_files import Plan, Scan, read, scan
 from zmesh.data._engine.formats.csv_types import Profile
-from zmesh.data._engine.formats.inference import SchemaInference
+from zmesh.data._engine.formats.inference import SMALL_FILES, SchemaInference
 from zmesh.data._engine.formats.paths import File, without_compression
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.task_context import collect_diagnostics
@@ -39,6 +39,7 @@ def build_options(
     skip_rows: int | None,
     skip_empty_rows: bool | None,
     column_types: Any,
+    ragged_rows: str = "error",
     read_options: Any = None,
     parse_options: Any = None,
     convert_options: Any = None,
@@ -52,6 +53,8 @@ def build_options(
         raise ValueError(f"delimiter must be one ASCII character other than a line end; got {delimiter!r}")
     if decimal not in (None, ".", ","):
         raise ValueError(f"decimal must be '.' or ','; got {decimal!r}")
+    if ragged_rows not in ("error", "pad", "truncate"):
+        raise ValueError(f"ragged_rows must be 'error', 'pad' or 'truncate'; got {ragged_rows!r}")
     if skip_rows is not None:
         skip_rows = as_integer("skip_rows", skip_rows, 0, error=ValueError)
     reading, parsing = read_options or csv.ReadOptions(), parse_options or csv.ParseOptions()
@@ -78,6 +81,7 @@ def build_options(
         (reading.skip_rows or None) if skip_rows is None else skip_rows,
         False if skip_empty_rows is None and not parsing.ignore_empty_lines else skip_empty_rows,
         {name: _arrow_type(name, kind) for name, kind in (column_types or {}).items()},
+        ragged_rows,
     )
 
 
@@ -255,12 +259,12 @@ class CsvInference(SchemaInference):
         self._advise(sample, plan)
         return self._pieces(replace(plan, is_guess=True), sizes, columns)
 
-    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""
         assert self._plan is not None
-        return self._pieces(self._plan, sizes, columns)
+        return self._pieces(self._plan, sizes, columns, keep)
 
-    def _pieces(self, plan: Plan, sizes: SizeHints, columns: Sequence[str]) -> list[Piece]:
+    def _pieces(self, plan: Plan, sizes: SizeHints, columns: Sequence[str], keep: Any = None) -> list[Piece]:
         skips = any(one.skips for one in self.found)  # then every column decides which rows there are
         if columns and not skips and {*columns} <= {*plan.wanted}:
             plan = replace(plan, wanted=[name for name in plan.wanted if name in columns])
@@ -268,12 +272,22 @@ class CsvInference(SchemaInference):
         if self._options.converting.auto_dict_encode:
             texts = [name for name in types if types[name] == pa.string() and self._options.declared_type(name) is None]
             types |= dict.fromkeys(texts, pa.dictionary(pa.int32(), pa.string()))
-        return self.reads(partial(read, self._options, plan), types, sizes, self._cut, self._with_dialect)
+        return self.reads(partial(read, self._options, plan), types, sizes, self._cut, self._with_dialect, keep)
 
     def schema(self) -> Any:
         """See `SchemaInference`."""
         assert self._plan is not None
         return pa.schema(self._plan.types)
+
+    def find_names(self) -> list[str] | None:
+        """See `SchemaInference`. The headers of a few files are read for this."""
+        if len(self.found) > SMALL_FILES or any(file.skips for file in self.found):
+            return None
+        self.refresh()
+        dialects = {file.path: dialect for file in self.found if (dialect := self._dialect(file)) is not None}
+        headers = {path: [Scan(one, dict.fromkeys(one.names, Profile()))] for path, one in dialects.items()}
+        names = self._merge(headers).wanted if len(dialects) == len(self.found) else ()
+        return list(dict.fromkeys([*names, *(name for file in self.found for name in file.extra)])) if names else None
 
     def describe(self) -> list[str]:
         """See `SchemaInference`."""

@@ -79,7 +79,11 @@ def piece_bytes(total: int, wanted: int, sizes: SizeHints, grows: int = 1) -> fl
     if wanted:
         return total / wanted
     large = min(max(sizes.target_bytes / grows, total / PIECES_MAX), sizes.max_bytes / grows)
-    return min(max(PIECE_BYTES_MIN, total / (PIECES_PER_CPU * sizes.cpus)), large)
+    return min(
+        max(PIECE_BYTES_MIN, total / (PIECES_PER_CPU * sizes.cpus)),
+        large,
+        total / sizes.actors if sizes.actors > 1 else large,
+    )
 
 
 def read_files(read: Reader, files: Sequence[File], first: int | None = 0) -> Iterator[Any]:
@@ -117,6 +121,11 @@ def try_read(look: Callable[[], Result]) -> Result | None:
     with suppress_corruption():
         return look()
     return None
+
+
+def directory_bounds(file: File, stored: Sequence[str]) -> dict[str, tuple[Any, Any] | None]:
+    """Return the bounds, for `Expr.may_hold`, of the columns that come from the path and not from the file itself."""
+    return {name: (value, value) for name, value in file.extra.items() if name not in stored and value is not None}
 
 
 def _with_extra(table: Table, file: File) -> Any:

@@ -66,13 +66,17 @@ class SchemaInference:
         """Add (path, scan result) for each range that could be scanned."""
         raise NotImplementedError
 
-    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
-        """Return the pieces that read the files, with at least these columns; by default all."""
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
+        """Return pieces with at least these columns, by default all, and the rows that satisfy the predicate `keep`."""
         raise NotImplementedError
 
     def schema(self) -> Any:
         """Return the columns of the files, once `pending_scans` has no more pieces."""
         raise NotImplementedError
+
+    def find_names(self) -> list[str] | None:
+        """Return the names of the columns, if they can be found without scanning the files."""
+        return None
 
     def guess(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece] | None:
         """Return pieces that skip inference, or None. Unless one fails, they yield exactly what `pieces` would."""
@@ -102,6 +106,7 @@ class SchemaInference:
         sizes: SizeHints,
         cut: SplitFunction,
         prepare: Callable[[File], File] = lambda file: file,
+        keep: Any = None,
     ) -> list[Piece]:
         """Return pieces that call `read` for each range, and give each table these columns and those of the paths."""
         extra: dict[str, Any] = {}
@@ -110,7 +115,9 @@ class SchemaInference:
                 if name not in types and extra.get(name, pa.null()) == pa.null():
                     extra[name] = arrow_numpy.scalar(value).type
         schema = pa.schema({**types, **extra})
-        groups = files.spans(self.kind, self.ordered, self.wanted, sizes, cut)
+        stored = () if keep is None else self.schema().names
+        wanted = [file for file in self.ordered if keep is None or keep.may_hold(files.directory_bounds(file, stored))]
+        groups = files.spans(self.kind, wanted or self.ordered[:1], self.wanted, sizes, cut)
         found = [files.span_piece(read, [(prepare(file), span) for file, span in group]) for group in groups]
         return [replace(piece, load=partial(_conformed, schema, piece.load)) for piece in found]
 

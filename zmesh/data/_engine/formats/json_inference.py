@@ -90,7 +90,7 @@ class JsonInference(SchemaInference):
                 )
         self._plan = Plan(types, frozenset(mixed), refusals)
 
-    def pieces(self, sizes: SizeHints, columns: Sequence[str] = ()) -> list[Piece]:
+    def pieces(self, sizes: SizeHints, columns: Sequence[str] = (), keep: Any = None) -> list[Piece]:
         """See `SchemaInference`."""
         assert self._plan is not None
         return self.reads(
@@ -99,6 +99,7 @@ class JsonInference(SchemaInference):
             sizes,
             partial(split_offsets, self._options),
             lambda file: replace(file, layout=self._layouts.get(file.path)),
+            keep,
         )
 
     def schema(self) -> Any:

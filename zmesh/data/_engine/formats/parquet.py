@@ -3,33 +3,37 @@
 import itertools
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, kernels
+from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_types
 from zmesh.data._engine.blocks import is_numeric
 from zmesh.data._engine.formats.files import (
     PIECE_BYTES_MIN,
     describe_files,
+    directory_bounds,
     is_corruption,
     piece_bytes,
     read_files,
     try_read,
-    whole_file_pieces,
 )
 from zmesh.data._engine.formats.parquet_reader import ParquetReader, int96_columns, schema_of
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.lazy_modules import pq
+from zmesh.data._engine.lazy_modules import pl, pq
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
 from zmesh.data._engine.task_context import record_skipped
+from zmesh.data.expressions import referenced_columns
 
 _log = logging.getLogger("zmesh.data")
 WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}  # bytes of a value in memory; on disk equal ones take next to none
-FOOTERS_MAX = 1000  # with more files, their sizes say enough
+FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip
+FOOTER_BATCH = 512  # footers that are in memory at once
+POLARS_ROWS_MIN = 10_000  # Arrow reads fewer rows faster, because the file is open already
 INT96_SAMPLE_ROWS, INT96_SAMPLE_FILES = 1_000_000, 16  # read by the driver to choose the unit of INT96 timestamps
 POLARS_TYPES = {  # types that polars reads as Arrow does
     pa.int8(),
@@ -60,7 +64,7 @@ class ParquetSource:
         columns: The columns to read. None means all, including partition columns.
         keep: A predicate. Row groups are skipped if their statistics show that it is false for every row.
         wanted: The number of pieces, or 0 to choose it by size.
-        target_schema: The schema to convert all rows to. With None, each file keeps its own.
+        target_schema: The schema to convert all rows to. With None, it is found from the footers.
         int96_unit: The unit of INT96 timestamps. With None, it is chosen from the first rows.
         is_schema_given, is_unit_given: The user chose `target_schema` or `int96_unit`, so values may be rounded.
         by_group: Yield a separate table for each row group.
@@ -76,23 +80,26 @@ class ParquetSource:
     is_schema_given: bool = False
     is_unit_given: bool = False
     by_group: bool = False
-    names: list[str] = field(default_factory=list, init=False)
+    names: list[str] = field(default_factory=list)
+
+    def narrowed(self, columns: Sequence[str]) -> "ParquetSource":
+        """Return the source that reads only these columns."""
+        return replace(self, columns=tuple(columns), names=list(columns) if {*columns} <= {*self.names} else [])
 
     def count(self) -> int:
         """Return the number of rows, from the footers."""
-        return sum(rows for file in self.files for _, rows, _, _ in self._groups(_footer(file)))
+        return sum(rows for file, footer in _footers(self.files) for _, rows, _ in self._kept_groups(file, footer))
 
     def schema(self) -> Any:
-        """Return the schema of all rows, from the footers; of very many files, those of the first."""
-        footers = [(file, _footer(file)) for file in self.files[:FOOTERS_MAX]]
-        return self._schema(footers, self._choose_unit(footers))
+        """Return the schema of all rows, from the footers."""
+        return self._schema(self._distinct_schemas(_footers(self.files), self._choose_unit()))
 
-    def _choose_unit(self, footers: Iterable[tuple[File, Any]]) -> str:
+    def _choose_unit(self) -> str:
         """Return the unit of INT96 timestamps: nanoseconds, unless the first rows have years that these lack."""
         if self.int96_unit is not None:
             return self.int96_unit
         rows = 0
-        for file, footer in itertools.islice(footers, INT96_SAMPLE_FILES):
+        for file, footer in _footers(self.files[:INT96_SAMPLE_FILES]):
             for number in range(footer.num_row_groups if footer is not None and int96_columns(footer) else 0):
                 if try_read(partial(_exceeds_nanoseconds, file, number)):
                     return "us"
@@ -107,7 +114,17 @@ class ParquetSource:
         schema = () if footer is None else footer.schema.to_arrow_schema()
         return is_numeric(pa.schema([one for one in schema if self.columns is None or one.name in self.columns]))
 
-    def _schema(self, footers: Iterable[tuple[File, Any]], unit: str) -> Any:
+    def _distinct_schemas(self, footers: Iterable[tuple[File, Any]], unit: str) -> list[tuple[File, pa.Schema]]:
+        """Return the schema of each file that is unlike the one before it."""
+        own = ((file, pa.schema([]) if footer is None else schema_of(footer, unit)) for file, footer in footers)
+        runs = itertools.groupby(
+            own, lambda one: (one[1], [(name, type(value)) for name, value in one[0].extra.items()])
+        )
+        return [
+            (file, _extended(blocks.canonical_schema(schema), file)) for file, schema in (next(run) for _, run in runs)
+        ]
+
+    def _schema(self, unlike: Sequence[tuple[File, pa.Schema]]) -> Any:
         """Return the schema of the wanted columns.
 
         Raises:
@@ -119,18 +136,13 @@ class ParquetSource:
         if self.target_schema is not None:
             merged = _extended(self.target_schema, self.files[0])
         else:
-            own = [(file, pa.schema([]) if footer is None else schema_of(footer, unit)) for file, footer in footers]
-            # Most files are like the one before them.
-            runs = itertools.groupby(own, lambda one: (one[1], one[0].extra))
-            unlike = [next(run) for _, run in runs]
-            schemas = [_extended(blocks.canonical_schema(schema), file) for file, schema in unlike]
+            schemas = [schema for _, schema in unlike]
             merged = unify_schemas(schemas, [file.path for file, _ in unlike])
             if not self.names:
-                _warn_of_spellings(merged.names, schemas, describe_files(self.files))
+                _warn_of_spellings(merged.names, schemas, self.files)
         if self.columns is not None:
             merged = pa.schema([merged.field(name) for name in self._names(merged.names)])
-        if len(self.files) <= FOOTERS_MAX:
-            self.names[:] = merged.names
+        self.names[:] = merged.names
         return merged
 
     def _names(self, there: Sequence[str]) -> list[str]:
@@ -141,13 +153,16 @@ class ParquetSource:
 
     def pieces(self, sizes: SizeHints) -> list[Piece]:
         """Return pieces of row groups, as their sizes in memory ask for."""
-        if len(self.files) > FOOTERS_MAX:
-            unit = self._choose_unit((file, try_read(partial(_footer, file))) for file in self.files)
-            schema = None if self.target_schema is None else self._schema((), unit)
-            source = replace(self, target_schema=schema, int96_unit=unit)
-            return whole_file_pieces(source.read_file, "parquet", self.files, self.wanted, sizes)
-        footers = [(file, _footer(file)) for file in self.files]
-        groups = [(file, *group) for file, footer in footers for group in self._groups(footer)]
+        groups: list[tuple[File, int, int, int, int]] = []
+
+        def footers() -> Iterator[tuple[File, Any]]:
+            for file, footer in _footers(self.files):
+                groups.extend((file, *group) for group in self._groups(file, footer))
+                yield file, footer
+
+        unit = self._choose_unit()
+        schema = self._schema(self._distinct_schemas(footers(), unit))
+        groups = groups or [(file, NO_GROUP, 0, 0, 0) for file in self.files[:1]]  # the result still has columns
         total = sum(group[3] for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= PIECE_BYTES_MIN * len(groups)
         each = piece_bytes(total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes)
@@ -159,31 +174,46 @@ class ParquetSource:
                 full = 0.0
             together[-1].append(group)
             full += group[3]
-        unit = self._choose_unit(footers)
-        source = replace(self, files=(), target_schema=self._schema(footers, unit), int96_unit=unit, by_group=by_group)
+        source = replace(self, files=(), keep=None, target_schema=schema, int96_unit=unit, by_group=by_group)
         return [source._piece(some) for some in together]
 
-    def _groups(self, footer: Any) -> list[tuple[int, int, int, int]]:
-        """Return (number, rows, bytes in memory, number of the first row) of each row group."""
-        found_ = []
-        end = 0
-        paths = [] if footer is None else [one.path for one in footer.schema]
-        wanted = [n for n, path in enumerate(paths) if self.columns is None or path.partition(".")[0] in self.columns]
-        for number in range(footer.num_row_groups if footer is not None else 0):
+    def _kept_groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int]]:
+        """Yield (number, rows, number of the first row) of the row groups that may have wanted rows."""
+        if footer is None:
+            return
+        bounds, compared, first = {}, {}, 0
+        if self.keep is not None:
+            schema = schema_of(footer)
+            bounds, reads = directory_bounds(file, schema.names), referenced_columns(self.keep)
+            names = [one.name for one in schema if one.name in reads and _has_bounds(one, self.target_schema)]
+            compared = {
+                one.path: n for n, one in enumerate(footer.schema) if one.path == one.name and one.path in names
+            }
+        for number in range(footer.num_row_groups):
             group = footer.row_group(number)
-            first, end = end, end + group.num_rows
-            if self.keep is not None and not self.keep.may_hold(
-                {path: _bounds(group.column(n)) for n, path in enumerate(paths)}
+            if self.keep is None or self.keep.may_hold(
+                bounds | {name: _bounds(group.column(n)) for name, n in compared.items()}
             ):
-                continue
+                yield number, group.num_rows, first
+            first += group.num_rows
+
+    def _groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int, int]]:
+        """Yield (number, rows, bytes in memory, number of the first row) of each row group to read."""
+        if footer is None:  # a task records the error
+            yield NO_GROUP, 0, 0, 0
+            return
+        paths = [one.path for one in footer.schema]
+        wanted = [
+            n
+            for n, path in enumerate(paths)
+            if self.columns is None or path in self.columns or path.partition(".")[0] in self.columns
+        ]
+        for number, rows, first in self._kept_groups(file, footer):
             sizes = [
                 max(one.total_uncompressed_size, one.num_values * WIDTHS.get(one.physical_type, 8))
-                for one in map(group.column, wanted)
+                for one in map(footer.row_group(number).column, wanted)
             ]
-            found_.append((number, group.num_rows, sum(sizes), first))
-        if not found_:  # a file without rows has a schema; of a broken one a task notes the error
-            found_.append((NO_GROUP, 0, 0, 0))
-        return found_
+            yield number, rows, sum(sizes), first
 
     def _piece(self, groups: list[Any]) -> Piece:
         by_file: dict[str, tuple[File, int, list[int]]] = {}
@@ -194,31 +224,22 @@ class ParquetSource:
         where = describe_files([file for file, _, _ in files])
         return Piece(partial(self.read, files), (), rows, size, where, has_batches=self.by_group)
 
-    def read(self, files: Sequence[tuple[File, int, Sequence[int] | None]]) -> Iterator[Any]:
-        """Yield the tables of row groups: (file, number of their first row, numbers of the groups; None: all) each."""
+    def read(self, files: Sequence[tuple[File, int, Sequence[int]]]) -> Iterator[Any]:
+        """Yield the tables of row groups: (file, number of their first row, numbers of the groups) each."""
         for file, first, numbers in files:
             for table in read_files(partial(self._read, numbers), (file,), first):
-                if not isinstance(table, pa.Table):
-                    yield table
-                elif self.target_schema is not None:
-                    yield conform(table, self.target_schema, may_round=self.is_schema_given)
-                else:
-                    yield table if self.columns is None else table.select(self._names(table.column_names))
+                is_frame = not isinstance(table, pa.Table)
+                yield table if is_frame else conform(table, self.target_schema, may_round=self.is_schema_given)
 
-    def read_file(self, file: File) -> Iterator[Any]:
-        """Yield the tables of a file."""
-        return self.read([(file, 0, None)])
-
-    def _read(self, numbers: Sequence[int] | None, file: File) -> Iterator[Any]:
+    def _read(self, numbers: Sequence[int], file: File) -> Iterator[Any]:
         with file.open() as stream:
             reader = ParquetReader(stream, file.path, self.int96_unit or "ns", may_truncate=self.is_unit_given)
             schema, footer, there = reader.schema, reader.footer, reader.names
             columns = None if self.columns is None else [one for one in self.columns if one in there]
-            groups = [group[0] for group in self._groups(footer)] if numbers is None else numbers
-            wanted = [number for number in groups if number != NO_GROUP]
+            wanted = [number for number in numbers if number != NO_GROUP]
             lengths = [footer.row_group(number).num_rows for number in range(max(wanted, default=-1) + 1)]
             table = None
-            if file.is_local and reader.is_plain and wanted and columns != []:
+            if file.is_local and reader.is_plain and wanted and columns != [] and footer.num_rows >= POLARS_ROWS_MIN:
                 table = _read_with_polars(file.path, schema, lengths, wanted, columns)
             if table is None:
                 try:
@@ -227,7 +248,9 @@ class ParquetSource:
                     if not is_corruption(error):
                         raise
                     table = _read_groups_separately(file, reader, wanted, columns)
-            elif file.extra or not pa.schema([schema.field(one) for one in table.columns]).equals(self.target_schema):
+            elif file.extra or [(one, blocks.canonical_type(schema.field(one).type)) for one in table.columns] != [
+                (one.name, one.type) for one in self.target_schema
+            ]:
                 table = kernels.as_table(table)
         places = [0, *itertools.accumulate(lengths[number] for number in wanted)]
         is_complete = places[-1] == len(table)  # else a broken group was left out
@@ -239,13 +262,13 @@ def _exceeds_nanoseconds(file: File, group: int) -> bool:
         return ParquetReader(stream, file.path).exceeds_nanoseconds(group)
 
 
-def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], source: str) -> None:
+def _warn_of_spellings(names: Sequence[str], schemas: Sequence[pa.Schema], files: Sequence[File]) -> None:
     """Warn of the first two columns that differ only in case, and that no file has both of."""
     first: dict[str, str] = {}
     for name in names:
         other = first.setdefault(name.casefold(), name)
         if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
-            _log.warning("%s: %r and %r differ only in case, and are two columns", source, other, name)
+            _log.warning("%s: %r and %r differ only in case, and are two columns", describe_files(files), other, name)
             return
 
 
@@ -275,10 +298,23 @@ def _read_with_polars(
     Args:
         rows: of each group of the file, up to the last that is wanted.
     """
-    kinds = [one.type for one in schema if columns is None or one.name in columns]
-    if not all(kind in POLARS_TYPES for kind in kinds) or groups[-1] - groups[0] != len(groups) - 1:
+    fields = [one for one in schema if columns is None or one.name in columns]
+    if not all(map(_is_for_polars, fields)) or groups[-1] - groups[0] != len(groups) - 1:
         return None
-    return kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]))
+    frame = kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]))
+    # polars reads dates that were written from date64 as timestamps.
+    return None if frame is None or pl.Datetime in frame.dtypes else frame
+
+
+def _is_for_polars(field: pa.Field) -> bool:
+    is_known = not isinstance(field.type, pa.BaseExtensionType) and field.type in POLARS_TYPES
+    return polars_types.is_plain_name(field.name) and (is_known or pa.types.is_decimal128(field.type))
+
+
+def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
+    """Return whether the statistics of a column are ordered like the values that an expression will see."""
+    is_converted = target is not None and field.name in target.names and target.field(field.name).type != field.type
+    return not (is_converted or categories.is_ordered(field.type) or isinstance(field.type, pa.BaseExtensionType))
 
 
 def _bounds(column: Any) -> tuple[Any, Any] | None:
@@ -293,6 +329,17 @@ def _extended(schema: pa.Schema, file: File) -> Any:
         pa.field(name, arrow_numpy.scalar(value).type) for name, value in file.extra.items() if name not in schema.names
     ]
     return pa.schema([*schema, *extra])
+
+
+def _footers(files: Sequence[File]) -> Iterator[tuple[File, Any]]:
+    """Yield each file with its `_footer`."""
+    if all(file.is_local for file in files):
+        yield from zip(files, map(_footer, files), strict=True)
+        return
+    with ThreadPoolExecutor(FOOTER_THREADS) as threads:
+        for start in range(0, len(files), FOOTER_BATCH):
+            some = files[start : start + FOOTER_BATCH]
+            yield from zip(some, threads.map(_footer, some), strict=True)
 
 
 def _footer(file: File) -> Any:

@@ -1,0 +1,95 @@
+"""Which columns and files a plan reads, what it stores, and which actors get work."""
+
+import uuid
+
+import pytest
+
+pytestmark = pytest.mark.usefixtures("two_cpus")
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+
+import numpy as np  # noqa: E402
+import pyarrow.parquet as pq  # noqa: E402
+
+from zmesh import data  # noqa: E402
+from zmesh.data._engine import plan, streamed_joins  # noqa: E402
+from zmesh.data._engine.formats import files  # noqa: E402
+from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data.expressions import col, lit, udf  # noqa: E402
+
+
+@pytest.fixture
+def shop(tmp_path):
+    sales = {"id": range(12), "shop": [0, 1, 2] * 4, "item": [0, 1] * 6, "amount": range(12), "note": ["x"] * 12}
+    tables = [sales, {"shop": [1, 2], "town": ["Ulm", "Rome"], "note": ["", ""]}, {"item": [0, 1], "size": [5, 6]}]
+    for number, table in enumerate(tables):
+        pq.write_table(pa.table(table), tmp_path / f"{number}.parquet")
+    sales, shops, items = (data.read_parquet(tmp_path / f"{number}.parquet") for number in range(3))
+    return sales.join(shops, "inner", on="shop", right_suffix="_r").join(items, "inner", on="item")
+
+
+def test_columns_and_filters_cross_joins_sorts_and_renames(shop):
+    renamed = shop.rename_columns({"town": "city"}).sort("amount")
+    either = ((col("city") == "Ulm") & (col("size") == 5)) | ((col("city") == "Rome") & (col("amount") > 9))
+    query = renamed.filter(expr=either).limit(2).select_columns(["amount", "note_r"])
+    assert query.take_all() == [{"amount": 4, "note_r": ""}, {"amount": 10, "note_r": ""}]
+    nodes = list(plan.walk(optimize(query._node)))
+    assert ["shop", "item", "amount"] in [node.names for node in nodes if isinstance(node, plan.Read)]
+    assert "filter(((col('city') == 'Ulm') | (col('city') == 'Rome'))): 1 task" in query.stats()
+    assert "top(2)" in query.stats()
+
+
+def test_a_filter_that_can_fail_or_sees_whole_batches_stays_in_place(shop):
+    assert shop.filter(expr=12 / col("amount") > 5).count() == 2  # the join drops the row with 0
+    length = udf()(lambda cells: [len(cells)] * len(cells))
+    assert shop.with_column("rows", length(col("id"))).filter(expr="amount == 1").sum("rows") == 8
+
+
+def test_the_large_side_of_joins_is_not_stored(shop, monkeypatch):
+    monkeypatch.setattr(streamed_joins, "STREAMED_ROWS_MIN", 10)
+    assert shop.count() == 8
+    assert shop.stats().count("join(inner)") == 1
+    assert "12 rows" not in shop.stats()
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_a_filter_skips_partition_directories(kind, tmp_path, monkeypatch):
+    getattr(data.range(2), f"write_{kind}")(tmp_path / "year=2025")
+    getattr(data.range(3), f"write_{kind}")(tmp_path / "year=2026")
+    source, years, with_extra = getattr(data, f"read_{kind}")(tmp_path), set(), files._with_extra
+    monkeypatch.setattr(
+        files, "_with_extra", lambda table, file: years.add(file.extra["year"]) or with_extra(table, file)
+    )
+    assert source.filter(expr=col("year").is_in(["2026"])).count() == 3
+    assert years == {"2026"}
+    assert source.filter(expr=col("year") > "3000").count() == 0
+
+
+def test_an_added_column_is_still_known_after_a_run(tmp_path):
+    data.range(2).write_parquet(tmp_path)
+    added = data.read_parquet(tmp_path).with_column("one", lit(1))
+    assert len(added.take_all()) == added.sum("one") == 2
+
+
+class Tagger:
+    def __init__(self):
+        self.name = uuid.uuid4().hex
+
+    def __call__(self, batch):
+        return {"id": batch["id"], "actor": [self.name] * len(batch["id"]) if np.ndim(batch["id"]) else self.name}
+
+
+@pytest.mark.parametrize("source", ["json", "parquet", "materialized", "sorted"])
+@pytest.mark.parametrize("method", ["map", "map_batches", "map_groups"])
+def test_every_actor_gets_work(source, method, tmp_path, monkeypatch):
+    monkeypatch.setattr("zmesh.data._engine.workers.STARTUP_GRACE_S", 600)
+    rows = data.range(35, override_num_blocks=1)
+    if source in ("json", "parquet"):
+        getattr(rows, f"write_{source}")(tmp_path)
+        rows = getattr(data, f"read_{source}")(tmp_path)
+    else:
+        rows = rows.sort("id") if source == "sorted" else rows.materialize()
+    apply = getattr(rows.groupby("id") if method == "map_groups" else rows, method)
+    tagged = apply(Tagger, concurrency=4, **({"batch_size": 10} if method == "map_batches" else {})).take_all()
+    assert [row["id"] for row in tagged] == list(range(35))
+    assert len({row["actor"] for row in tagged}) == 4

@@ -1,0 +1,73 @@
+"""Reads a column as null in the blocks that lack it, and raises KeyError only if no block has it.
+
+After a user function, a task cannot tell a rare column from a misspelled one. It fills in nulls and reports that, and
+the driver withholds all output until some task has seen the column.
+"""
+
+import logging
+from collections.abc import Iterable, Iterator
+
+import pyarrow as pa
+
+from zmesh.data._engine import blocks, kernels
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.steps import Step
+from zmesh.data._engine.task_context import ColumnReports, column_reports
+
+WARN_AFTER_TASKS = 16
+
+_log = logging.getLogger("zmesh.data")
+
+
+def fill(tables: Iterable[Table | Frame], step: Step, number: int) -> Iterator[Table | Frame]:
+    """Yield tables that have the columns that a step needs. `number` is its position in the chain."""
+    for table in tables:
+        present = blocks.column_names(table)
+        for name in step.fills if table.shape != (0, 0) else ():
+            if name not in present:
+                table = kernels.as_table(table).append_column(name, pa.nulls(len(table)))
+            if step.verifies and column_reports().get((number, name), ()) is not None:
+                column_reports()[number, name] = None if name in present else present
+        yield table
+
+
+def unseen(reports: ColumnReports) -> list[str]:
+    """Return the columns that were needed, but have not been seen."""
+    return [name for (_, name), present in reports.items() if present is not None]
+
+
+class ColumnTracker:
+    """Merges the reports of all tasks of one chain."""
+
+    def __init__(self) -> None:
+        self._reports: ColumnReports = {}
+        self._tasks = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a column was needed that no task has seen yet."""
+        return bool(unseen(self._reports))
+
+    def add(self, reports: ColumnReports) -> None:
+        """Add the report of a task."""
+        self._reports |= {key: present for key, present in reports.items() if self._reports.get(key, ()) is not None}
+        self._tasks += 1
+        if self._tasks == WARN_AFTER_TASKS and self.is_waiting:
+            _log.warning("no row so far has the column %r; the run will fail unless one does", unseen(self._reports)[0])
+
+    def check(self, has_unknown_columns: bool) -> None:
+        """Call `require` for each column that no task has seen."""
+        for (_, name), present in sorted(self._reports.items(), key=lambda item: item[0][0]):
+            if present is not None:
+                require(present, [name], has_unknown_columns)
+
+
+def require(present: list[str], names: Iterable[str], has_unknown_columns: bool) -> None:
+    """Raise KeyError for a missing column, or only warn if it may belong to the empty side of a join."""
+    if not has_unknown_columns:
+        blocks.check_names(present, names)
+    for name in names:
+        if name not in present:
+            _log.warning(
+                "the column %r was read as null, because one side of a join has no rows to show its columns", name
+            )

@@ -1,0 +1,205 @@
+"""Preserves the columns that a user function returns without modifying them.
+
+Python, NumPy and pandas cannot express all of Arrow's types, so converting a column back would change it. A column is
+recognized by the identity of its array or cells, and then taken from the input. Equal values are not enough: a function
+may have converted integers to floats on purpose.
+"""
+
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from zmesh.data._engine import arrow_numpy, blocks
+from zmesh.data._engine.aliases import Column, Table
+from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
+from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, is_masked
+
+_INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())
+
+
+class _Cells:
+    """The Python objects that a function received for one column."""
+
+    def __init__(self, column: pa.ChunkedArray, cells: Sequence[Any], convert: Callable[[], Sequence[Any]]) -> None:
+        self._column, self._cells, self._convert = column, list(cells), convert
+        self._rows: dict[int, int | None] = {}
+        self._pristine: Sequence[Any] | None = None
+
+    def find(self, values: Sequence[Any]) -> Column | None:
+        """Return the column of these values if all are unmodified cells or None, in any order and number."""
+        self._rows = self._rows or {
+            **dict(zip(map(id, self._cells), range(len(self._cells)), strict=True)),
+            id(None): None,
+        }
+        try:
+            rows = [self._rows[id(value)] for value in values]
+        except KeyError:
+            return _as_map(values, self._column.type)
+        if any(map(_is_mutable, values)):
+            self._pristine = self._convert() if self._pristine is None else self._pristine
+            if not _are_equal(list(values), [None if row is None else self._pristine[row] for row in rows]):
+                return _as_map(values, self._column.type)
+        found = self._column.take(arrow_numpy.array(rows).cast(pa.int64()))
+        return _without_unused_types(blocks.single_chunk(found))
+
+
+class RowInput:
+    """The rows of a table, as a function receives them."""
+
+    def __init__(self, table: Table) -> None:
+        cells = [column_to_cells(column) for column in table.columns]
+        self.rows = rows_from_cells(table, cells)
+        self._cells = {
+            name: _Cells(column, values, partial(column_to_cells, column))
+            for name, column, values in zip(table.column_names, table.columns, cells, strict=True)
+            if _needs_cells(column)
+        }
+
+    def to_table(self, rows: Sequence[Any], caller: str) -> Table:
+        """Convert rows that the function has returned."""
+        return from_rows(rows, caller, self._restore)
+
+    def _restore(self, name: str, values: list[Any]) -> Column | None:
+        return self._cells[name].find(values) if name in self._cells else None
+
+
+class BatchInput:
+    """A table, and the batch that a function receives for it."""
+
+    def __init__(self, table: Table, batch_format: str | None, *, writable: bool) -> None:
+        self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
+        self._format = batch_format
+        given = {} if isinstance(self.batch, pa.Table) else dict(self.batch.items())
+        self._dtypes = {name: values.dtype for name, values in given.items()}
+        self._arrays = given if isinstance(self.batch, dict) else {}
+        self._names = {id(values): name for name, values in self._arrays.items()}
+        self._cells = {
+            name: _Cells(table[name], values.tolist(), partial(_batch_cells, table.select([name]), batch_format))
+            for name, values in given.items()
+            if values.dtype == object and values.ndim == 1 and _needs_cells(table[name])
+        }
+
+    def to_table(self, batch: Any, caller: str) -> Table:
+        """Convert a batch that the function has returned."""
+        table = from_batch(batch, caller, self._restore)
+        for field in self.table.schema if isinstance(self.batch, pa.Table) else ():
+            index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
+            if index >= 0 and table[index].equals(self.batch[field.name]):
+                table = table.set_column(index, field.name, self.table[field.name])
+        return table
+
+    def _restore(self, name: str, values: Any) -> Column | None:
+        is_same_array = id(values) in self._names
+        name = self._names.get(id(values), name)
+        if name not in self._dtypes or is_masked(values):
+            return None
+        if name in self._cells and isinstance(values, list):
+            return self._cells[name].find(values)
+        is_series = hasattr(values, "iloc")
+        if not (is_series or isinstance(values, np.ndarray)) or values.ndim != 1:
+            return None
+        if str(values.dtype) != str(self._dtypes[name]):
+            return None
+        if name in self._cells:
+            return self._cells[name].find(values.tolist())
+        column = self.table[name]
+        if is_series:
+            return _restore_series(values, column) if self._format == "pandas" else None
+        return _restore_array(values, column, is_same_array)
+
+
+def _batch_cells(table: Table, batch_format: str | None) -> Any:
+    return to_batch(table, batch_format)[table.column_names[0]].tolist()
+
+
+def _needs_cells(column: pa.ChunkedArray) -> bool:
+    """Return whether inference from the cells of a column may give another type."""
+    if isinstance(column.type, pa.FixedShapeTensorType):
+        return bool(column.null_count)
+    return column.type not in _INFERRED_TYPES and not blocks.is_tensor_or_object(column.type)
+
+
+def _restore_array(values: Any, column: pa.ChunkedArray, is_same_array: bool) -> Column | None:
+    """Return the column for an array of numbers or times that has the dtype in which `column` was passed."""
+    kind = column.type
+    if values.dtype == object or (kind.id in arrow_numpy.DTYPES and not column.null_count):
+        return None
+    if pa.types.is_timestamp(kind):
+        return pa.array(values).cast(kind)  # the array is in UTC
+    given = column_to_numpy(column)
+    if is_same_array and np.array_equal(values, given, equal_nan=True):
+        return column
+    is_plain = kind.id in arrow_numpy.DTYPES
+    if is_plain and np.count_nonzero(np.isnan(given)) != column.null_count:
+        return None
+    # A selection of the rows. Plain numbers stay floats, because `astype(float)` would give the same array.
+    distinct, rows = np.unique(given, return_index=True)
+    positions = np.searchsorted(distinct, values).clip(max=len(distinct) - 1)
+    if not np.array_equal(distinct[positions], values, equal_nan=True):
+        return None
+    found = column.take(arrow_numpy.array(rows[positions]))
+    return found.cast(arrow_numpy.TYPES[values.dtype], safe=False) if is_plain else found
+
+
+def _restore_series(series: Any, column: pa.ChunkedArray) -> Column | None:
+    """Return the column for a pandas Series that has the dtype in which `column` was passed."""
+    if pa.types.is_floating(column.type):  # pandas has NaN for both NaN and null
+        return column if np.array_equal(series.to_numpy(), column_to_numpy(column), equal_nan=True) else None
+    if series.dtype == object:
+        return None
+    array = from_series(series)
+    if array.type != column.type and getattr(array.type, "ordered", None) == getattr(column.type, "ordered", None):
+        own, given = (blocks.canonical_type(getattr(one, "value_type", one)) for one in (array.type, column.type))
+        with suppress(pa.ArrowException):
+            return array.cast(column.type) if own == given else array
+    return array
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, np.ndarray):
+        return bool(value.flags.writeable)
+    return isinstance(value, list | dict)
+
+
+def _are_equal(values: list[Any], others: list[Any]) -> bool:
+    """Compare nested values strictly. Unlike `==`, their pickles tell 1 from 1.0, and match arrays and NaN."""
+    streams = io.BytesIO(), io.BytesIO()
+    for stream, cells in zip(streams, (values, others), strict=True):
+        pickler = pickle.Pickler(stream, pickle.HIGHEST_PROTOCOL)
+        pickler.fast = True  # without references between equal objects
+        try:
+            pickler.dump(cells)
+        except Exception:  # the function has added something that Arrow never returns
+            return False
+    return streams[0].getvalue() == streams[1].getvalue()
+
+
+def _as_map(values: Sequence[Any], kind: pa.DataType) -> Column | None:
+    """Return modified lists of pairs as a map again, if that holds them exactly. Inference never gives a map."""
+    if pa.types.is_map(kind):
+        with suppress(pa.ArrowException, TypeError, ValueError, OverflowError):
+            array = pa.array(values, kind)
+            return array if any(values) and array.to_pylist() == list(values) else None
+    return None
+
+
+def _without_unused_types(array: pa.Array) -> pa.Array:
+    """Give the null type to the parts of a column that have no values: the function may convert them in other rows."""
+    kind = array.type
+    if array.null_count == len(array):
+        return pa.nulls(len(array))
+    if pa.types.is_struct(kind):
+        fields = [_without_unused_types(field) for field in array.flatten()]
+        if [field.type for field in fields] != [field.type for field in kind]:
+            return pa.StructArray.from_arrays(fields, [field.name for field in kind], mask=array.is_null())
+    elif pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        items = _without_unused_types(array.values)
+        if items.type != kind.value_type:
+            return type(array).from_arrays(array.offsets, items, mask=array.is_null())
+    return array

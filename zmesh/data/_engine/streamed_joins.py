@@ -1,0 +1,64 @@
+"""Joins the large side of a join while it is being read, so that only the small side passes through the store.
+
+A piece of such a join wraps a piece of the large side. It may be wrapped in turn, so one task can scan, filter, join
+several times and aggregate.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from zmesh.data._engine import exchange, kernels, plan
+from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.chain import SMALL_TABLE_BYTES, coalesce_tables
+from zmesh.data._engine.joins import Join
+from zmesh.data._engine.options import Resources
+from zmesh.data._engine.pieces import Block, LazyTable, Piece
+from zmesh.data._engine.plan import Apply, JoinNode, Node, Read
+from zmesh.data._engine.schemas import concat_tables
+from zmesh.data._engine.steps import Step
+from zmesh.data._engine.task_context import TaskContext
+
+STREAMED_ROWS_MIN = 500_000  # a smaller side costs less to store than the other costs to index in several tasks
+
+
+def choose_side(node: JoinNode) -> int | None:
+    """Return the side to stream if the other turns out to be small, or None if both must be stored."""
+    rows = [_source_rows(one) for one in node.inputs]
+    side = int(rows[1] > rows[0])
+    is_allowed = node.join.how in (exchange.BROADCAST_RIGHT_TYPES, exchange.BROADCAST_LEFT_TYPES)[side]
+    return side if is_allowed and rows[side] >= STREAMED_ROWS_MIN else None
+
+
+def _source_rows(node: Node) -> int:
+    """Return the rows of the largest source that a plan can stream with one schema, or 0 if there is none."""
+    if plan.is_uneven(node):
+        return 0
+    while isinstance(node, Apply):
+        if node.operation is None or node.resources != Resources() or node.step.divides:
+            return 0
+        node = node.input
+    if isinstance(node, JoinNode):
+        is_filter = node.join.how.endswith(("semi", "anti"))
+        return max(map(_source_rows, [node.inputs[node.join.how.startswith("right")]] if is_filter else node.inputs))
+    return node.count() if isinstance(node, Read) and node.count is not None else 0
+
+
+def joined_piece(piece: Piece, steps: Sequence[Step], join: Join, side: int, small: Sequence[Block]) -> Piece:
+    """Return the piece that applies steps to a piece of one side, and joins the result with the other side."""
+    load = partial(_load, piece.load, steps, replace(join, streamed_side=side), len(small))
+    return Piece(load, (*small, *piece.blocks), None, piece.bytes, is_single_task=piece.is_single_task)
+
+
+def _load(
+    load: Callable[..., Iterable[Any]], steps: Sequence[Step], join: Join, count: int, *tables: Table
+) -> Iterator[Table | Frame | LazyTable]:
+    small = concat_tables(tables[:count])
+    small = kernels.as_frame(small) if kernels.fits_frame(small) else small
+    stream: Iterable[Any] = (table.load() if isinstance(table, LazyTable) else table for table in load(*tables[count:]))
+    stream = coalesce_tables(stream, min(SMALL_TABLE_BYTES, join.block_bytes))
+    for step in steps:
+        stream = step.apply(stream if step.takes_frames else map(kernels.as_table, stream), TaskContext())
+    for table in coalesce_tables(stream, join.block_bytes // 2):
+        yield from join.run(small, table) if join.streamed_side else join.run(table, small)
