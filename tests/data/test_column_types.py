@@ -202,6 +202,14 @@ def test_the_columns_of_an_empty_side_of_a_join_are_null(caplog):
     assert "'a' was read as null" in caplog.text
 
 
+def test_arrays_of_different_lengths_are_written_as_lists(tmp_path):
+    cells = [[1], [2, 3], [4.5], [5.5], None, []]
+    source = data.range(6, override_num_blocks=3)
+    source.map(lambda row: {"a": None if row["id"] == 4 else np.array(cells[row["id"]])}).write_parquet(tmp_path)
+    assert pq.read_table(tmp_path)["a"].to_pylist() == cells
+    assert [None if array is None else array.tolist() for array in values(data.read_parquet(tmp_path))] == cells
+
+
 def test_csv_does_not_mix_units_of_durations(tmp_path):
     source = data.from_arrow(
         [pa.table({"a": pa.array([dt.timedelta(seconds=1)], pa.duration(unit))}) for unit in ("s", "us")]

@@ -17,6 +17,11 @@ if TYPE_CHECKING:  # for type checkers and editors
     from zmesh.data import datatype as datatype
     from zmesh.data import expressions as expressions
     from zmesh.data import preprocessors as preprocessors
+    from zmesh.data._connectors import read_audio as read_audio
+    from zmesh.data._connectors import read_delta as read_delta
+    from zmesh.data._connectors import read_excel as read_excel
+    from zmesh.data._connectors import read_iceberg as read_iceberg
+    from zmesh.data._connectors import read_videos as read_videos
     from zmesh.data._engine.columns import Schema as Schema
     from zmesh.data.context import ActorPoolStrategy as ActorPoolStrategy
     from zmesh.data.context import DataContext as DataContext
@@ -56,6 +61,7 @@ if TYPE_CHECKING:  # for type checkers and editors
     from zmesh.data.sources import read_text as read_text
 
 _EXPORTS = {
+    "zmesh.data._connectors": ("read_audio", "read_delta", "read_excel", "read_iceberg", "read_videos"),
     "zmesh.data._engine.columns": ("Schema",),
     "zmesh.data.context": (
         "ActorPoolStrategy",

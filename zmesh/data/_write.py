@@ -16,12 +16,15 @@ from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
+from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
 from zmesh.data._engine import exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
+from zmesh.data._engine.blocks import with_vectors
 from zmesh.data._engine.columns import reorder
 from zmesh.data._engine.counts import check_number, parse_optional_count
+from zmesh.data._engine.formats import table_formats
 from zmesh.data._engine.formats.output_directory import STAGING_PREFIX, OutputDirectory, recover_writes
 from zmesh.data._engine.formats.paths import check_url, resolve_path
 from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parquet, insert_rows
@@ -48,6 +51,7 @@ def _encode_with_options(
     write: Any, make: Callable[[], dict[str, Any]], options: dict[str, Any], table: Table, stream: Any
 ) -> None:
     """Write with the options that `make` returns, too: some, as pyarrow.csv.WriteOptions, cannot be pickled."""
+    table = with_vectors(table) if isinstance(table, pa.Table) else table
     write({**options, **make()}, table, stream)
 
 
@@ -89,6 +93,26 @@ def write_sql(
     except BaseException as error:
         error.add_note("zmesh.data: each block is a transaction; blocks committed earlier remain in the database")
         raise
+
+
+@redacted_errors()
+def write_delta(
+    dataset: "Dataset",
+    path: Path,
+    mode: str,
+    schema_mode: str,
+    partition_by: list[str] | None,
+    storage_options: dict[str, str] | None,
+) -> None:
+    """See `Dataset.write_delta`."""
+    require("write_delta", "deltalake")
+    if mode not in MODES:
+        raise ValueError(f"mode must be one of {', '.join(map(repr, MODES))}; got {mode!r}")
+    if schema_mode not in ("merge", "error"):
+        raise ValueError(f"schema_mode must be 'merge' or 'error'; got {schema_mode!r}")
+    table_formats.write_delta(
+        dataset, _absolute_path(path, None), str(mode), schema_mode, partition_by, storage_options
+    )
 
 
 def _absolute_path(path: str | os.PathLike[str], filesystem: Any) -> str:

@@ -23,7 +23,7 @@ from zmesh.data._engine.formats import sinks
 from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Operation, Reduce
 from zmesh.data._engine.options import parse_resources
-from zmesh.data._engine.pieces import Block, Piece, check_block_types, collect_rows, split_blocks
+from zmesh.data._engine.pieces import Block, Piece, check_block_types, collect_rows, record_batches, split_blocks
 from zmesh.data._engine.plan import (
     Apply,
     Exchange,
@@ -69,6 +69,7 @@ from zmesh.data._types import (
     TorchIterOptions,
     WriteOptions,
 )
+from zmesh.data.context import SaveMode
 from zmesh.data.expressions import Expr
 from zmesh.data.grouped import GroupedData, make_aggregates
 from zmesh.data.iterator import DataIterator
@@ -641,6 +642,17 @@ class Dataset:
         convert = remote(to_arrays)
         return [convert.remote(ref, column) for ref in self.to_arrow_refs()]
 
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        """Export the rows to libraries such as DuckDB and polars.
+
+        The schema comes first, so each call executes the whole dataset into the object store. Some libraries make
+        several calls; pass them the result of `materialize()`.
+
+        Raises:
+            SchemaError: A column holds Python objects.
+        """
+        return record_batches(self._materialized_blocks()).__arrow_c_stream__(requested_schema)
+
     def iterator(self) -> DataIterator:
         """Return a `DataIterator` over the rows. It can be passed to tasks and actors."""
         return DataIterator(self)
@@ -875,6 +887,29 @@ class Dataset:
         Each block is one transaction. See `read_sql` for `connection_factory`.
         """
         _write.write_sql(self, sql, connection_factory, options)
+
+    @shortened
+    def write_delta(
+        self,
+        path: Path,
+        *,
+        mode: SaveMode | Literal["append", "overwrite", "error", "ignore"] = "append",
+        partition_by: Sequence[str] | None = None,
+        storage_options: dict[str, str] | None = None,
+        schema_mode: Literal["merge", "error"] = "merge",
+    ) -> None:
+        """Write to a Delta Lake table in one commit. The dataset is executed first, and this process writes the files.
+
+        Args:
+            path: The directory or URL of the table, which is created if necessary.
+            mode: What to do if the table exists; see `write_parquet`.
+            partition_by: Columns whose values become directories.
+            storage_options: See `read_delta`.
+            schema_mode: With "merge", an append adds new columns and an overwrite replaces the schema. With "error",
+                the columns must be those of the table.
+        """
+        names = plan.checked_names(self._node, partition_by or ())
+        _write.write_delta(self, path, mode, schema_mode, names or None, storage_options)
 
     @shortened
     def write_datasink(self, datasink: datasinks.Datasink[Any], **options: Unpack[SqlWriteOptions]) -> None:

@@ -522,7 +522,7 @@ def _read_files(
         None,
         lambda: [one.path for one in found],
         converts_objects=converts_objects,
-        is_uneven=name == "read_json" or len({frozenset(one.extra) for one in found}) > 1,
+        is_uneven=name in ("read_json", "read_excel") or len({frozenset(one.extra) for one in found}) > 1,
     )
     return _with_read_options(node, options)
 

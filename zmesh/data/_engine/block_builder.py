@@ -22,6 +22,7 @@ from zmesh.data._engine.blocks import (
     RaggedTensor,
     canonicalize,
     deduplicate_names,
+    from_vectors,
     table_without_columns,
     tensor_value_type,
     without_views,
@@ -48,7 +49,7 @@ def from_batch(batch: Any, caller: str, restore: Restore | None = None) -> Table
     """
     if isinstance(batch, pa.Table | pa.RecordBatch):
         table = batch if isinstance(batch, pa.Table) else pa.Table.from_batches([batch])
-        return without_views(table)
+        return without_views(from_vectors(table))
     if isinstance(batch, dict):
         columns = {str(name): _column(values, str(name), caller, restore) for name, values in _aligned(batch).items()}
         lengths = {name: len(values) for name, values in columns.items()}

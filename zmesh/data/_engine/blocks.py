@@ -45,7 +45,46 @@ class RaggedTensor(pa.ExtensionType):  # type: ignore[misc]  # pyarrow is Any to
         return hash(self.storage_type)
 
 
+class RaggedVector(pa.ExtensionType):  # type: ignore[misc]  # as above
+    """How files store a `RaggedTensor` column of one-dimensional arrays, so that other readers see plain lists."""
+
+    def __init__(self, storage: pa.DataType) -> None:
+        super().__init__(storage, "zmesh.ragged_vector")
+
+    def __arrow_ext_serialize__(self) -> bytes:
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage: Any, serialized: bytes) -> "RaggedVector":
+        return cls(storage)
+
+    def __hash__(self) -> int:
+        return hash(self.storage_type)
+
+
 pa.register_extension_type(RaggedTensor(pa.uint8()))
+pa.register_extension_type(RaggedVector(pa.list_(pa.uint8())))
+
+
+def with_vectors(table: Table) -> Table:
+    """Convert the `RaggedTensor` columns whose arrays all have one dimension to `RaggedVector`."""
+    for index, field in enumerate(table.schema):
+        if isinstance(field.type, RaggedTensor):
+            values, shapes = single_chunk(table[index]).storage.flatten()
+            if set(shapes.value_lengths().unique().to_pylist()) <= {1, None}:
+                table = table.set_column(index, field.name, RaggedVector(values.type).wrap_array(values))
+    return table
+
+
+def from_vectors(table: Table) -> Table:
+    """Undo `with_vectors`."""
+    for index, field in enumerate(table.schema):
+        if isinstance(field.type, RaggedVector):
+            values, kind = single_chunk(table[index]).storage, canonical_type(field.type)
+            shapes = pa.FixedSizeListArray.from_arrays(values.value_lengths(), 1)
+            cells = pa.StructArray.from_arrays([values, shapes], ["data", "shape"], mask=values.is_null())
+            table = table.set_column(index, field.name, kind.wrap_array(cells.cast(kind.storage_type)))
+    return table
 
 
 class Objects(pa.ExtensionType):  # type: ignore[misc]  # as above
@@ -137,6 +176,8 @@ def canonical_type(kind: pa.DataType) -> pa.DataType:
     """Return a type with the standard strings, bytes and lists in place of large ones and views."""
     if kind.id in arrow_numpy.DTYPES:  # the hash of a type is that of its text, which takes long to make
         return kind
+    if isinstance(kind, RaggedVector):
+        return RaggedTensor(kind.storage_type.value_type)
     if pa.types.is_struct(kind):
         return pa.struct([pa.field(field.name, canonical_type(field.type)) for field in kind])
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):

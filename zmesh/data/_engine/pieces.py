@@ -1,7 +1,7 @@
 """The units of data flow: a `Block` is rows in the object store, and a `Piece` is the input of one task."""
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -10,8 +10,10 @@ import pyarrow as pa
 
 from zmesh._api import functions as api
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.batch_formats import to_rows
-from zmesh.data._engine.schemas import common_type, is_flat, promoted_columns, widen
+from zmesh.data._engine.batch_formats import to_rows, with_structs
+from zmesh.data._engine.blocks import Objects, arrow_schema
+from zmesh.data._engine.schemas import common_type, conform, is_flat, promoted_columns, unify_schemas, widen
+from zmesh.exceptions import SchemaError
 
 SLACK = 2  # blocks and parts are cut only if they are so many times as large as they should be
 
@@ -184,6 +186,19 @@ def collect_rows(blocks: Iterable[Block]) -> list[dict[str, Any]]:
             if row.get(name) is not None and float(row[name]) == row[name]:  # a larger integer would be rounded
                 row[name] = float(row[name])
     return rows
+
+
+def record_batches(blocks: Sequence[Block]) -> pa.RecordBatchReader:
+    """Return a reader that fetches one block at a time, and gives all the same schema."""
+    filled = [block for block in blocks if block.rows]
+    schema = arrow_schema(unify_schemas([block.schema for block in filled or blocks]))
+    for field in schema:
+        if isinstance(field.type, Objects):
+            raise SchemaError(
+                f"Arrow cannot export the Python objects in the column {field.name!r}; convert them first"
+            )
+    tables = (conform(with_structs(block.table()), schema) for block in filled)
+    return pa.RecordBatchReader.from_batches(schema, (batch for table in tables for batch in table.to_batches()))
 
 
 def lineage_refs_of(blocks: Iterable[Block]) -> tuple[Any, ...]:

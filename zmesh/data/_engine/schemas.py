@@ -16,6 +16,7 @@ from zmesh.data._engine.blocks import (
     Objects,
     RaggedTensor,
     arrow_type,
+    from_vectors,
     is_tensor_or_object,
     single_chunk,
     table_without_columns,
@@ -226,6 +227,7 @@ def conform(table: Table, schema: pa.Schema, *, may_round: bool = False) -> Tabl
     """
     if table.schema.equals(schema):
         return without_metadata(table)
+    table = from_vectors(table) if any(isinstance(kind, RaggedTensor) for kind in schema.types) else table
     columns = []
     present = {*table.column_names}
     for field in schema:

@@ -26,7 +26,8 @@ PIECE_BYTES_MIN = 1 << 20  # smaller files are read together
 STREAM_BYTES = 64 << 20  # a larger file that is not split makes several blocks
 PIECES_PER_CPU = 4  # pieces at least: with 2, a CPU that is done early waits for the others; with 8, it is no faster
 PIECES_MAX = 4096  # rather than more of them there are larger ones, as one process starts all tasks
-EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2}  # {kind: bytes in memory for each on disk, about}
+# {kind: bytes in memory for each on disk, about}
+EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "audio": 8, "video": 100}
 
 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file

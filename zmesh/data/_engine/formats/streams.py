@@ -172,7 +172,7 @@ class _XzStreams(io.RawIOBase):
 def _only_member(archive: zipfile.ZipFile, file: File) -> str:
     names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
     if "[Content_Types].xml" in names or "content.xml" in names:
-        raise ValueError(f"{file.path} is a spreadsheet workbook, not a text file: save it as CSV")
+        raise ValueError(f"{file.path} is a spreadsheet workbook, not a text file: use read_excel, or save it as CSV")
     if len(names) != 1:
         raise ValueError(f"{file.path} is a ZIP archive of {len(names)} files: extract them first")
     return names[0]

@@ -1,0 +1,161 @@
+"""Tables, workbooks and media that their own libraries wrote, and the export to Arrow streams."""
+
+import datetime as dt
+import functools
+import json
+
+import pytest
+
+pytestmark = pytest.mark.usefixtures("two_cpus")
+pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+
+import numpy as np  # noqa: E402
+
+from zmesh import data  # noqa: E402
+from zmesh.data.expressions import col  # noqa: E402
+from zmesh.exceptions import SchemaError  # noqa: E402
+
+
+def library(name):
+    return pytest.importorskip(name, reason="in the extra `libraries`")
+
+
+def test_duckdb_and_polars_accept_a_dataset():
+    rows = data.from_items([{"a": 1}, {"a": 2.5, "b": "x"}])
+    with library("duckdb").connect() as database:
+        assert database.sql("select sum(a), count(b) from rows").fetchall() == [(3.5, 1)]
+    assert library("polars").DataFrame(rows).rows() == [(1, None), (2.5, "x")]
+    assert pa.table(data.range(0)).column_names == ["id"]
+    with pytest.raises(SchemaError, match="Python objects"):
+        pa.table(data.from_items([object()]))
+
+
+@pytest.mark.parametrize("configuration", [None, {"delta.enableDeletionVectors": "true"}])
+def test_delta_with_deleted_rows_a_new_column_and_versions(configuration, tmp_path):
+    delta = library("deltalake")
+    first = pa.table({"id": [1, 2, 3], "town": ["a b/c", "a b/c", None]})
+    delta.write_deltalake(tmp_path, first, partition_by=["town"], configuration=configuration)
+    before = data.read_delta(tmp_path)
+    delta.DeltaTable(tmp_path).delete("id = 2")
+    delta.write_deltalake(
+        tmp_path, pa.table({"id": [4], "town": ["d"], "New.Size": [5]}), mode="append", schema_mode="merge"
+    )
+    rows = [tuple(row.values()) for row in data.read_delta(tmp_path).sort("id").take_all()]
+    assert rows == [(1, "a b/c", None), (3, None, None), (4, "d", 5)]
+    assert before.sort("id").take_all() == data.read_delta(tmp_path, 0).sort("id").take_all() == first.to_pylist()
+    assert data.read_delta(tmp_path, columns=["town"]).count() == 3
+    delta.DeltaTable(tmp_path).delete()
+    assert data.read_delta(tmp_path).take_all() == []
+
+
+def test_delta_with_an_unknown_feature_is_refused(tmp_path):
+    library("deltalake").write_deltalake(tmp_path, pa.table({"id": [1]}))
+    protocol = {
+        "minReaderVersion": 3,
+        "minWriterVersion": 7,
+        "readerFeatures": ["future"],
+        "writerFeatures": ["future"],
+    }
+    (tmp_path / f"_delta_log/{1:020}.json").write_text(json.dumps({"protocol": protocol}))
+    with pytest.raises(Exception, match="future"):
+        data.read_delta(tmp_path)
+
+
+def test_write_delta_commits_all_rows_or_none(tmp_path):
+    delta, path = library("deltalake"), tmp_path / "table"
+    data.range(4).with_column("odd", col("id") % 2).write_delta(path, partition_by=["odd"])
+    data.from_items([{"id": 10, "odd": 0, "note": "x"}]).write_delta(path)
+    data.range(1).write_delta(path, mode="ignore")
+    with pytest.raises(FileExistsError):
+        data.range(1).write_delta(path, mode="error")
+    with pytest.raises(SchemaError, match="cast it first"):
+        data.from_items([{"id": 1.5, "odd": 1}]).write_delta(path)
+    with pytest.raises(Exception, match="would lose data"):
+        data.from_arrow(pa.table({"odd": [1], "at": pa.array([1], pa.timestamp("ns", "UTC"))})).write_delta(path)
+    assert (delta.DeltaTable(path).version(), data.read_delta(path).sum("id")) == (1, 16)
+    data.read_delta(path).filter(expr="id > 5").write_delta(path, mode=data.SaveMode.OVERWRITE)
+    assert pa.table(delta.DeltaTable(path).scan()).to_pylist() == [{"id": 10, "odd": 0, "note": "x"}]
+
+
+@pytest.mark.slow
+def test_iceberg_with_deleted_rows_a_renamed_column_and_snapshots(tmp_path):
+    options = {"name": "test", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": tmp_path.as_uri()}
+    first = pa.table({"id": [1, 2], "town": ["a", "b"]})
+    read = functools.partial(data.read_iceberg, table_identifier="shop.sales", catalog_kwargs=options)
+    with library("pyiceberg.catalog").load_catalog(**options) as catalog:
+        catalog.create_namespace("shop")
+        table = catalog.create_table("shop.sales", first.schema)
+        assert read().take_all() == []
+        table.append(first)
+        snapshot = table.current_snapshot().snapshot_id
+        table.delete("id = 2")
+        table.update_schema().rename_column("town", "city").add_column(
+            "size", library("pyiceberg.types").LongType()
+        ).commit()
+        table.append(pa.table({"id": [3], "city": ["c"], "size": [7]}))
+    assert read().sort("id").take_all() == [{"id": 1, "city": "a", "size": None}, {"id": 3, "city": "c", "size": 7}]
+    assert read(snapshot_id=snapshot).take_all() == first.to_pylist()
+    assert read(row_filter="city = 'a'").sum("id") == 1
+    assert read().select_columns("size").sort("size").take_all() == [{"size": 7}, {"size": None}]
+
+
+def workbook(path, rows):
+    book = library("openpyxl").Workbook()
+    for row in rows:
+        book.active.append(row)
+    book.save(path / "a.xlsx")
+    return path
+
+
+@pytest.mark.parametrize("above", [[], [[]], [["Sales"]], [["Sales"], ["Author", "Ada"], ["Year", 2026], []]])
+@pytest.mark.parametrize("margin", [[], [None]])
+def test_a_workbook_with_a_title_and_gaps_reads_like_a_clean_one(above, margin, tmp_path):
+    day = dt.datetime(2026, 1, 31)
+    rows = [*above, ["zip", "day ", "amount"], ["01067", day, 3], [], [" "], ["50667", None, 1.5]]
+    assert data.read_excel(workbook(tmp_path, [margin + row for row in rows])).take_all() == [
+        {"zip": "01067", "day": day, "amount": 3},
+        {"zip": "50667", "day": None, "amount": 1.5},
+    ]
+
+
+def test_doubtful_cells_of_a_workbook(tmp_path, caplog):
+    source = data.read_excel(workbook(tmp_path, [["a", "b"], [1, "#N/A"], ["x", 2]]))
+    assert source.take_all() == [{"a": "1", "b": None}, {"a": "x", "b": 2}]
+    assert all(text in caplog.text for text in ("#N/A", "read as text"))
+    with pytest.raises(ValueError, match="available sheets"):
+        data.read_excel(tmp_path, sheet_name="other").count()
+    with pytest.raises(ValueError, match="formula in A2"):
+        data.read_excel(workbook(tmp_path, [["a"], ["=1+1"]])).count()
+    assert data.read_excel(workbook(tmp_path, [["a", "b"], [1, 2], [], [3, 4, "a", "note"]])).sum("a") == 4
+
+
+def test_audio(tmp_path):
+    stereo = np.array([[0.5, -0.25]] * 30)
+    library("soundfile").write(tmp_path / "a.wav", stereo, 8000)
+    library("soundfile").write(tmp_path / "b.flac", stereo[:20, 0], 16_000)
+    rows = [(row["amplitude"].tolist(), row["sample_rate"]) for row in data.read_audio(tmp_path).take_all()]
+    assert rows == [(stereo.T.tolist(), 8000), ([[0.5] * 20], 16_000)]
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.mkv", "a.avi"])
+def test_video(name, tmp_path):
+    av = library("av")
+    with av.open(tmp_path / name, "w") as container:
+        stream = container.add_stream("mpeg4", rate=10, width=32, height=16)
+        for index in range(10):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(np.full((16, 32, 3), (20 * index, 0, 0), "uint8"))))
+        container.mux(stream.encode())
+    batch = data.read_videos(tmp_path, include_timestamps=True).take_batch()
+    assert (batch["frame"].shape, batch["frame_index"].tolist()) == ((10, 16, 32, 3), list(range(10)))
+    assert batch["frame"][:, 0, 0, 0].tolist() == pytest.approx(list(range(0, 200, 20)), abs=6)
+    assert batch["frame_timestamp"][3].tolist() == pytest.approx([0.3, 0.4])
+
+
+@pytest.mark.parametrize(("reader", "package"), [("excel", "openpyxl"), ("audio", "soundfile"), ("videos", "av")])
+def test_a_corrupt_file_is_named_or_skipped(reader, package, save):
+    library(package)
+    read, path = getattr(data, f"read_{reader}"), save("nothing of the kind", "broken")
+    with pytest.raises(ValueError, match="broken"):
+        read(path).count()
+    assert read(path, on_error="skip").count() == 0

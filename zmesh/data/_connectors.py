@@ -1,0 +1,117 @@
+"""Readers that need a further library. Each has an extra of its own."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Unpack
+
+from zmesh._base.extras import require
+from zmesh._base.urls import redacted_errors
+from zmesh.data._engine.counts import parse_optional_count
+from zmesh.data._engine.formats import excel, files, media, table_formats
+from zmesh.data._engine.plan import parse_columns
+from zmesh.data._types import FileOptions, Path, Paths, ReadOptions
+from zmesh.data._write import _absolute_path
+from zmesh.data.dataset import Dataset
+from zmesh.data.sources import _accepts_parallelism, _read_files, _with_read_options
+
+
+@_accepts_parallelism
+@redacted_errors()
+def read_delta(
+    path: Path,
+    version: int | None = None,
+    *,
+    columns: Sequence[str] | None = None,
+    storage_options: dict[str, str] | None = None,
+    override_num_blocks: int | None = None,
+    **options: Unpack[ReadOptions],
+) -> Dataset:
+    """Read a Delta Lake table. One with deletion vectors or column mapping is read in a single task.
+
+    Args:
+        path: The directory or URL of the table.
+        version: The version to read. By default, the latest at the time of this call.
+        columns: The columns to read. The default is all.
+        storage_options: Credentials and settings of the object storage, as `deltalake` takes them.
+        options: Options of the read tasks; see `read_parquet`.
+    """
+    require("read_delta", "deltalake")
+    version = parse_optional_count("version", version, 0)
+    source = table_formats.delta_source(_absolute_path(path, None), version, storage_options, override_num_blocks)
+    dataset = _with_read_options(source, options)
+    return dataset if columns is None else dataset.select_columns(columns)
+
+
+@_accepts_parallelism
+def read_iceberg(
+    *,
+    table_identifier: str,
+    row_filter: Any = None,
+    selected_fields: Sequence[str] = ("*",),
+    snapshot_id: int | None = None,
+    catalog_kwargs: Mapping[str, Any] | None = None,
+    override_num_blocks: int | None = None,
+    **options: Unpack[ReadOptions],
+) -> Dataset:
+    """Read an Iceberg table.
+
+    Args:
+        table_identifier: The name in the catalog, such as "shop.sales".
+        row_filter: A PyIceberg expression or its string form, by which files and rows are skipped.
+        selected_fields: The columns to read.
+        snapshot_id: The snapshot to read. By default, the latest at the time of this call.
+        catalog_kwargs: Arguments of `pyiceberg.catalog.load_catalog`, such as `name`, `type` and `uri`.
+        options: Options of the read tasks; see `read_parquet`.
+    """
+    require("read_iceberg", "pyiceberg")
+    scan: dict[str, Any] = {"selected_fields": tuple(parse_columns(selected_fields)), "snapshot_id": snapshot_id}
+    scan |= {} if row_filter is None else {"row_filter": row_filter}
+    return _with_read_options(
+        table_formats.iceberg_source(table_identifier, catalog_kwargs or {}, scan, override_num_blocks), options
+    )
+
+
+@_accepts_parallelism
+def read_excel(
+    paths: Paths, *, sheet_name: str | int | None = None, skip_rows: int | None = None, **options: Unpack[FileOptions]
+) -> Dataset:
+    """Read a sheet with a header from each `.xlsx` or `.xlsm` workbook. Empty rows and columns are dropped.
+
+    Args:
+        paths: Files or directories.
+        sheet_name: The name or index of the sheet. By default, the first visible one.
+        skip_rows: The number of rows above the header. By default, a title is skipped with a warning.
+        options: See `read_parquet`.
+    """
+    require("read_excel", "openpyxl")
+    read = partial(excel.read, sheet_name, parse_optional_count("skip_rows", skip_rows, 0))
+    return _read_files(
+        "read_excel", paths, (".xlsx", ".xlsm"), partial(files.whole_file_pieces, read, "excel"), options
+    )
+
+
+@_accepts_parallelism
+def read_audio(paths: Paths, **options: Unpack[FileOptions]) -> Dataset:
+    """Read each audio file as a row with `amplitude`, float32 of shape (channels, samples), and `sample_rate` in Hz.
+
+    See `read_parquet` for the options.
+    """
+    require("read_audio", "soundfile")
+    endings = (".wav", ".flac", ".ogg", ".opus", ".mp3", ".aif", ".aiff")
+    return _read_files(
+        "read_audio", paths, endings, partial(files.whole_file_pieces, media.read_audio, "audio"), options
+    )
+
+
+@_accepts_parallelism
+def read_videos(paths: Paths, *, include_timestamps: bool = False, **options: Unpack[FileOptions]) -> Dataset:
+    """Read each frame of videos as a row with `frame`, RGB of shape (height, width, 3), and `frame_index`.
+
+    Args:
+        paths: Files or directories.
+        include_timestamps: Add `frame_timestamp`, with the start and the end of the frame in seconds.
+        options: See `read_parquet`.
+    """
+    require("read_videos", "av")
+    endings = (".mp4", ".m4v", ".mov", ".mkv", ".webm", ".avi", ".mpg", ".mpeg", ".flv", ".wmv")
+    return _read_files("read_videos", paths, endings, partial(media.video_pieces, include_timestamps), options)

@@ -1,0 +1,60 @@
+"""Decodes audio with soundfile, and video with PyAV."""
+
+import io
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.block_builder import from_rows
+from zmesh.data._engine.formats.files import whole_file_pieces
+from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.pieces import Piece, SizeHints
+
+FRAMES_PER_TABLE = 8
+# Playlists and similar formats could make FFmpeg open other files or URLs.
+_CONTAINERS = {"format_whitelist": "mov,matroska,avi,mpeg,mpegts,flv,asf,ogg,gif"}
+
+
+def read_audio(file: File) -> Iterator[Table]:
+    """Yield the row of an audio file."""
+    import soundfile
+
+    with file.open() as stream:
+        try:
+            samples, rate = soundfile.read(io.BytesIO(stream.read()), dtype="float32", always_2d=True)
+        except soundfile.LibsndfileError as error:
+            raise ValueError(f"{file.path} cannot be read as audio: {error.error_string}") from None
+    yield from_rows([{"amplitude": samples.T, "sample_rate": rate}], "read_audio")
+
+
+def video_pieces(include_timestamps: bool, files: Sequence[File], wanted: int, sizes: SizeHints) -> list[Piece]:
+    """Return pieces that one task each decodes to the end. A second task would have to decode from the start again."""
+    pieces = whole_file_pieces(partial(read_video, include_timestamps), "video", files, wanted, sizes)
+    return [replace(piece, is_single_task=True) for piece in pieces]
+
+
+def read_video(include_timestamps: bool, file: File) -> Iterator[Table]:
+    """Yield the frames of the first video stream of a file."""
+    import av
+
+    def row(index: int, frame: Any) -> dict[str, Any]:
+        pixels = np.rot90(frame.to_ndarray(format="rgb24"), round(frame.rotation / 90))
+        if not include_timestamps:
+            return {"frame": pixels, "frame_index": index}
+        span = None if frame.time is None else frame.time + np.array([0, float(frame.duration * frame.time_base)])
+        return {"frame": pixels, "frame_index": index, "frame_timestamp": span}
+
+    try:
+        with file.open() as stream, av.open(stream, "r", container_options=_CONTAINERS) as container:
+            if not container.streams.video:
+                raise ValueError(f"{file.path} has no video stream")
+            rows = itertools.starmap(row, enumerate(container.decode(video=0)))
+            while some := list(itertools.islice(rows, FRAMES_PER_TABLE)):
+                yield from_rows(some, "read_videos")
+    except av.FFmpegError as error:
+        raise ValueError(f"{file.path} cannot be read as video: {error.strerror}") from None

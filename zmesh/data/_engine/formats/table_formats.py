@@ -1,0 +1,161 @@
+"""Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from zmesh.data._engine import blocks
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.arithmetic import is_number
+from zmesh.data._engine.formats.files import PIECES_PER_CPU
+from zmesh.data._engine.pieces import Piece, SizeHints
+from zmesh.data._engine.plan import Read
+from zmesh.data._engine.schemas import common_type, conform
+from zmesh.exceptions import SchemaError
+
+FILES_PER_PIECE_MAX = 16
+
+Scan = Callable[[Sequence[Any], pa.Schema], Iterable[Any]]  # yields record batches of some files, with these columns
+
+
+def _source(
+    name: str, scan: Scan, files: Sequence[Any], schema: pa.Schema, wanted: int | None, *, is_ordered: bool = True
+) -> Read:
+    """Return the source of a snapshot. `is_ordered`: `scan` returns the rows in the same order each time."""
+    schema = blocks.canonical_schema(schema)
+
+    def pieces(sizes: SizeHints) -> Iterator[Piece]:
+        count = max(1, min(len(files), wanted or max(PIECES_PER_CPU * sizes.cpus, len(files) // FILES_PER_PIECE_MAX)))
+        for number in range(count):
+            some = files[len(files) * number // count : len(files) * (number + 1) // count]
+            yield Piece(partial(_load, scan, some, schema), is_single_task=not is_ordered)
+
+    def narrow(names: Sequence[str]) -> Read:
+        blocks.check_names(schema.names, names)
+        return _source(name, scan, files, pa.schema(map(schema.field, names)), wanted, is_ordered=is_ordered)
+
+    return Read(name, pieces, schema=lambda: schema, narrow=narrow, names=schema.names)
+
+
+def _load(scan: Scan, files: Sequence[Any], schema: pa.Schema) -> Iterator[Table]:
+    yield schema.empty_table()
+    for batch in scan(files, schema):
+        yield conform(pa.table(pa.record_batch(batch)), schema)
+
+
+def delta_source(path: str, version: int | None, storage_options: dict[str, str] | None, wanted: int | None) -> Read:
+    """Return the source of one version of a Delta Lake table."""
+    import deltalake
+
+    table = deltalake.DeltaTable(path, version, storage_options)
+    schema = pa.schema(table.schema().to_arrow())
+    try:
+        fragments = list(table.to_pyarrow_dataset().get_fragments())
+    except deltalake.exceptions.DeltaProtocolError:  # deletion vectors or renamed columns need deltalake's own engine
+        table.scan()  # raises an error that names any feature which that lacks too
+        return _source(
+            "read_delta", _scan_delta, [(path, table.version(), storage_options)], schema, 1, is_ordered=False
+        )
+    return _source("read_delta", partial(_scan_fragments, schema), fragments, schema, wanted)
+
+
+def _scan_fragments(whole: pa.Schema, fragments: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
+    for fragment in fragments:
+        for group in fragment.split_by_row_group(schema=whole):
+            yield from group.to_table(schema=whole, columns=schema.names, use_threads=False).to_batches()
+
+
+def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
+    import deltalake
+
+    for arguments in tables:
+        yield from deltalake.DeltaTable(*arguments).scan(schema.names)
+
+
+def iceberg_source(identifier: str, catalog: Mapping[str, Any], options: Mapping[str, Any], wanted: int | None) -> Read:
+    """Return the source of one snapshot of an Iceberg table. `options` are those of its scan."""
+    from pyiceberg.catalog import load_catalog
+
+    with load_catalog(**catalog) as opened:
+        scan = opened.load_table(identifier).scan(**options)
+        tasks = list(scan.plan_files())
+    read = partial(_scan_iceberg, scan.table_metadata, scan.io, scan.projection(), scan.row_filter, scan.case_sensitive)
+    return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted)
+
+
+def _scan_iceberg(
+    metadata: Any,
+    io: Any,
+    projection: Any,
+    row_filter: Any,
+    case_sensitive: bool,
+    tasks: Sequence[Any],
+    schema: pa.Schema,
+) -> Iterator[Any]:
+    from pyiceberg.io.pyarrow import ArrowScan
+
+    scan = ArrowScan(metadata, io, projection.select(*schema.names), row_filter, case_sensitive)
+    for task in tasks:  # given several, it would load them all at once
+        yield from scan.to_record_batches([task])
+
+
+def write_delta(
+    dataset: Any,
+    path: str,
+    mode: str,
+    schema_mode: str,
+    partition_by: Sequence[str] | None,
+    storage_options: dict[str, str] | None,
+) -> None:
+    """Write a dataset in one commit. Values are converted here, because deltalake would round them silently."""
+    import deltalake
+
+    exists = deltalake.DeltaTable.is_deltatable(path, storage_options)
+    if exists and mode == "error":
+        raise FileExistsError("the Delta table already exists; pass mode='append' or mode='overwrite'")
+    if exists and mode == "ignore":
+        return
+    stored = pa.schema(deltalake.DeltaTable(path, None, storage_options).schema().to_arrow() if exists else [])
+    rows = pa.RecordBatchReader.from_stream(dataset)
+    replaces_schema = mode == "overwrite" and schema_mode == "merge"
+    fields = []
+    for field in rows.schema if len(rows.schema) else stored:
+        kind = _delta_type(field.type)
+        if field.name in stored.names and (not replaces_schema or kind == pa.null()):
+            kind = _appended_type(field.name, kind, stored.field(field.name).type)
+        fields.append(pa.field(field.name, kind))
+    schema = pa.schema(fields)
+    batches = (part for batch in rows for part in conform(pa.table(batch), schema).to_batches())
+    options: dict[str, Any] = {"mode": mode, "partition_by": partition_by, "storage_options": storage_options}
+    options["schema_mode"] = "overwrite" if replaces_schema else "merge" if schema_mode == "merge" else None
+    deltalake.write_deltalake(path, pa.RecordBatchReader.from_batches(schema, batches), **options)
+
+
+def _appended_type(name: str, own: pa.DataType, stored: pa.DataType) -> pa.DataType:
+    """Return the type of the table, if a cast to it either keeps the values or fails."""
+    is_checked = (pa.types.is_integer(own) or pa.types.is_decimal(own)) and is_number(stored)
+    merged = common_type(name, stored, own, ("the Delta table", "the dataset"))
+    if not is_checked and blocks.canonical_type(merged) != blocks.canonical_type(stored):
+        raise SchemaError(f"the column {name!r} is {own}, but {stored} in the Delta table; cast it first")
+    return stored
+
+
+def _delta_type(kind: pa.DataType) -> pa.DataType:
+    """Return the nearest type that Delta Lake has."""
+    if pa.types.is_timestamp(kind):
+        return pa.timestamp("us", kind.tz and "UTC")
+    if pa.types.is_unsigned_integer(kind):
+        return pa.int64()
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_delta_type(field.type)) for field in kind])
+    if pa.types.is_map(kind):
+        return pa.map_(_delta_type(kind.key_type), _delta_type(kind.item_type))
+    if isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType):
+        return pa.list_(_delta_type(kind.value_type))
+    if isinstance(kind, pa.FixedShapeTensorType) and len(kind.shape) == 1:
+        return _delta_type(kind.storage_type)
+    if blocks.is_tensor_or_object(kind):
+        raise SchemaError("Delta Lake cannot store the shapes of arrays; convert them to lists first")
+    return _delta_type(kind.value_type) if pa.types.is_dictionary(kind) else blocks.canonical_type(kind)
