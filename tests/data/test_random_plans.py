@@ -33,6 +33,7 @@ SEEDS = [
 ]
 ROWS_MAX = 300
 TINY_LIMITS = {
+    "_engine.arithmetic.SLICE_ROWS": 4,
     "_engine.blocks.CHUNKS_MAX": 1,
     "_engine.chain.FIRST_ROWS": 2,
     "_engine.chain.SLICE_ROWS_MAX": 7,

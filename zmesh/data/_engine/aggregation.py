@@ -34,7 +34,13 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
     if kind == "abs_max":
         return {"max": value.abs().max()}
     if dtype.is_decimal():
-        digits = value.to_physical()
+        digits, unscaled = value.to_physical(), series.to_physical()
+        largest = (
+            10**dtype.precision if dtype.precision < DIGITS_MAX else max(unscaled.max() or 0, -(unscaled.min() or 0))
+        )
+        if largest * len(series) < 10**DIGITS_MAX:
+            exact = _as_decimal(digits.sum(), dtype.scale)
+            return {"sum": exact.cast(pl.Float64)} if kind == "mean" else {"sum": exact, "overflow": pl.lit(False)}
         estimate = digits.cast(pl.Float64).sum()
         total = digits.sum()
         fits = (estimate.abs() < WRAPS_ABOVE) & (total.abs() < _int128(10**DIGITS_MAX))

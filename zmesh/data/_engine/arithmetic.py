@@ -23,6 +23,7 @@ from zmesh.data._engine import arrow_numpy, blocks, categories, decimals
 from zmesh.data._engine.lazy_modules import pc
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
+SLICE_ROWS = 1 << 15
 ADVICE = 'cast to a wider type first, such as "int64" or pyarrow.decimal128(38, 0)'
 _CHECKED = {"+": "add_checked", "-": "subtract_checked", "*": "multiply_checked", "/": "divide_checked"}
 _EXACT: dict[str, Callable[[Any, Any], Any]] = {
@@ -222,6 +223,8 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
     """Return whether each value is one of `values`. Numbers are compared by value, whatever their types."""
     value = operand(value)
     kind = value.type
+    if all(one is None for one in values):  # Arrow would find no type for them
+        return pc.and_(pc.is_null(value), arrow_numpy.scalar(bool(values)))
     wanted = [one.item() if isinstance(one, np.number) else one for one in values]
     for one in wanted if is_number(kind) else ():
         if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
@@ -328,7 +331,7 @@ def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
     if sign in _CHECKED:
         with contextlib.suppress(pa.ArrowInvalid):  # Arrow's type for the result would have too many digits
             kind = _apply(sign, pa.nulls(0, one.type), pa.nulls(0, two.type)).type
-            result = decimals.calculate_small(sign, _column(one), _column(two), kind)
+            result = _in_slices(decimals.calculate_small, sign, one, two, kind)
             return _apply(sign, one, two) if result is None else _like(result, one, two)
     scales = [getattr(value.type, "scale", 0) for value in (one, two)]
     scale = {"*": sum(scales), "/": max(*scales, QUOTIENT_SCALE_MIN), "//": 0}.get(sign, max(scales))
@@ -337,10 +340,22 @@ def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
     return _exactly(sign, one, two, kind)
 
 
+def _in_slices(method: Callable[..., Any], sign: str, one: Any, two: Any, kind: Any) -> Any:
+    """Call a function of `decimals` on slices whose temporary arrays fit the cache. None if it declines one."""
+    rows = next((len(value) for value in (one, two) if not isinstance(value, pa.Scalar)), 1)
+    results = []
+    for start in range(0, max(1, rows), SLICE_ROWS):
+        parts = (value if isinstance(value, pa.Scalar) else value.slice(start, SLICE_ROWS) for value in (one, two))
+        results.append(method(sign, *map(_column, parts), kind))
+        if results[-1] is None:
+            return None
+    return results[0] if len(results) == 1 else pa.chunked_array(results)
+
+
 def _exactly(sign: str, one: Any, two: Any, kind: Any) -> Any:
     """Return the result for integers or decimals, as decimals of the given type."""
     for method in (decimals.calculate_small, decimals.calculate):
-        result = method(sign, _column(one), _column(two), kind)
+        result = _in_slices(method, sign, one, two, kind)
         if result is not None:
             return _like(result, one, two)
     scale = kind.scale

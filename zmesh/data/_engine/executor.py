@@ -167,19 +167,30 @@ def _size_hints(line: list[Chain], settings: RunSettings, allow_few_blocks: bool
         # reader that dies is noticed by the block that waits for it.
         min_pieces *= 2 if len(line) > 1 or settings.is_followed else 1
     most = min(LARGE_PIECE_BYTES, settings.block_bytes)
-    are_large = any(step.whole for step in steps) or (allow_few_blocks and not any(step.is_udf for step in steps))
+    is_relational = allow_few_blocks and not any(step.is_udf for step in steps)
+    are_large = any(step.whole for step in steps) or (allow_few_blocks and not steps)
     batch = next((chain.min_rows for chain in line if chain.min_rows), 1)
     are_seen = any(step.gathers for step in steps) or not (steps or settings.readers)
     # A function that takes batches as they come must get the same ones, whether they are counted, taken or written.
     takers = [step for step in steps if step.is_udf and step.gathers]
-    usual = most if are_large and not takers else min(PIECE_BYTES, most)
+    usual = most if are_large and not takers else min(REDUCED_PIECE_BYTES if is_relational else PIECE_BYTES, most)
     batches = usual if takers and line[0].steps and takers[0] is steps[0] else 0
     if batches and len(takers) == 1 and are_large:
         batches = most
     elif batches and steps[-1].reduces and not any(step.is_udf for step in steps[1:]):
         batches = min(REDUCED_PIECE_BYTES, most)
     actors = [chain.resources.pool[0] for chain in line if chain.resources.pool and chain.steps[0].gathers]
-    return SizeHints(settings.cpus, usual, most, batch, min_pieces, are_seen, batches, max(actors, default=1))
+    return SizeHints(
+        settings.cpus,
+        usual,
+        most,
+        batch,
+        min_pieces,
+        are_seen,
+        batches,
+        max(actors, default=1),
+        min(PIECE_BYTES, most) if is_relational else 0,
+    )
 
 
 def _source_pieces(node: Node, settings: RunSettings, sizes: SizeHints) -> Iterator[Piece]:

@@ -29,6 +29,7 @@ POLARS_JOIN_TYPES = {
 }
 STREAMED_ROWS = 1 << 18  # of the result of a join, at once: fewer take longer to aggregate
 SPREAD_MAX = 8  # numbers between the least and the greatest id, for each row: the array has a place for each
+BITMAP_SPREAD_MAX = 64  # the same for the keys of a semi join, which take one byte each
 
 
 def key_type(name: str, left: pa.DataType, right: pa.DataType) -> pa.DataType:
@@ -86,6 +87,11 @@ class _Operands:
 
     def _key_series(self, key: str, sides: Sequence[Table | Frame], names: Sequence[str]) -> Iterator[Any]:
         pairs = list(zip(sides, names, strict=True))
+        if not any(isinstance(table, pa.Table) for table in sides):
+            series = [table[name].alias(key) for table, name in pairs]
+            if series[0].dtype == series[1].dtype and not series[0].dtype.is_float():
+                yield from series
+                return
         kind = key_type(names[0], *(kernels.column(table.slice(0, 0), name).type for table, name in pairs))
         tables = [pa.table({key: key_column(table, name, kind)}) for table, name in pairs]
         if not polars_types.is_native(kind):
@@ -135,13 +141,13 @@ class DenseIndex:
     rows: Any
 
     @classmethod
-    def of(cls, frame: Frame, key: str) -> "DenseIndex | None":
-        """Build the index of a frame, or return None if its keys are unsuitable."""
+    def of(cls, frame: Frame, key: str, lookups: int = 0) -> "DenseIndex | None":
+        """Build the index of a frame, or return None if its keys are unsuitable for so many lookups."""
         keys = frame[key]
         if keys.dtype not in (pl.Int32, pl.Int64) or keys.null_count() or not 0 < len(keys) < 2**31:
             return None
         least, most = keys.min(), keys.max()
-        if most - least >= SPREAD_MAX * len(keys):
+        if most - least >= SPREAD_MAX * (len(keys) + lookups):
             return None
         rows = np.full(most - least + 1, -1, "int32")
         rows[np.subtract(keys.to_numpy(), least, dtype="int64")] = np.arange(len(keys), dtype="int32")
@@ -232,12 +238,19 @@ class Join:
             one, other, how = other, one, how.replace("right", "left")
         if how in ("semi", "anti"):
             one, other = (other, one) if self.how.startswith("right_") else (one, other)
-            yield operands.result(_joined(one, other, keys, how))
+            found = _is_among(one[keys[0]], other[keys[0]]) if len(keys) == 1 else None
+            yield operands.result(
+                _joined(one, other, keys, how) if found is None else one.filter(found if how == "semi" else ~found)
+            )
             return
         if only_pairs:
             one = _joined(one, other, keys, "semi")
             other = _joined(other, one, keys, "semi")
-        ids = DenseIndex.of(other, keys[0]) if how in ("inner", "left") and len(keys) == 1 else None
+        if how == "inner":
+            one = _prefiltered(one, other, keys)
+        if how in ("inner", "left"):
+            other = _prefiltered(other, one, keys)
+        ids = DenseIndex.of(other, keys[0], len(one)) if how in ("inner", "left") and len(keys) == 1 else None
         if not self._is_small(one, other, operands, has_ids=ids is not None):
             yield from self._in_parts(one, other, how, operands)
         elif ids is None:
@@ -252,9 +265,9 @@ class Join:
         most = SLACK * self.block_bytes
         if (len(one) + 1) * (1 if has_ids else len(other) + 1) * width <= most:
             return True
-        keys = min(other, one, key=len).select(operands.keys)
+        keys = (side.select(operands.keys) for side in sorted((other, one), key=len))
         rows = len(one) + len(other) if POLARS_JOIN_TYPES[self.how] != "inner" else max(len(one), len(other))
-        return bool(rows * width <= most and keys.n_unique() == len(keys))
+        return bool(rows * width <= most and any(side.n_unique() == len(side) for side in keys))
 
     def _in_parts(self, one: Frame, other: Frame, how: str, operands: _Operands) -> Iterator[LazyTable]:
         """Yield the result for some rows of the left side after the other, and then what only the right side has."""
@@ -285,6 +298,36 @@ class Join:
         shares = sizes.cum_sum().to_numpy() // max(1, self.block_bytes // 2)
         for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(shares)) + 1).tolist(), len(sizes)]):
             yield start, end - start
+
+
+def _is_among(keys: Any, others: Any) -> Any:
+    """Return whether each key is among the others, by a bitmap. None unless they are integers in a narrow range."""
+    if (
+        keys.dtype not in (pl.Int32, pl.Int64)
+        or keys.null_count()
+        or others.null_count()
+        or not (len(keys) and len(others))
+    ):
+        return None
+    # The first and the last place stand for all values outside the range that both share.
+    least, most = max(keys.min(), others.min()) - 1, min(keys.max(), others.max()) + 1
+    if not 0 < most - least <= BITMAP_SPREAD_MAX * (len(keys) + len(others)) or max(-least, most) >= 2**62:
+        return None
+
+    def places(chunk: Any) -> Any:
+        return np.clip(chunk.to_numpy().astype("int64", copy=False), least, most) - least
+
+    bitmap = np.zeros(most - least + 1, bool)
+    for chunk in others.get_chunks():
+        bitmap[places(chunk)] = True
+    bitmap[[0, -1]] = False
+    return pl.Series(np.concatenate([bitmap.take(places(chunk)) for chunk in keys.get_chunks()]))
+
+
+def _prefiltered(frame: Frame, other: Frame, keys: Sequence[str]) -> Frame:
+    """Drop rows that cannot have a partner, if that is cheap and worth a copy. Fewer then need to be hashed."""
+    found = _is_among(frame[keys[0]], other[keys[0]])
+    return frame if found is None or 2 * found.sum() > len(frame) else frame.filter(found)
 
 
 def _joined(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Frame:

@@ -142,6 +142,7 @@ class SizeHints:
         batches_bytes: Replaces `target_bytes` for a source whose tables are large enough to be a batch each, which
             avoids the copy that concatenates them. It is 0 unless the first step is a function without a batch size.
         actors: The size of the largest actor pool that takes whole blocks, so that even a small file must be split.
+        min_bytes: The least that is worth a task, for a source that is as fast to read as Parquet.
     """
 
     cpus: int
@@ -152,6 +153,7 @@ class SizeHints:
     sees_blocks: bool
     batches_bytes: int
     actors: int = 1
+    min_bytes: int = 0
 
 
 def check_block_types(blocks: Iterator[Block]) -> Iterator[Block]:

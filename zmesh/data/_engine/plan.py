@@ -13,11 +13,12 @@ from zmesh.data._engine.joins import Join
 from zmesh.data._engine.operations import Compute, Drop, Filter, Operation, Rename, Select
 from zmesh.data._engine.options import UDF_OPTIONS, Resources, check_options, parse_resources
 from zmesh.data._engine.pieces import Block, Piece, SizeHints
+from zmesh.data._engine.polars_filters import filter_rows
 from zmesh.data._engine.report import SourceWarnings
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.steps import Step, UdfStep, is_callable_class
 from zmesh.data._engine.task_context import parse_on_error
-from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, where, with_columns
+from zmesh.data.expressions import Expr, divided_columns, has_only_numbers, referenced_columns, with_columns
 
 Names = Sequence[str] | None  # of all columns; None or empty: only a run finds them
 
@@ -245,7 +246,7 @@ def filter_node(node: Node, condition: Expr) -> Apply:
     reads = referenced_columns(condition)
     there = require_columns(node, reads)
     divides = tuple(divided_columns(condition))
-    function = partial(where, condition, step=_depth(node) if divides else None)
+    function = partial(filter_rows, condition, step=_depth(node) if divides else None)
     step = Step(
         f"filter({condition})",
         function,

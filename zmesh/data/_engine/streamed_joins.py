@@ -9,10 +9,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from zmesh.data._engine import exchange, kernels, plan
+from zmesh.data._engine import exchange, kernels, plan, predicates
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.chain import SMALL_TABLE_BYTES, coalesce_tables
 from zmesh.data._engine.joins import Join
+from zmesh.data._engine.operations import Filter
 from zmesh.data._engine.options import Resources
 from zmesh.data._engine.pieces import Block, LazyTable, Piece
 from zmesh.data._engine.plan import Apply, JoinNode, Node, Read
@@ -20,15 +21,26 @@ from zmesh.data._engine.schemas import concat_tables
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 
+SELECTIVITY = 0.3  # the share of rows that a condition is assumed to keep
 STREAMED_ROWS_MIN = 500_000  # a smaller side costs less to store than the other costs to index in several tasks
 
 
 def choose_side(node: JoinNode) -> int | None:
     """Return the side to stream if the other turns out to be small, or None if both must be stored."""
     rows = [_source_rows(one) for one in node.inputs]
-    side = int(rows[1] > rows[0])
+    sizes = [
+        count * _selectivity(one) if count >= STREAMED_ROWS_MIN else 0
+        for one, count in zip(node.inputs, rows, strict=True)
+    ]
+    side = int(sizes[1] > sizes[0])
     is_allowed = node.join.how in (exchange.BROADCAST_RIGHT_TYPES, exchange.BROADCAST_LEFT_TYPES)[side]
-    return side if is_allowed and rows[side] >= STREAMED_ROWS_MIN else None
+    return side if is_allowed and sizes[side] else None
+
+
+def _selectivity(node: Node) -> float:
+    """Guess the share of its largest source that a plan keeps. A wrong guess only costs time."""
+    filters = [one.operation for one in plan.walk(node) if isinstance(one, Apply) and isinstance(one.operation, Filter)]
+    return float(SELECTIVITY ** sum(len(predicates.conjuncts(one.condition)) for one in filters))
 
 
 def _source_rows(node: Node) -> int:

@@ -2,7 +2,7 @@
 
 import itertools
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -10,7 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_types
+from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_filters, polars_types
 from zmesh.data._engine.blocks import is_numeric
 from zmesh.data._engine.formats.files import (
     PIECE_BYTES_MIN,
@@ -50,6 +50,7 @@ POLARS_TYPES = {  # types that polars reads as Arrow does
     pa.string(),
     pa.binary(),
     pa.date32(),
+    pa.string_view(),
     pa.large_string(),
     pa.large_binary(),  # as in files that polars wrote
 }
@@ -62,7 +63,7 @@ class ParquetSource:
 
     Attributes:
         columns: The columns to read. None means all, including partition columns.
-        keep: A predicate. Row groups are skipped if their statistics show that it is false for every row.
+        keep: A predicate. Rows for which it is not true may be left out, such as whole groups by their statistics.
         wanted: The number of pieces, or 0 to choose it by size.
         target_schema: The schema to convert all rows to. With None, it is found from the footers.
         int96_unit: The unit of INT96 timestamps. With None, it is chosen from the first rows.
@@ -166,6 +167,7 @@ class ParquetSource:
         total = sum(group[3] for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= PIECE_BYTES_MIN * len(groups)
         each = piece_bytes(total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes)
+        each = each if self.wanted else max(each, sizes.min_bytes)
         together: list[list[Any]] = []
         full = 0.0
         for group in groups:
@@ -174,7 +176,7 @@ class ParquetSource:
                 full = 0.0
             together[-1].append(group)
             full += group[3]
-        source = replace(self, files=(), keep=None, target_schema=schema, int96_unit=unit, by_group=by_group)
+        source = replace(self, files=(), target_schema=schema, int96_unit=unit, by_group=by_group)
         return [source._piece(some) for some in together]
 
     def _kept_groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int]]:
@@ -222,7 +224,9 @@ class ParquetSource:
         files = tuple((file, first, tuple(numbers)) for file, first, numbers in by_file.values())
         rows, size = (sum(group[index] for group in groups) for index in (2, 3))
         where = describe_files([file for file, _, _ in files])
-        return Piece(partial(self.read, files), (), rows, size, where, has_batches=self.by_group)
+        return Piece(
+            partial(self.read, files), (), rows if self.keep is None else None, size, where, has_batches=self.by_group
+        )
 
     def read(self, files: Sequence[tuple[File, int, Sequence[int]]]) -> Iterator[Any]:
         """Yield the tables of row groups: (file, number of their first row, numbers of the groups) each."""
@@ -230,6 +234,13 @@ class ParquetSource:
             for table in read_files(partial(self._read, numbers), (file,), first):
                 is_frame = not isinstance(table, pa.Table)
                 yield table if is_frame else conform(table, self.target_schema, may_round=self.is_schema_given)
+
+    def _conditions(self, schema: pa.Schema) -> Callable[[Any], list[Any]] | None:
+        """Return the parts of `keep` that polars can apply to a file; see `kernels.read_parquet`."""
+        if self.keep is None:
+            return None
+        names = [one.name for one in blocks.canonical_schema(schema) if _has_bounds(one, self.target_schema)]
+        return lambda own: polars_filters.translate(self.keep, {name: own[name] for name in names if name in own})[0]
 
     def _read(self, numbers: Sequence[int], file: File) -> Iterator[Any]:
         with file.open() as stream:
@@ -240,7 +251,7 @@ class ParquetSource:
             lengths = [footer.row_group(number).num_rows for number in range(max(wanted, default=-1) + 1)]
             table = None
             if file.is_local and reader.is_plain and wanted and columns != [] and footer.num_rows >= POLARS_ROWS_MIN:
-                table = _read_with_polars(file.path, schema, lengths, wanted, columns)
+                table = _read_with_polars(file.path, schema, lengths, wanted, columns, self._conditions(schema))
             if table is None:
                 try:
                     table = reader.read(wanted, columns)
@@ -291,7 +302,12 @@ def _read_groups_separately(
 
 
 def _read_with_polars(
-    path: str, schema: pa.Schema, rows: list[int], groups: Sequence[int], columns: Sequence[str] | None
+    path: str,
+    schema: pa.Schema,
+    rows: list[int],
+    groups: Sequence[int],
+    columns: Sequence[str] | None,
+    conditions: Callable[[Any], list[Any]] | None,
 ) -> Any:
     """Return a frame of row groups, which polars reads in half the time. None if it might give other types.
 
@@ -301,7 +317,7 @@ def _read_with_polars(
     fields = [one for one in schema if columns is None or one.name in columns]
     if not all(map(_is_for_polars, fields)) or groups[-1] - groups[0] != len(groups) - 1:
         return None
-    frame = kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]))
+    frame = kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]), conditions)
     # polars reads dates that were written from date64 as timestamps.
     return None if frame is None or pl.Datetime in frame.dtypes else frame
 
