@@ -1,5 +1,6 @@
 """Values keep their meaning in user functions, in blocks with different columns, and in files."""
 
+import copy
 import datetime as dt
 import uuid
 
@@ -46,6 +47,7 @@ def test_rows_that_a_function_selects_keep_their_values(batch_format):
         return batch[wanted] if batch_format == "pandas" else {name: cells[wanted] for name, cells in batch.items()}
 
     assert data.from_arrow(table).map_batches(select, batch_format=batch_format).take_all() == table[1:].to_pylist()
+    assert data.from_arrow(table).map_batches(copy.deepcopy, batch_format=batch_format).take_all() == table.to_pylist()
 
 
 def test_changes_in_place_are_kept():
@@ -108,6 +110,21 @@ def test_a_reordered_series_is_aligned(function):
     )
 
 
+def test_dicts_without_a_common_type_reach_functions():
+    dicts = [{"x": 1}, {"x": "a", "y": 2}]
+    source = data.from_items([{"a": one} for one in dicts], override_num_blocks=1)
+    assert values(source.map_batches(lambda table: table, batch_format="pyarrow")) == dicts
+    assert values(source.add_column("a", lambda frame: frame["a"].map(len))) == [1, 2]
+    with pytest.raises(TypeError, match="Python objects"):
+        source.sort("a").take_all()
+
+
+def test_periods_in_expressions_and_lists():
+    months = list(pd.period_range("2026-01", periods=3, freq="M"))
+    source = data.from_items(months).filter(expr=(col("item") > months[0]) & col("item").is_in(months[:2]))
+    assert source.aggregate(aggregate.AsList("item")) == {"list(item)": [months[1]]}
+
+
 def test_a_named_index_becomes_a_column():
     frame = pd.DataFrame({"key": [1, 0], "a": [5, 6]})
     for indexed in (frame.set_index("key"), frame.set_index("key", drop=False)):
@@ -135,14 +152,15 @@ def test_numpy_times_get_the_finest_unit():
     "keys",
     [pd.period_range("2026-01", periods=2, freq="M"), pd.cut([1, 7], [0, 5, 10]), [uuid.UUID(int=1), uuid.UUID(int=2)]],
 )
-def test_keys_keep_their_type(keys):
+def test_keys_keep_their_type(keys, tmp_path):
     is_uuid = isinstance(keys, list)
     source = (
         data.from_arrow(pa.table({"a": pa.array([key.bytes for key in keys], pa.uuid())}))
         if is_uuid
         else data.from_pandas(pd.DataFrame({"a": keys}))
     )
-    grouped = source.groupby("a").count()
+    source.groupby("a").count().write_parquet(tmp_path)
+    grouped = data.read_parquet(tmp_path)
     assert (values(grouped) if is_uuid else grouped.to_pandas()["a"].tolist()) == list(keys)
 
 

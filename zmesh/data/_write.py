@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from zmesh._base.extras import require
 from zmesh._base.urls import redacted_errors
-from zmesh.data._engine import exchange
+from zmesh.data._engine import categories, exchange
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.blocks import with_vectors
@@ -31,6 +31,7 @@ from zmesh.data._engine.formats.sinks import FileSink, encode_csv, encode_parque
 from zmesh.data._engine.lazy_modules import fs, pq
 from zmesh.data._engine.pieces import Block, Piece
 from zmesh.data._engine.plan import Exchange, is_uneven
+from zmesh.data._engine.schemas import is_flat
 from zmesh.data._engine.settings import RunSettings
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.data._types import (
@@ -212,7 +213,12 @@ def write_files(
 
 
 def _write_block(sink: FileSink, table: Table | Frame, task: TaskContext) -> Any:
-    return sink(with_structs(table) if isinstance(table, pa.Table) and sink.ending != "json" else table, task)
+    if isinstance(table, pa.Table) and sink.ending != "json":
+        table = with_structs(table)
+        for index, field in enumerate(table.schema):
+            if pa.types.is_dictionary(field.type) and not is_flat(field.type.value_type):  # as from `pandas.cut`
+                table = table.set_column(index, field.name, categories.decode(table[index]))
+    return sink(table, task)
 
 
 def _check_duration_units(schemas: Iterable[bytes]) -> None:

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, overload
@@ -14,7 +15,7 @@ from zmesh.data import _write
 from zmesh.data import aggregate as aggregates
 from zmesh.data import datasink as datasinks
 from zmesh.data._engine import blocks, columns, exchange, plan
-from zmesh.data._engine.batch_formats import check_batch_format, to_arrays, to_batch, with_structs
+from zmesh.data._engine.batch_formats import BLOCK_FORMAT, check_batch_format, to_arrays, to_batch, with_structs
 from zmesh.data._engine.columns import Schema
 from zmesh.data._engine.counts import check_number, parse_count, parse_optional_count
 from zmesh.data._engine.executor import execute
@@ -299,7 +300,8 @@ class Dataset:
         check_batch_format(batch_format)
         if batch_format == "pandas":
             require("add_column", "pandas", alternative='pass batch_format="numpy"')
-        return self.map_batches(partial(columns.add, col, fn, batch_format), batch_format="pyarrow", **options)
+        node: Any = self.map_batches(partial(columns.add, col, fn, batch_format), **options)._node
+        return self._derive(replace(node, step=replace(node.step, batch_format=BLOCK_FORMAT)))
 
     def select_columns(self, cols: str | Sequence[str]) -> "Dataset":
         """Keep only these columns, in this order."""

@@ -20,6 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy, blocks, categories, decimals
+from zmesh.data._engine.block_builder import build_column
 from zmesh.data._engine.lazy_modules import pc
 
 QUOTIENT_SCALE_MIN = 6  # fractional digits of a decimal quotient that is too wide for Arrow's own rule
@@ -225,6 +226,10 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
     kind = value.type
     if all(one is None for one in values):  # Arrow would find no type for them
         return pc.and_(pc.is_null(value), arrow_numpy.scalar(bool(values)))
+    if isinstance(kind, pa.BaseExtensionType) and not blocks.is_tensor_or_object(kind):
+        given = build_column(values, "values", "is_in")
+        if given.type == kind:
+            return pc.is_in(_column(value).storage, given.storage)
     wanted = [one.item() if isinstance(one, np.number) else one for one in values]
     for one in wanted if is_number(kind) else ():
         if isinstance(one, str) and re.match(r"-?0[\dxX]|\+", one):  # Arrow would parse it, and lose the prefix
@@ -266,6 +271,8 @@ def operand(value: Any) -> Any:
     """Return a value as a column or scalar of a type for which Arrow has kernels."""
     if type(value) is int and not -(2**63) <= value < 2**63:
         return pa.scalar(value, pa.uint64()) if 0 < value < 2**64 else pa.scalar(Decimal(value))
+    if type(value).__name__ in ("Period", "Interval") and type(value).__module__.startswith("pandas"):
+        return build_column([value], "literal", "an expression")[0]
     if not _is_arrow(value):
         value = arrow_numpy.scalar(value)
     value = categories.decode(value)

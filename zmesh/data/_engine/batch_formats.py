@@ -20,9 +20,9 @@ from zmesh.data._engine.blocks import (
     is_tensor_or_object,
     single_chunk,
 )
-from zmesh.exceptions import SchemaError
 
 BATCH_FORMATS = ("default", "numpy", "pandas", "pyarrow", None)
+BLOCK_FORMAT = "block"  # internal: the table as the engine holds it
 
 
 def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) -> Any:
@@ -31,6 +31,8 @@ def to_batch(table: Table, batch_format: str | None, *, writable: bool = False) 
     Args:
         writable: Return arrays that the caller may modify, instead of views of the object store.
     """
+    if batch_format == BLOCK_FORMAT:
+        return table
     if batch_format in ("pyarrow", None):
         return with_structs(table)
     if batch_format == "pandas":
@@ -79,14 +81,16 @@ def with_structs(table: Table) -> Table:
         if isinstance(field.type, Dicts):
             try:
                 values = pa.array(list(_objects(table[index])), field.type.arrow_type)
-            except (pa.ArrowException, OverflowError) as error:
-                raise SchemaError(f"the dicts in the column {field.name!r} have no common type: {error}") from None
+            except (pa.ArrowException, OverflowError):  # the values of a key have no common type
+                values = Objects().wrap_array(single_chunk(table[index]).storage)
             table = table.set_column(index, field.name, values)
     return table
 
 
 def column_to_cells(column: pa.ChunkedArray) -> Any:
     """Return the values that a column has in rows."""
+    if pa.types.is_list(column.type) and _is_period(column.type.value_type):
+        return [list(column_to_cells(pa.chunked_array([cell.values]))) if cell.is_valid else None for cell in column]
     if _is_period(column.type):
         return column.to_pandas().to_numpy(object, na_value=None)
     return list(column_to_numpy(column)) if is_tensor_or_object(column.type) else column.to_pylist()

@@ -1,7 +1,7 @@
 """Preserves the columns that a user function returns without modifying them.
 
 Python, NumPy and pandas cannot express all of Arrow's types, so converting a column back would change it. A column is
-recognized by the identity of its array or cells, and then taken from the input. Equal values are not enough: a function
+recognized by the identity of its array or cells, and then taken from the input. Equal arrays are not enough: a function
 may have converted integers to floats on purpose.
 """
 
@@ -20,6 +20,7 @@ from zmesh.data._engine.aliases import Column, Table
 from zmesh.data._engine.batch_formats import column_to_cells, column_to_numpy, rows_from_cells, to_batch
 from zmesh.data._engine.block_builder import from_batch, from_rows, from_series, is_masked
 
+_TIMESTAMP_DTYPES = [f"datetime64[{unit}]" for unit in ("s", "ms", "us", "ns")]
 _INFERRED_TYPES = (pa.null(), pa.bool_(), pa.int64(), pa.float64(), pa.string(), pa.binary())
 
 
@@ -39,9 +40,12 @@ class _Cells:
         }
         try:
             rows = [self._rows[id(value)] for value in values]
+            may_differ = any(map(_is_mutable, values))
         except KeyError:
-            return _as_map(values, self._column.type)
-        if any(map(_is_mutable, values)):
+            if len(values) != len(self._cells) or not _are_equal([values[0]], self._cells[:1]):
+                return _as_map(values, self._column.type)
+            rows, may_differ = list(range(len(values))), True  # they may be copies
+        if may_differ:
             self._pristine = self._convert() if self._pristine is None else self._pristine
             if not _are_equal(list(values), [None if row is None else self._pristine[row] for row in rows]):
                 return _as_map(values, self._column.type)
@@ -88,7 +92,7 @@ class BatchInput:
     def to_table(self, batch: Any, caller: str) -> Table:
         """Convert a batch that the function has returned."""
         table = from_batch(batch, caller, self._restore)
-        for field in self.table.schema if isinstance(self.batch, pa.Table) else ():
+        for field in self.table.schema if self._format in ("pyarrow", None) else ():
             index = table.schema.get_field_index(field.name) if isinstance(field.type, blocks.Dicts) else -1
             if index >= 0 and table[index].equals(self.batch[field.name]):
                 table = table.set_column(index, field.name, self.table[field.name])
@@ -104,6 +108,10 @@ class BatchInput:
         is_series = hasattr(values, "iloc")
         if not (is_series or isinstance(values, np.ndarray)) or values.ndim != 1:
             return None
+        zone = getattr(self.table[name].type, "tz", None)
+        if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC
+            times = pa.array(values)
+            return times.cast(pa.timestamp(times.type.unit, zone))
         if str(values.dtype) != str(self._dtypes[name]):
             return None
         if name in self._cells:
@@ -131,7 +139,7 @@ def _restore_array(values: Any, column: pa.ChunkedArray, is_same_array: bool) ->
     if values.dtype == object or (kind.id in arrow_numpy.DTYPES and not column.null_count):
         return None
     if pa.types.is_timestamp(kind):
-        return pa.array(values).cast(kind)  # the array is in UTC
+        return None
     given = column_to_numpy(column)
     if is_same_array and np.array_equal(values, given, equal_nan=True):
         return column
@@ -171,7 +179,7 @@ def _are_equal(values: list[Any], others: list[Any]) -> bool:
     """Compare nested values strictly. Unlike `==`, their pickles tell 1 from 1.0, and match arrays and NaN."""
     streams = io.BytesIO(), io.BytesIO()
     for stream, cells in zip(streams, (values, others), strict=True):
-        pickler = pickle.Pickler(stream, pickle.HIGHEST_PROTOCOL)
+        pickler = pickle.Pickler(stream, protocol=4)  # later ones record whether an array is writable
         pickler.fast = True  # without references between equal objects
         try:
             pickler.dump(cells)
