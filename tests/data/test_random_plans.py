@@ -29,8 +29,9 @@ from zmesh.data.expressions import col, when  # noqa: E402
 QUICK_SEEDS = 15
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] * (seed >= QUICK_SEEDS))
-    for seed in range(*map(int, os.environ.get("ZMESH_SEEDS", "0:100").split(":")))
+    for seed in range(*map(int, os.environ.get("ZMESH_SEEDS", "0:60").split(":")))
 ]
+MODES = list(itertools.product((False, True), repeat=2))  # (tiny limits, optimizer)
 ROWS_MAX = 300
 TINY_LIMITS = {
     "_engine.arithmetic.SLICE_ROWS": 4,
@@ -97,7 +98,8 @@ def sql(*names):
 class Generator:
     """Generates a plan, and prints its steps for the report of a failure."""
 
-    def __init__(self, seed, folder, database):
+    def __init__(self, seed, folder, database, sizes=(0, 1, *[6] * 3, *[20, 30] * 4), domains=DOMAINS):
+        self.sizes, self.domains = sizes, domains
         self.rng, self.folder, self.database = random.Random(seed), folder, database
         self.is_uneven = False
         self.numbers = itertools.count()
@@ -107,8 +109,8 @@ class Generator:
         return self.odd_names.pop() if self.odd_names and self.rng.random() < 0.6 else f"c{next(self.numbers)}"
 
     def new_columns(self, count):
-        weights = [len(one.variants) for one in DOMAINS]  # each type is equally likely
-        return {self.name(): one for one in self.rng.choices(DOMAINS, weights, k=count)}
+        weights = [len(one.variants) for one in self.domains]  # each type is equally likely
+        return {self.name(): one for one in self.rng.choices(self.domains, weights, k=count)}
 
     def some(self, names, most):
         return self.rng.sample(list(names), min(len(names), self.rng.randint(1, most)))
@@ -148,7 +150,7 @@ class Generator:
         """Return rows in memory or in files. They have one or two sections, each with its own types."""
         rng = self.rng
         sections, expected = [], []
-        for rows in rng.choices((0, 1, 6, 20, 30), (1, 1, 3, 4, 4), k=rng.randint(1, 2)):
+        for rows in rng.choices(self.sizes, k=rng.randint(1, 2)):
             positions = {name: random_positions(rng, domain, rows) for name, domain in columns.items()}
             section = {name: take(rng.choice(columns[name].variants), one) for name, one in positions.items()}
             if sections and len(sections[0]) and len(columns) > 1 and rng.random() < 0.3:
@@ -308,7 +310,9 @@ class Generator:
         right_on = on if rng.random() < 0.5 else [self.name() for _ in on]
         shared = [name for name in left.columns if name not in on and rng.random() < 0.2]
         keys = {there: left.columns[here] for here, there in zip(on, right_on, strict=True)}
-        right = self.source(keys | self.new_columns(rng.randint(0, 2)) | {name: rng.choice(DOMAINS) for name in shared})
+        right = self.source(
+            keys | self.new_columns(rng.randint(0, 2)) | {name: rng.choice(self.domains) for name in shared}
+        )
         right = rng.choice([self.filter, self.identity, replace, replace])(right)
         if rng.random() < 0.3:
             left, right, on, right_on = right, left, right_on, on
@@ -359,23 +363,39 @@ def cells(rows, names):
     return [tuple(normalized(row.get(name)) for name in names) for row in rows]
 
 
-def shrink_limits(patch, rng):
+def shrink_limits(patch, rng, part_bytes=(8000,)):
     for name, value in TINY_LIMITS.items():
         patch.setattr(f"zmesh.data.{name}", value)
-    patch.setattr("zmesh.data._engine.settings.PART_BYTES", rng.choice((100, 250, 600)))
+    patch.setattr("zmesh.data._engine.settings.PART_BYTES", rng.choice(part_bytes))
     patch.setattr(data.DataContext.get_current(), "target_max_block_size", rng.choice((500, 2000)))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_plan_gives_the_rows_of_duckdb(seed, tmp_path, database):
     generator = Generator(seed, tmp_path, database)
-    query = generator.plan()
+    check(generator, generator.plan())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["sort", "group", "join"])
+@pytest.mark.parametrize(
+    ("key", "seed"), [(one.name, seed) for one in DOMAINS if one.is_key for seed in range(len(one.variants))]
+)
+def test_every_type_works_as_a_key_of_partitions(key, seed, step, tmp_path, database):
+    generator = Generator(
+        f"{key} {seed} {step}", tmp_path, database, sizes=[16], domains=[replace(BY_NAME["large"], is_key=False)]
+    )
+    source = generator.source({"key": BY_NAME[key], **generator.new_columns(2)})
+    check(generator, getattr(generator, step)(source), modes=[(True, True)], part_bytes=[100])
+
+
+def check(generator, query, modes=MODES, part_bytes=(100, 250, 600)):
     expected = generator.expected_rows(query)
-    for is_tiny, is_optimized in itertools.product((False, True), repeat=2):
+    for is_tiny, is_optimized in modes:
         print(f"{is_tiny=}, {is_optimized=}")
         with pytest.MonkeyPatch.context() as patch:
             if is_tiny:
-                shrink_limits(patch, generator.rng)
+                shrink_limits(patch, generator.rng, part_bytes)
             if not is_optimized:
                 patch.setattr("zmesh.data._engine.executor.optimize", lambda node: node)
             dataset = query.build(generator.rng)

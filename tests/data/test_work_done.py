@@ -1,5 +1,7 @@
 """Which columns and files a plan reads, what it stores, and which actors get work."""
 
+import subprocess
+import sys
 import uuid
 
 import pytest
@@ -93,3 +95,20 @@ def test_every_actor_gets_work(source, method, tmp_path, monkeypatch):
     tagged = apply(Tagger, concurrency=4, **({"batch_size": 10} if method == "map_batches" else {})).take_all()
     assert [row["id"] for row in tagged] == list(range(35))
     assert len({row["actor"] for row in tagged}) == 4
+
+
+POOL_WITHOUT_ROOM = """
+import zmesh
+
+class Model:
+    def __call__(self, batch):
+        return batch
+
+zmesh.init("local", num_cpus=1, resources={"seat": 1})
+assert zmesh.data.range(9).map_batches(Model, concurrency=2, resources={"seat": 1}).count() == 9
+"""
+
+
+@pytest.mark.slow
+def test_a_pool_runs_even_if_the_mesh_has_no_room_for_all_its_actors():
+    subprocess.run([sys.executable, "-c", POOL_WITHOUT_ROOM], check=True, timeout=300)

@@ -159,12 +159,12 @@ class Expr:
                 value = datetime.date.fromisoformat(value)
         if isinstance(found[0], float) and isinstance(value, int | float | Decimal) and function is pc.equal:
             value = (
-                float(np.float32(value)) if abs(value) < 1e38 and float(np.float32(value)) in found else value
+                float(np.float32(value)) if abs(float(value)) < 1e38 and float(np.float32(value)) in found else value
             )  # as `is_in` may round it
         if {type(found[0]), type(value)} == {Decimal, float}:
             found, value = (float(found[0]), float(found[1])), float(value)  # as `compute` compares them
         try:
-            return bool(_range_predicates()[function](*found, value))
+            return bool(_range_predicates()[function](found[0], found[1], value))
         except TypeError:  # the column has another type, which is converted when it is compared
             return True
 

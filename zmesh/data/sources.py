@@ -443,17 +443,19 @@ def _where(dataset: Dataset, expression: Any, names: tuple[str, ...] | None) -> 
     return kept if names is None else kept.select_columns(names)
 
 
-def _parquet_node(source: ParquetSource, *, may_narrow: bool) -> Read:
+def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bool = False) -> Read:
     def narrow(columns: Sequence[str]) -> Read:
         # A column that was left out stays so: what needs it says that it is missing.
         is_fewer = source.columns is None or set(columns) <= set(source.columns)
-        return _parquet_node(source.narrowed(columns) if is_fewer else source, may_narrow=True)
+        return _parquet_node(source.narrowed(columns) if is_fewer else source, may_narrow=True, is_for_one_run=True)
 
     def prune(keep: Any) -> Read:
-        return _parquet_node(replace(source, keep=keep), may_narrow=True)
+        return _parquet_node(replace(source, keep=keep), may_narrow=True, is_for_one_run=True)
 
     paths = [one.path for one in source.files]
     count = None if any(one.skips for one in source.files) else source.count  # only a run finds what is left out
+    if count is not None and is_for_one_run:  # every join above it asks, and the files may change before another run
+        count = functools.cache(count)
     read = Read(
         "read_parquet",
         source.pieces,

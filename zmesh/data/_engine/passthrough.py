@@ -80,6 +80,12 @@ class BatchInput:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
         self._format = batch_format
         given = {} if isinstance(self.batch, pa.Table) else dict(self.batch.items())
+        if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
+            given = {
+                name: given[name]
+                for name, one in zip(table.column_names, table.columns, strict=True)
+                if one.null_count or one.type.id not in arrow_numpy.DTYPES
+            }
         self._dtypes = {name: values.dtype for name, values in given.items()}
         self._arrays = given if isinstance(self.batch, dict) else {}
         self._names = {id(values): name for name, values in self._arrays.items()}
@@ -112,7 +118,7 @@ class BatchInput:
         if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC
             times = pa.array(values)
             return times.cast(pa.timestamp(times.type.unit, zone))
-        if str(values.dtype) != str(self._dtypes[name]):
+        if values.dtype is not self._dtypes[name] and str(values.dtype) != str(self._dtypes[name]):
             return None
         if name in self._cells:
             return self._cells[name].find(values.tolist())
@@ -136,9 +142,11 @@ def _needs_cells(column: pa.ChunkedArray) -> bool:
 def _restore_array(values: Any, column: pa.ChunkedArray, is_same_array: bool) -> Column | None:
     """Return the column for an array of numbers or times that has the dtype in which `column` was passed."""
     kind = column.type
-    if values.dtype == object or (kind.id in arrow_numpy.DTYPES and not column.null_count):
-        return None
-    if pa.types.is_timestamp(kind):
+    if (
+        values.dtype == object
+        or pa.types.is_timestamp(kind)
+        or (kind.id in arrow_numpy.DTYPES and not column.null_count)
+    ):
         return None
     given = column_to_numpy(column)
     if is_same_array and np.array_equal(values, given, equal_nan=True):

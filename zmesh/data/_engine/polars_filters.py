@@ -58,7 +58,7 @@ def translate(condition: Expr, schema: Mapping[str, Any]) -> tuple[list[Any], li
 
 def _translate(node: Expr, schema: Mapping[str, Any]) -> Any:
     function: Any = node._function
-    connect = {pc.and_kleene: operator.and_, pc.or_kleene: operator.or_, pc.invert: operator.invert}.get(function)
+    connect: Any = {pc.and_kleene: operator.and_, pc.or_kleene: operator.or_, pc.invert: operator.invert}.get(function)
     if connect is not None:
         return connect(*(_translate(part, schema) for part in node._parts))
     first, *others = node._parts

@@ -33,7 +33,11 @@ def is_total(condition: Expr) -> bool:
     matches = (pc.starts_with, pc.ends_with, pc.match_substring, pc.match_like, pc.match_substring_regex)
     return all(
         node._function in (_column, _identity, arithmetic.is_in, *tests)
-        or (getattr(node._function, "func", None) is _on_values and getattr(node._function, "args", ())[0] in matches)
+        or (
+            isinstance(node._function, functools.partial)
+            and node._function.func is _on_values
+            and node._function.args[0] in matches
+        )
         for node in _walk(condition)
     )
 
