@@ -211,7 +211,7 @@ class Generator:
         if numbers and self.rng.random() < 0.7:
             one = self.rng.choice(numbers)
             value, text, parameters = 3 - col(one).fill_null(1) * 2, f"3 - coalesce({sql(one)}, 1) * 2::bigint", []
-            domain = query.columns[one]
+            domain = BY_NAME["integer"] if query.columns[one].name == "unsigned" else query.columns[one]
             if self.rng.random() < 0.5:
                 condition, test, parameters = self.condition(query)
                 value, text = when(condition).then(value).otherwise(0), f"if({test}, {text}, 0)"
