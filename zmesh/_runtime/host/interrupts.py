@@ -8,7 +8,10 @@ import _thread
 import opcode
 import signal
 import threading
+from time import sleep
 from types import FrameType
+
+RESEND_DELAY_S = 0.001  # without the GIL, the signal would otherwise arrive before its handler has returned
 
 # The instruction that looks up `__enter__`, just before the call to it. Earlier versions do both in one step.
 _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opcode.opmap else None
@@ -16,9 +19,23 @@ _LOAD_ENTER = bytes((opcode.opmap["LOAD_SPECIAL"], 0)) if "LOAD_SPECIAL" in opco
 
 def defer_if_entering(number: int, frame: FrameType | None) -> bool:
     """If a signal interrupted zmesh as it entered a `with` block, send the signal again and return True."""
-    if _LOAD_ENTER is None or frame is None or not str(frame.f_globals.get("__name__")).startswith("zmesh."):
+    if _LOAD_ENTER is None or not _is_entering(frame):
         return False
-    if frame.f_code.co_code[frame.f_lasti - 2 : frame.f_lasti] != _LOAD_ENTER:
-        return False
-    _thread.start_new_thread(signal.pthread_kill, (threading.main_thread().ident or 0, number))
+    _thread.start_new_thread(_send_again, (threading.main_thread().ident or 0, number))
     return True
+
+
+def _is_entering(frame: FrameType | None) -> bool:
+    """Search the whole stack, because a signal can also interrupt the handler of an earlier one."""
+    callee = ""
+    while frame is not None:
+        is_ours = str(frame.f_globals.get("__name__")).startswith("zmesh.")
+        if is_ours and callee != "__enter__" and frame.f_code.co_code[frame.f_lasti - 2 : frame.f_lasti] == _LOAD_ENTER:
+            return True
+        callee, frame = frame.f_code.co_name, frame.f_back
+    return False
+
+
+def _send_again(thread: int, number: int) -> None:
+    sleep(RESEND_DELAY_S)
+    signal.pthread_kill(thread, number)
