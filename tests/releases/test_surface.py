@@ -5,11 +5,11 @@
 A snapshot is never edited. It shows what exists, not how it behaves.
 """
 
+import ast
 import gzip
 import importlib
 import json
 import multiprocessing
-import re
 import subprocess
 import sys
 import tempfile
@@ -130,7 +130,7 @@ def record_modules(commit):
     for file in sorted(root.glob("zmesh/**/*.py")):
         module = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
         if "._" not in module and file.with_name("__init__.py").exists():
-            defined = re.findall(r"^(?:class|def|async def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
+            defined = [node.name for node in ast.parse(file.read_text()).body if getattr(node, "name", "_")[0] != "_"]
             lines.append(" ".join([module, *sorted(set(defined))]))
     return "\n".join(lines) + "\n"
 
