@@ -45,7 +45,7 @@ def link_packages(wanted, folder):
     for one in wanted:
         requirements += requirements_of(one.strip("[]")) if one.startswith("[") else [one]
     venv.create(folder, symlinks=True)
-    packages = folder / f"lib/python3.{sys.version_info.minor}/site-packages"
+    packages = folder / f"lib/python3.{sys.version_info.minor}{sys.abiflags}/site-packages"
     if emulation := sys.modules.get("like_macos"):  # see tests/portable/emulation.py
         requirements.append("psutil")
         (packages / "like_macos.py").symlink_to(emulation.__file__)

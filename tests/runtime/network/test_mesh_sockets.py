@@ -234,9 +234,9 @@ def test_without_an_answer_to_zap_nothing_is_taken_in(peers: Any) -> None:
     b.gate.serve = b.gate.fileno = lambda: False
     a = peers(A, CurveKeys("mixed", right.server_public, right.server_secret, other.client_public, other.client_secret))
     a.sockets.tell(b"", b.address, b"let me in")
-    quiet(a, b, seconds=0.7)
+    until(lambda: b.gate.denied, a, b)  # it is refused frame by frame
+    quiet(a, b)
     assert not b.heard
-    assert b.gate.denied, "it was refused frame by frame"
 
 
 def test_a_key_that_is_accepted_no_more_gets_nothing_through_on_an_old_connection(peers: Any) -> None:
