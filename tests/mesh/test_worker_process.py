@@ -172,6 +172,23 @@ def test_a_worker_with_the_patches_of_gevent_lends_its_cpu_and_can_be_cancelled(
     assert (tmp_path / "interrupted").exists()
 
 
+@pytest.mark.parametrize(("is_patched", "timeout"), [(True, None), (True, 0.001), (False, 0)])
+def test_a_loop_of_waits_lends_the_cpu_even_if_an_earlier_task_has_applied_gevent(is_patched, timeout):
+    pytest.importorskip("gevent")
+
+    @zmesh.remote
+    def outer():
+        pending = [zmesh.remote(lambda: time.sleep(0.02)).remote() for _ in range(30)]
+        while pending:
+            _, pending = zmesh.wait(pending, timeout=timeout)
+        return 1
+
+    with zmesh.init("local", num_cpus=1):
+        if is_patched:
+            zmesh.get(zmesh.remote(patch).remote())
+        assert zmesh.get([outer.remote() for _ in range(3)], timeout=HANGS_S) == [1, 1, 1]
+
+
 @pytest.mark.parametrize("kind", ["plain", "threaded", "async"])
 def test_a_worker_with_the_patches_of_gevent_can_become_an_actor(kind):
     pytest.importorskip("gevent")

@@ -55,7 +55,7 @@ class WorkerCore(ClientCore):
         self.last_state = LastState(self.node, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
         self.looks.add_calls(lambda: list(self.server.running.values()))
-        self.blocking = Blocking(timers, self.thief, self.server)
+        self.blocking = Blocking(timers, self.thief, self.server, self.victim)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
         self.end = WorkerExit(
             self.node,
@@ -101,6 +101,8 @@ class WorkerCore(ClientCore):
         running = self.thief.running
         assert running is not None
         self._current = None
+        if self.blocking.is_polling:
+            self.blocking.end()
         if not self.server.groups:  # else it was the actor of this process, which is over
             self._record(running, status, value, now)
         self.thief.finished(status, value, inside, size, now)
@@ -147,6 +149,7 @@ class WorkerCore(ClientCore):
         running = self.thief.running
         assert running is not None
         self._record(running, INLINE, None, now)
+        self.blocking.end()
         self.server.open(places)
         self.thief.item(INLINE, ready, [], now)
         self.thief.keep_less(lent)

@@ -13,6 +13,7 @@ Source: traps and settings in docs/internals/network.md.
 import contextlib
 import select
 from collections.abc import Callable, Container
+from select import poll as native_poll  # bound here: that of gevent would switch greenlets under the reactor's lock
 from typing import Any
 
 import zmq
@@ -295,7 +296,7 @@ class ClientSockets:
         if len(self._by_fd) <= FEW_SOCKETS:
             return False
         if self._poll is None:
-            self._poll = select.poll()
+            self._poll = native_poll()
             for fd in self._by_fd:
                 self._poll.register(fd, select.POLLIN)
         for fd, _ in self._poll.poll(0):

@@ -389,7 +389,7 @@ class Reactor:
                     now = self._look_for(waiter, now, deadline)
                     if waiter.satisfied or self._is_signalled() or (deadline is not None and now >= deadline):
                         if begun:
-                            self._resume_task()
+                            self._resume_task(timed_out=not waiter.satisfied)
                         self._leave(waiter)
                         self.holder = 0
                         left = True
@@ -469,11 +469,11 @@ class Reactor:
             self.pump(now, everything=False, some=True)
             now = monotonic()
 
-    def _resume_task(self) -> None:
+    def _resume_task(self, *, timed_out: bool = False) -> None:
         assert self._blocking is not None
         self._task_waits -= 1
         if not self._task_waits:
-            self._blocking.end()
+            self._blocking.end(timed_out=timed_out)
         if self.core.effects:
             self.pump(monotonic(), everything=False)
 
@@ -542,7 +542,7 @@ class Reactor:
         if self._node_pidfd is not None:
             self._registered.append(self._node_pidfd)
         self._front_poll = poll_of(*self._registered, self._front_wake)
-        self._back_poll = poll_of(*self._registered, self._back_wake)
+        self._back_poll = poll_of(*self._registered, self._back_wake, native=True)
         self._loop_poll = None
 
     def _node_died(self) -> None:

@@ -10,6 +10,7 @@ from zmesh._wire.messages import ERROR, FAILED
 
 SIGNAL_S = 0.5  # a signal just before a thread sleeps does not wake it, so it wakes by itself after this time
 IDLE_S = 60.0  # the same for an idle worker, and for an event loop, which has a socket for its signals
+_native_poll = select.poll
 
 
 class Waiter:
@@ -102,9 +103,13 @@ def is_awaited(entry: Entry) -> bool:
     return any(getattr(one, "future", None) is None or not one.future.cancelled() for one in waiters)
 
 
-def poll_of(*fds: int) -> "select.poll":
-    """Return an object with which a thread sleeps until one of these descriptors is readable."""
-    poll = select.poll()
+def poll_of(*fds: int, native: bool = False) -> "select.poll":
+    """Return an object with which a thread sleeps until one of these descriptors is readable.
+
+    Args:
+        native: do not use the replacement that gevent may have installed, which lets other greenlets run.
+    """
+    poll = _native_poll() if native else select.poll()
     for fd in fds:
         poll.register(fd, select.POLLIN)
     return poll
