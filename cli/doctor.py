@@ -35,7 +35,9 @@ def doctor(name: str, as_json: bool, key_file: str | None) -> None:
 
     Exits with 1 if a problem is found, and with 0 otherwise. Warnings do not affect the exit code.
     """
-    host, mesh = lifecycle.check_host(name, key_file), _check_mesh(name)
+    host = lifecycle.check_host(name, key_file)
+    is_isolated = any(check["name"] == "address" for check in host)
+    mesh = [_check("node", "warning", "the members cannot be checked from here")] if is_isolated else _check_mesh(name)
     counts = Counter(check["status"] for check in (*host, *mesh))
     if as_json:
         click.echo(json.dumps({"ok": not counts["problem"], "host": host, "mesh": mesh}, indent=2))
@@ -78,6 +80,9 @@ def _check_mesh(node: str) -> list[Check]:
         ]
     members = [member for member, _ in replies]
     checks = [_check_member(member, reply, members) for member, reply in replies]
+    advice = "correct this on that host; the node then gets work again by itself"
+    troubled = [member for member in members if member.get("problem")]
+    checks += [_check("work", "warning", f"{_title(one)}: {one['problem']}", advice) for one in troubled]
     versions = sorted({__version__, *(member["version"] for member in members if member["state"] != "dead")})
     if len(versions) > 1:
         found = f"this command and the members use different zmesh versions: {', '.join(versions)}"

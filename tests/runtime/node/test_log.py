@@ -1,5 +1,6 @@
 """The log of a node: it has a limit, and a disk without room ends nobody."""
 
+import datetime
 import os
 import pathlib
 from collections.abc import Callable, Iterator
@@ -38,6 +39,7 @@ def test_a_log_over_its_limit_keeps_its_younger_half(
     for number in range(500):
         node_log.say(f"line {number}")
         assert log.stat().st_size <= 1000
-    lines = log.read_text().splitlines()
-    assert lines == [f"line {number}" for number in range(500 - len(lines), 500)]
-    assert len(lines) > 40
+    times, lines = zip(*(line.split(" ", 1) for line in log.read_text().splitlines()), strict=True)
+    assert all(datetime.datetime.fromisoformat(time).tzinfo for time in times)
+    assert list(lines) == [f"line {number}" for number in range(500 - len(lines), 500)]
+    assert log.stat().st_size > 450

@@ -11,7 +11,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.scheduling.memory_monitor import STEADY_AT
-from zmesh._runtime.host import descriptors, gpus, machine, rundir
+from zmesh._runtime.host import addresses, descriptors, gpus, machine, rundir
 from zmesh._runtime.monitoring.recorder import RECORDER_BYTES
 from zmesh._runtime.network.keyring import Keyring, keyring_path
 from zmesh._system import cgroups
@@ -43,7 +43,7 @@ def check_host(node: str, key_file: str | None) -> list[Check]:
         return [*found, _sockets(node), _key(key_file)]
     found.append(Check("sockets", OK, f"in {rundir.base()}"))
     key_file = key_file or record.get("settings", {}).get("key_file")
-    return [*found, _key(key_file), *_notice(rundir.RunDir(record["path"]).log_path())]
+    return [*found, _key(key_file), *_address(record), *_notice(rundir.RunDir(record["path"]).log_path())]
 
 
 def _numbers(version: str) -> list[int]:
@@ -212,11 +212,20 @@ def _key(key_file: str | None) -> Check:
     return Check("key", OK, "none yet; `zmesh up` creates one, `zmesh key import` imports the key of an existing mesh")
 
 
+def _address(record: dict[str, Any]) -> list[Check]:
+    """Return a problem if this host has lost the address on which its node listens."""
+    host = record.get("host")
+    if host is None or addresses.is_assigned(host):
+        return []
+    found = f"the node uses the address {host}, which this host no longer has, so no member can reach it"
+    return [Check("address", PROBLEM, found, "restart the node with `zmesh down` and `zmesh up --host auto --join`")]
+
+
 def _notice(log_path: str) -> list[Check]:
     """Return a warning if the node has logged a failure of its `--leave-when` command."""
     try:
         with open(log_path, errors="replace") as log:
-            lines = [line.removeprefix("zmesh node: ").strip() for line in log if "--leave-when failed" in line]
+            lines = [line.partition("zmesh node: ")[2].strip() for line in log if "--leave-when failed" in line]
     except OSError:
         return []
     return [Check("notice", WARNING, line, "run the command by hand, and correct it") for line in lines[-1:]]

@@ -132,6 +132,11 @@ def _listens_on(host: str, address: str) -> bool:
     return _is_here(address) if host in machine.WILDCARDS else address in _numeric(host, 0)
 
 
+def is_assigned(host: str) -> bool:
+    """Return False if `host` is a numeric address that this machine does not have."""
+    return not _is_numeric(host) or _is_here(host)
+
+
 def _is_here(host: str) -> bool:
     """Return whether an address belongs to this machine."""
     try:

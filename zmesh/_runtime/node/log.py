@@ -2,18 +2,20 @@
 
 import contextlib
 import os
+import time
 
 from zmesh import _system
 
 LOG_BYTES_MAX = 4 << 20  # then the older half is deleted
 
+_TIME = "%Y-%m-%dT%H:%M:%S%z"
 _STDERR = 2  # of a node: its log, opened to read and append
 
 
 def say(text: str) -> None:
-    """Write a line to the log. If that fails, the line is lost."""
+    """Write a line to the log, after the time. If that fails, the line is lost."""
     with contextlib.suppress(OSError):
-        os.write(_STDERR, f"{text}\n".encode(errors="replace"))
+        os.write(_STDERR, f"{time.strftime(_TIME)} {text}\n".encode(errors="replace"))
         if os.fstat(_STDERR).st_size > LOG_BYTES_MAX:
             _halve()
 
