@@ -60,6 +60,8 @@ class GossipLimits:
     ask_s: float = 1.0  # between two digests because of gaps
     redial_s: float = 10.0  # one dead member. Source: Serf ReconnectInterval 30 s, quicker
     seed_s: float = 30.0  # one seed. Source: Serf
+    restart_s: float = 900.0  # after a seed has gone, it is tried more often for this time
+    restart_knock_s: float = 0.5  # between those attempts, of all members together
     dead_s: float = 86_400.0  # endpoints are kept for redialing. Source: Serf ReconnectTimeout 24 h
     dead_max: int = 1000
     tombstone_s: float = 3600.0  # that a member left is remembered so long: no rumour lives longer

@@ -113,6 +113,7 @@ class Membership:
         self._joiner = Joiner(self._sender, self.members, self._limits, rng, effects, timers)
         self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
         self._seeds: list[Address] = []
+        self._joined_at: Address | None = None  # the address of the member that answered first
         self._gone = False
         self._push_pulls: dict[NodeID, bool] = {}  # {node that has just been sent the table: True}
         self._newcomers: list[NodeID] = []  # of the message that is being handled
@@ -381,6 +382,8 @@ class Membership:
             self.view.fit(now)
             self.detector.unwatch(row.node)
             self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
+            if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
+                self._await_restart(row.address, now + self._limits.restart_s, now)
             for guest in self.members.guests_of(row.node):  # until it says that it has another relay
                 self._accusations.accused(guest, self.me.node, 0, False, now)
 
@@ -441,6 +444,7 @@ class Membership:
         if message.answer and address is not None:
             self._anti_entropy.tell_rows(sender, address, list(message.buckets), answer=False)
         if not message.more and member is not None and self._joiner.answered():  # else it has another protocol
+            self._joined_at = address
             self._anti_entropy.sync_soon(now)
 
     def _digest(self, sender: NodeID, message: Digest, now: float) -> None:
@@ -473,6 +477,16 @@ class Membership:
         """Try a seed, in case this node lost all members."""
         if self._joiner.joined:
             self._anti_entropy.knock(self._seeds, now)
+
+    def _await_restart(self, address: Address, until: float, now: float) -> None:
+        """Try a seed that has just gone more often. It may restart without `--join`, as a mesh of its own."""
+
+        def knock(then: float) -> None:
+            if not self._gone and then < until and self.members.at(address) is None:
+                self._anti_entropy.knock([address], then)
+                self._await_restart(address, until, then)
+
+        self._timers.set(now + self._size * self._limits.restart_knock_s * self._rng.uniform(0.5, 1.5), knock)
 
     def _ping(self, sender: NodeID, message: Ping, now: float) -> None:
         if message.to != self.me.node:
