@@ -367,3 +367,24 @@ def test_replicas_are_made_anew_elsewhere_and_go_with_the_object(seed: int) -> N
 def entry_id(process: Process, entry: Entry) -> bytes:
     oid: bytes = process.core.references.oid(entry)
     return oid
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_items_of_a_finished_stream_and_their_dependents_are_recomputed(seed):
+    sim = Simulation(seed, hosts=3, cpus=1)
+    driver = sim.driver("d")
+    spec = on(driver, other(1), num_returns=-1, options={"backpressure": 2})
+    stream = sim.submit(driver, spec, program("stream", items=6, stored=True))
+    driver.core.tasks.streams.consumed(stream, 6)
+    resolve(sim, [stream])
+    dropped, used, *kept = sim.rng.sample(stream.outputs, 6)
+    kept.append(big(sim, driver, on(driver, other(1)), used))
+    resolve(sim, kept)
+    for item in dropped, used:
+        sim.drop(driver, item)
+    sim.kill_host(sim.hosts[other(1)])
+    sim.run(sim.now + 3.0)
+    sim.rng.shuffle(kept)
+    assert [get(sim, driver, [entry])[0][0] for entry in kept] == [m.STORED] * len(kept)
+    assert len(sim.started) <= 5, "one replay restores all items that are still referenced"
+    ends_clean(sim, [(driver, entry) for entry in kept])

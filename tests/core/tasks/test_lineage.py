@@ -492,14 +492,27 @@ def test_runs_that_memory_cost_do_not_count_against_second_runs(owner: Owner) ->
     assert owner.core.lineage._recipes[task.seq].attempt == 1
 
 
-def test_a_stream_is_not_run_again_for_one_of_its_items(owner: Owner) -> None:
+@pytest.mark.parametrize("items", [1, 3])
+def test_a_replay_with_another_number_of_items_is_not_used(owner: Owner, items: int) -> None:
     owner.steal()
     task = owner.submit(spec=owner.core.new_spec(D, "stream", CPU, num_returns=-1))
     owner.done(task, m.ITEM, (0, m.STORED, owner.place(), []))
     owner.done(task, m.ITEM, (1, m.INLINE, b"x", []))
     owner.done(task, m.END, 2)
-    assert task.outputs is not None
-    assert "stream is a stream" in lost(owner, task.outputs[0])
+    replay = owner.made_again(task.outputs[0])
+    for index in range(items):
+        owner.done(replay, m.ITEM, (index, m.INLINE, b"y", []), peer=NEAR)
+    owner.done(replay, m.END, items, peer=NEAR)
+    assert f"stream gave 2 items, but {items} when" in owner.failure(task.outputs[0])
+
+
+def test_a_stream_that_was_closed_early_is_not_replayed(owner: Owner) -> None:
+    owner.steal()
+    task = owner.submit(spec=owner.core.new_spec(D, "stream", CPU, num_returns=-1))
+    owner.done(task, m.ITEM, (0, m.STORED, owner.place(), []))
+    owner.core.tasks.streams.abandon(task, 1)
+    owner.done(task, m.END, 1)
+    assert "closed before its end" in lost(owner, task.outputs[0])
     owner.core.references.drop(task.outputs[0])
     assert not owner.core.lineage
 

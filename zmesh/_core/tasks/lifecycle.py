@@ -9,6 +9,7 @@ attempt. _core/tasks/victim.py decides which worker runs what, _core/objects/ref
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Any
 
 from zmesh._core.effects import Effect, Resolved, Send
@@ -96,7 +97,7 @@ class OwnedTasks:
         spec = task.spec
         if spec.num_returns != 1:
             count = max(spec.num_returns, 0)
-            task.outputs = [Entry(task.seq, index) for index in range(count)]
+            task.outputs = task.outputs or [Entry(task.seq, index) for index in range(count)]
             self.many[task.seq] = task
             if spec.num_returns < 0:
                 self.streams.begin(task)
@@ -336,10 +337,14 @@ class OwnedTasks:
         # What memory cost has a count of its own. That hosts come and go is not the fault of a task.
         return task.attempt - self._oom_kills.get(task.seq, 0) - self._moves.get(task.seq, 0)
 
-    def _may_retry(self, task: Task) -> bool:
+    def retries_left(self, task: Task) -> float:
+        """Return how often an unresolved task may still be retried."""
         if is_abandoned(task):
-            return False
-        return task.spec.max_retries < 0 or self.charged(task) < task.spec.max_retries
+            return 0
+        return inf if task.spec.max_retries < 0 else task.spec.max_retries - self.charged(task)
+
+    def _may_retry(self, task: Task) -> bool:
+        return self.retries_left(task) > 0
 
     def _may_retry_for_memory(self, task: Task) -> bool:
         kills = self._oom_kills.get(task.seq, 0)

@@ -11,7 +11,7 @@ run as often as its max_retries allow, whatever the reason. _core/objects/locati
 Source: ownership and lineage reconstruction, Wang et al., NSDI 2021.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import field
 from itertools import islice
 from typing import Any, ClassVar
@@ -22,6 +22,7 @@ from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import Entry, Handles, Inputs, Spec, Task
 from zmesh._core.tasks.lifecycle import OwnedTasks
+from zmesh._core.tasks.streams import is_abandoned
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer, split_object_id
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED, Resolve
@@ -31,7 +32,7 @@ LINEAGE_BYTES_MAX = 64 * 1024 * 1024  # of one owner
 RECIPE_BYTES = 512  # of a recipe without its arguments
 EVICT_AMONG = 16  # the largest of so many of the oldest goes first
 _GONE_FROM = "its data is no longer on the node that stored it"
-NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream: such objects cannot be recomputed"
+NOT_MADE_BY_A_TASK = "it was put, came from an actor, or is an item of a stream that cannot be replayed"
 
 Failure = tuple[str, str, dict[str, Any]]  # an ERROR value
 Then = Callable[[Failure | None, float], None]  # called with why it could not be made, and the time
@@ -54,6 +55,8 @@ class LineageRecord:
     nbytes: int = 0
     entries: dict[int, Entry] = field(default_factory=dict)  # {index: stored result that this process needs}
     remembered: dict[int, NodeID] = field(default_factory=dict)  # {index: where it lies} that only others need now
+    items: int = 0  # of a stream: how many it yielded
+    kept_items: Sequence[int] = ()  # the indexes that a replay must keep; it frees the others as they arrive
     children: int = 0  # inputs of other recipes
     again: Task | None = None  # its run under way
     wanted: dict[int, list[Then]] = field(default_factory=dict)  # {index: callbacks that wait for it}
@@ -107,7 +110,9 @@ class Lineage:
         self._recipes[task.seq] = recipe
         name = task.spec.name
         if task.spec.num_returns < 0:
-            recipe.why = f"{name} is a stream, and its items cannot be recomputed individually"
+            recipe.items, recipe.kept_items = len(_results(task)), list(recipe.entries)
+        if is_abandoned(task):
+            recipe.why = f"the stream {name} was closed before its end, so it cannot be replayed"
         elif not task.spec.max_retries:
             recipe.why = f"{name} has max_retries=0"
         else:
@@ -351,6 +356,10 @@ class Lineage:
         recipe.attempt += 1
         task = Task(next(self._references.seqs), recipe.spec, recipe.args, recipe.depth)
         task.inputs, task.attempt = inputs, recipe.attempt
+        if recipe.items:
+            if not recipe.children:
+                recipe.kept_items = [*recipe.entries, *recipe.remembered]
+            self._tasks.streams.prepare_replay(task, recipe.items, recipe.kept_items)
         self._tasks.submit(task, now)
         recipe.again = task
         if recipe.again.status == PENDING:
@@ -387,7 +396,7 @@ class Lineage:
             for then in thens:
                 then(failure, now)
         self._tasks.unseen.looked(task)  # callers that wanted the value get its error
-        for entry in results:
+        for entry in [results[index] for index in recipe.kept_items] if recipe.items else results:
             self._references.drop(entry)
         self._drop_unused([recipe])
 

@@ -8,7 +8,7 @@ A retry starts at item 0. It learns at once how far the reader is; otherwise bac
 bytes were lost with a node come again with the next attempt.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from zmesh._core.effects import Effect, Resolved, Send
@@ -18,7 +18,7 @@ from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, Creation, Entry, Task
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID
-from zmesh._wire.messages import ABANDONED, PENDING, STORED, Consumed
+from zmesh._wire.messages import ABANDONED, COUNT_MAX, PENDING, STORED, Consumed
 
 REPLAY_WAIT_S = 10.0  # for the news that a node is gone after its bytes cannot be had: longer than its suspicion lasts
 
@@ -37,6 +37,7 @@ class OwnedStreams:
         self._nested = nested
         self._places = places
         self._open: dict[int, Task] = {}  # {seq: unresolved stream}
+        self._replays: dict[int, bool] = {}  # {seq of an unresolved stream that repeats a finished one: True}
         self._taken: dict[int, int] = {}  # {seq of an unresolved stream with back-pressure: items its reader took}
         self._seen: dict[int, int] = {}  # {seq of an unresolved stream that was retried: items of this attempt}
         # {seq of an unresolved stream: {member that is gone, with the bytes of some items: True}}
@@ -46,6 +47,14 @@ class OwnedStreams:
     def begin(self, task: Task) -> None:
         """A streaming task was submitted."""
         self._open[task.seq] = task
+
+    def prepare_replay(self, task: Task, count: int, kept: Iterable[int]) -> None:
+        """Set up a new task that repeats a finished stream of `count` items. It has no reader to wait for."""
+        task.outputs = [Entry(task.seq, index, refs=0) for index in range(count)]
+        for index in kept:
+            task.outputs[index].refs = 1
+        self._replays[task.seq] = True
+        self.consumed(task, COUNT_MAX)
 
     def retried(self, task: Task) -> None:
         """A new attempt of a task, which may be a stream, will begin with item 0."""
@@ -60,15 +69,18 @@ class OwnedStreams:
         if task.attempt:
             self._seen[task.seq] = index + 1
         if index < len(task.outputs):
-            self._replayed(task, item)
-            return
-        assert index == len(task.outputs), "the items of a stream arrive in order"
-        output = Entry(task.seq, index)
+            output = task.outputs[index]
+            if output.status != PENDING:
+                self._replayed(task, item)
+                return
+        elif task.seq in self._replays:  # it has more items than the first time, and fails at its end
+            output = Entry(task.seq, index, refs=0)
+        else:
+            assert index == len(task.outputs), "the items of a stream arrive in order"
+            output = Entry(task.seq, index, refs=1 if task.refs else 0)  # without the generator, nothing will take it
+            task.outputs.append(output)
         if inside:
             self._nested.inside(output, inside)
-        task.outputs.append(output)
-        if not task.refs:
-            output.refs = 0  # the generator is gone: no reader will take it
         self._references.give_value(output, status, value, task.spec)
         if task.waiter is not None:
             Resolved.add(self._effects, task)
@@ -114,6 +126,7 @@ class OwnedStreams:
     def over(self, task: Task) -> None:
         """A task, which may be a stream, is resolved: lost items that it has not yielded again never come."""
         self._open.pop(task.seq, None)
+        self._replays.pop(task.seq, None)
         self._taken.pop(task.seq, None)
         self._seen.pop(task.seq, None)
         self._gone.pop(task.seq, None)
