@@ -89,6 +89,10 @@ def describe(name: str, report: dict[str, Any]) -> str:
         dead = sum(member["state"] == "dead" for member in members)
         lines.append(f"  {'members':10} {len(members) - dead}{f', and {dead} dead' if dead else ''}")
         lines += _table([_member(member) for member in members])
+    troubled = [member for member in members if member.get("problem")]
+    if troubled:
+        lines.append(f"  {'problems':10} {len(troubled)}")
+        lines += [f"    {one['name'] or '-'} at {one['address']}: {one['problem']}" for one in troubled]
     return "\n".join(lines)
 
 

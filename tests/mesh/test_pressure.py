@@ -1,6 +1,7 @@
 """Tasks that use more memory than there is: one goes, the others and the node go on."""
 
 import os
+import threading
 import time
 from typing import Any
 
@@ -9,7 +10,8 @@ import pytest
 
 import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
-from zmesh import lifecycle
+from tests.until import until
+from zmesh import _system, lifecycle
 from zmesh.exceptions import OutOfMemoryError
 from zmesh.util.state import list_failures
 
@@ -64,3 +66,44 @@ def test_one_that_uses_more_than_it_asked_for_goes_first(small: Any) -> None:
         zmesh.get(glutton)
     assert zmesh.get(honest) == 250 * MB // 8
     assert zmesh.status()["memory_used"] > 0
+
+
+@zmesh.remote(num_cpus=0)
+class Bystander:
+    def pid(self):
+        return os.getpid()
+
+
+@zmesh.remote
+def fill_cache_later(megabytes, other):
+    nbytes = megabytes * MB - sum(map(_system.anonymous_bytes, (os.getpid(), other)))
+    threading.Timer(0.5, lambda: setattr(os, "cache", numpy.ones(nbytes // 8))).start()
+    return os.getpid()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("megabytes", [425, 600])
+def test_an_idle_worker_that_holds_the_memory_goes_before_an_actor(small, megabytes):
+    actor = Bystander.remote()
+    before = zmesh.get(actor.pid.remote())
+    holder = zmesh.get(fill_cache_later.remote(megabytes, before))
+    until(lambda: holder not in [worker["pid"] for worker in zmesh.status()["workers"]], 25)  # it would idle for 30 s
+    assert zmesh.get(actor.pid.remote()) == before
+
+
+@pytest.mark.slow
+def test_nested_tasks_that_do_not_fit_in_memory_say_so(capfd, nodes, tmp_path):  # noqa: F811
+    zmesh.init(nodes.start(memory_limit=LIMIT).name)
+
+    @zmesh.remote
+    def parent():
+        values = numpy.ones((425 * MB - _system.anonymous_bytes(os.getpid())) // 8)
+        until((tmp_path / "measured").exists)
+        return zmesh.get(use.remote(1, 0.0)) + len(values)
+
+    ref = parent.remote()
+    until(lambda: zmesh.status()["memory_used"] >= 0.8)
+    (tmp_path / "measured").touch()
+    until(lambda: zmesh.get(zmesh.wait([ref], timeout=1)[0]) or "memory is low" in capfd.readouterr().err)
+    assert "memory is low" in zmesh.explain(ref)
+    zmesh.cancel(ref)

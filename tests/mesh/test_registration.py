@@ -6,7 +6,7 @@ from zmesh._runtime.session.environments import Environments
 
 def test_equal_options_list_the_files_of_the_program_once(monkeypatch):
     listings = []
-    monkeypatch.setattr(Environments, "program_package", lambda self: listings.append(self))
+    monkeypatch.setattr(Environments, "program_package", lambda self: listings.append(self) or {})
 
     @zmesh.remote
     class Actor:

@@ -170,7 +170,7 @@ class Simulation(UserCode, Network):
     def _hear(self, node: bytes, load: dict[str, Any]) -> None:
         for host in self.hosts.values():
             if host.id != node and host.process.alive:
-                host.core.foreign_work.load_changed(node, load, self.now)
+                host.core.load_changed(node, load, self.now)
                 if host.effects:
                     self.carry_out_all(host.process)
                 else:  # what the next message brings is checked with this: most of what nodes hear are loads

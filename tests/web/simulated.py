@@ -426,6 +426,7 @@ class Simulated:
                     "labels": {"zone": "abc"[host % 3], "kind": "a100" if host % 4 else "h100"},
                     "since_s": now - 90_000 - host,
                     "idle_s": 340.0 if not level else None,
+                    "problem": "",
                     "last_words": "killed by SIGKILL: out of memory" if dead else "",
                     "cpus": float(self.scene.cpus),
                     "cpus_busy": round(level * self.scene.cpus),

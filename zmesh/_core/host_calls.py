@@ -30,6 +30,7 @@ class HostCalls:
         clock: what must be added to the time that the core is given to have seconds since 1970.
         stacks: reads the stacks of a process here, or of all for 0, and calls what it was given with rows.
         is_stopped: whether a process here is suspended, by its pid.
+        is_output_blocked: whether a worker cannot print, because its program has not been reading its output.
         recorded: rows of what workers have recorded, and how many were left out: (look, clock, now).
         keep_metrics: takes the rows of the metrics of a program that ends.
     """
@@ -50,6 +51,7 @@ class HostCalls:
     clock: Callable[[], float] = float
     stacks: Callable[[int, Callable[[list[Any]], None]], None] = lambda pid, then: then([])
     is_stopped: Callable[[int], bool] = lambda pid: False
+    is_output_blocked: Callable[[PeerID], bool] = lambda worker: False
     recorded: Callable[[Look, float, float], tuple[list[Any], int]] = lambda look, clock, now: ([], 0)
     keep_metrics: Callable[[list[Any]], None] = lambda rows: None
 

@@ -17,8 +17,8 @@ from zmesh._core.shapes import (
     shape_key,
 )
 from zmesh._wire.constraints import SPREAD
-from zmesh._wire.ids import ACTOR_INDEX, ObjectID, PeerID
-from zmesh._wire.messages import INLINE, PENDING, Shape
+from zmesh._wire.ids import ACTOR_INDEX, NodeID, ObjectID, PeerID
+from zmesh._wire.messages import INLINE, PENDING, HostFailure, Shape
 
 # What a part of a role does with each message that is for it: {message type: (part, sender, message, now)}
 Handles = dict[type[Any], Callable[[Any, PeerID, Any, float], None]]
@@ -362,6 +362,7 @@ class Thief:
         "closing",
         "credit_s",
         "epoch",
+        "failures",
         "far",
         "leased",
         "load_s",
@@ -380,6 +381,7 @@ class Thief:
         self.queue = queue
         self.credit_s = credit_s
         self.leased: dict[int, Task] = {}  # {seq: task} sent and not answered, in the order sent
+        self.failures: dict[int, HostFailure] = {}  # {seq: what it has said ahead of that error}
         self.load_s = 0.0  # expected seconds of work leased
         self.round_trip_s: float | None = None  # the shortest seen, of a far one
         self.sent_s: float | None = None  # when it was sent work while idle, until its first result
@@ -398,6 +400,7 @@ class TaskQueue:
     """Tasks of one shape that may start now, by priority, and the thieves attached for them."""
 
     __slots__ = (
+        "avoid",
         "blocked",
         "count",
         "far",
@@ -441,6 +444,7 @@ class TaskQueue:
         self.gathering = False  # a timer is about to send what is queued
         self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
         self.told = 0  # workers of the last Demand
+        self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
         self.told_depth = 0
         self.told_priority = 0
         self.peak = 0  # most workers that were of use since the timer was set

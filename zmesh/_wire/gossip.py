@@ -344,6 +344,8 @@ _LOAD: dict[str, Callable[[Any], bool]] = {
         )
     ),
     "kept": _amounts,
+    "unreachable": lambda value: _sequence(value) and all(map(_id, value)),
+    "problem": lambda value: _text(value),
     "groups": lambda value: (
         _sequence(value)
         and all(

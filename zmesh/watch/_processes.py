@@ -141,6 +141,7 @@ def host_rows(rows: Sequence[Any], members: Sequence[dict[str, Any]], now: float
                 "link": member["link"],
                 "since_s": host.get("since"),
                 "idle_s": None if host.get("idle") is None else max(0.0, now - host["idle"]),
+                "problem": member.get("problem", ""),
                 "last_words": "" if host else f"it is {member['state']}, or did not respond",
                 "cpus": total,
                 "cpus_busy": max(0.0, total - free) if host else 0.0,

@@ -102,6 +102,7 @@ class HostRow(TypedDict):
     since_s: float | None  # when its node started
     idle_s: float | None  # how long it has been idle; None while it is busy
     last_words: str  # why a member did not report
+    problem: str  # why it gets less work than its resources allow
     cpus: float
     cpus_busy: float  # reserved CPUs
     memory: int

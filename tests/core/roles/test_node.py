@@ -375,7 +375,9 @@ def test_a_surplus_worker_that_runs_something_is_looked_at_again(host: Host) -> 
     assert host.said() == []
     host.boxes.clear()
     host.pass_time(2.0)
-    assert [type(message) for message in host.said(worker)] == [m.Detach]
+    (detach,) = host.said(worker)
+    assert type(detach) is m.Detach
+    host.core.receive(worker, m.WorkerFree(detach.epoch), host.now)
     host.pass_time(100.0)
     assert host.timers.next_deadline() is None
 

@@ -15,6 +15,7 @@ from dataclasses import field
 
 from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, LinkEnded, Post, PostAck, Redial, Relay
+from zmesh._core.links.detours import Detours
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
@@ -79,14 +80,21 @@ class Links:
         known: whether this node knows that one. A new member may send before gossip has told of it here. Its parcels
         are not
             taken, so it sends them again.
+        detours: is told about retransmissions.
     """
 
     def __init__(
-        self, effects: list[Effect], timers: Timers, *, known: Callable[[NodeID], bool] = lambda node: True
+        self,
+        effects: list[Effect],
+        timers: Timers,
+        *,
+        known: Callable[[NodeID], bool] = lambda node: True,
+        detours: Detours | None = None,
     ) -> None:
         self._effects = effects
         self._timers = timers
         self._known = known
+        self._detours = detours
         self.resends = 0  # how often something was sent again
         self._round_trip_s = 0.0  # smoothed over all links, as most of them carry too little for an estimate
         self._links: dict[NodeID, Link] = {}
@@ -159,6 +167,8 @@ class Links:
             if len(link.unacked) > RESEND_FRAMES:
                 self._post(link, link.unacked[-1])
             self._pump(link, now)
+            if self._detours is not None:
+                self._detours.timed_out(link.node, now)
 
     def reconnected(self, node: NodeID, now: float) -> None:
         """Our connection to that node was made anew: what was on the old one may be lost."""
@@ -197,6 +207,8 @@ class Links:
         self._acknowledged(link, ack, now)
         if seq <= link.delivered:
             self._tell(link)  # it was sent again, so our acknowledgement got lost
+            if self._detours is not None:
+                self._detours.repeated(node, now)
             return
         if seq > link.delivered + 1:
             if not link.asked:
@@ -241,6 +253,8 @@ class Links:
                 link.redial_after = REDIAL_RESENDS
             else:
                 link.backoff_s = 0.0
+                if self._detours is not None:
+                    self._detours.recovered(link.node)
                 self._timers.cancel(link.resend_timer)
                 link.resend_timer = 0
             self._pump(link, now)

@@ -20,7 +20,7 @@ from zmesh._core.timers import Timers
 from zmesh._wire.gossip import packed_bytes, parse_load
 from zmesh._wire.ids import NodeID
 
-SCHEDULING_FIELDS = ("backlog", "available", "held")
+SCHEDULING_FIELDS = ("backlog", "available", "held", "problem", "unreachable")
 AUTOSCALING_FIELDS = ("pools", "work", "stalled", "kept", "groups")  # unused unless the mesh has a pool
 
 
@@ -82,7 +82,7 @@ class Loads:
         """Take our own load; too large a one is cut down to what others act on."""
         limits = self._limits
         backlog = list(load.get("backlog", ()))
-        for dropped in (("kept",), ("work", "groups"), ("stalled",)):
+        for dropped in (("kept",), ("work", "groups"), ("stalled",), ("problem",)):
             if packed_bytes(load) <= limits.load_bytes_max:
                 break
             load = {name: value for name, value in load.items() if name not in dropped}

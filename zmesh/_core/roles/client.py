@@ -25,6 +25,7 @@ from zmesh._core.roles.submission import Submission
 from zmesh._core.roles.task_leases import TaskLeases
 from zmesh._core.roles.unresolved import Unresolved
 from zmesh._core.store.pulls import Pulls
+from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.spreading import Spreading
@@ -76,6 +77,7 @@ class ClientCore:
         self.welcome: Welcome | None = None
         self.lost: Any = None  # the failure of everything once the node is gone
         self.leaves_s: float | None = None  # when this host leaves the mesh at the latest
+        self.others_lack_files = False  # see MembersChanged
         self.specs = Specs()
         self.pulls = Pulls(node, effects)
         self.writers = Writers(me)
@@ -126,6 +128,7 @@ class ClientCore:
             tasks=self.tasks,
             needed=lambda: len(self.victim.totals) > 1,
         )
+        self.host_failures = HostFailures(me[:NODE_ID_BYTES], effects, timers, self.victim)
         self.spreading = Spreading(me, timers, self.specs, self.victim, push)
         self.unschedulable = Unschedulable(effects, timers, self.victim, self.tasks, push)
         self.groups = ClientGroups(
@@ -176,6 +179,7 @@ class ClientCore:
             references=references,
             nested=self.nested,
             lineage=self.lineage,
+            host_failures=self.host_failures,
             push=self._push,
             describe_status=describe_status,
         )
@@ -285,11 +289,14 @@ class ClientCore:
     def _mesh(self, peer: PeerID, message: MembersChanged, now: float) -> None:
         """Members came or went: what was impossible may be possible now, and more workers may be of use."""
         del peer
+        before, self.others_lack_files = self.victim.totals, message.others_lack_files
         self.victim.know(message.totals)
-        self.unschedulable.members_changed()
+        self.unschedulable.members_changed(before)
         self.spreading.members_changed(now)
         self.actors.members_changed()
         self.victim.ask_anew(now)
+        if self.victim.host_filter is not None:
+            self.victim.serve(now)
 
     def _node_gone(self, peer: PeerID, message: NodeGone, now: float) -> None:
         """A member is gone: what it had of ours runs elsewhere, what it had for us is lost."""
@@ -344,7 +351,10 @@ class ClientCore:
         if type(task) is Creation:
             self.actors.starting(task, now)
         if task.spec.turns is not None:
-            self.spreading.place(task, now)
+            if self.host_failures.overrides_spreading(task):
+                task.spec = task.spec.turns.base
+            else:
+                self.spreading.place(task, now)
         self.victim.push(task, now, front=front)
         if self.unschedulable.shapes:
             self.unschedulable.queued(task, now)
@@ -388,6 +398,7 @@ class ClientCore:
         rescue=ClientEvacuation.handles,
         direct_links=DirectLinks.handles,
         spreading=Spreading.handles,
+        stalls=Stalls.handles,
         tickets=Tickets.handles,
         unschedulable=Unschedulable.handles,
     ) | {

@@ -37,6 +37,7 @@ class Clients:
         self.here: dict[PeerID, Client] = {}
         self.dead_elsewhere: dict[PeerID, bool] = {}
         self._far_configs: dict[PeerID, dict[str, Any]] = {}  # {job of another host: the settings of its workers here}
+        self.others_lack_files = False  # see MembersChanged
         self._node = node
         self._host = host
         self._effects = effects
@@ -133,4 +134,5 @@ class Clients:
         self._effects += [Send(peer, self._members()) for peer in self.here]
 
     def _members(self) -> MembersChanged:
-        return MembersChanged([dict(self._resources.total), *(dict(total) for total in self._remote_nodes.usable)])
+        totals = [dict(self._resources.total), *(dict(total) for total in self._remote_nodes.usable)]
+        return MembersChanged(totals, self.others_lack_files)

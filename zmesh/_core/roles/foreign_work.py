@@ -123,7 +123,7 @@ class ForeignWork:
             self._host.announce(self._status.load(), now, True)
 
     def _offer(self, now: float) -> None:
-        if self.draining or self._memory_monitor.short:
+        if self.draining or self._memory_monitor.short or self._matchmaking.is_paused(now):
             self._offers.withdraw()
         else:
             self._offers.update(now)

@@ -8,7 +8,7 @@ from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import END_S, TASKS_END_S
 from zmesh._core.roles.clients import Clients
 from zmesh._core.scheduling.matchmaking import Matchmaking
-from zmesh._core.scheduling.memory_monitor import MemoryMonitor
+from zmesh._core.scheduling.memory_monitor import IDLE_BYTES_MIN, MemoryMonitor
 from zmesh._core.scheduling.workers import IDLE, SERVING, Worker
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import PeerID
@@ -101,6 +101,13 @@ class JobWorkers:
         victim = self._memory_monitor.victim(workers, self._host.executing, told, now)
         if victim is not None:
             self._effects.append(KillProcess(victim))
+        if used >= self._memory_monitor.steady_at:
+            # A small idle worker stays unless others wait: no new one could be started for its program.
+            others_wait = any(demand.lacks > 0 for demand in self._matchmaking.demands.values())
+            for worker in workers:
+                is_idle = worker.state == IDLE and not worker.reason
+                if is_idle and (others_wait or told(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
+                    self._matchmaking.stop(worker)
 
     # The end of a program.
 

@@ -13,6 +13,7 @@ from zmesh._core.autoscaling.autoscaler import Autoscaler
 from zmesh._core.effects import DropUnused, Effect, KillProcess, Send, Warn
 from zmesh._core.groups.node_side import NodeGroups
 from zmesh._core.host_calls import HostCalls
+from zmesh._core.links.detours import Detours
 from zmesh._core.links.direct_links import OfferedLinks
 from zmesh._core.links.reliable_link import Links
 from zmesh._core.links.unknown_nodes import UnknownNodes
@@ -32,10 +33,11 @@ from zmesh._core.roles.job_workers import JobWorkers
 from zmesh._core.roles.status import NodeStatus
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
-from zmesh._core.scheduling.node_leases import NodeLeases
+from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
 from zmesh._core.scheduling.offers import Offers
 from zmesh._core.scheduling.remote_nodes import RemoteNodes
 from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.stalled_programs import StalledPrograms
 from zmesh._core.scheduling.workers import ATTACHED, DETACHING, SERVING
 from zmesh._core.store.copies import Copies
 from zmesh._core.store.evacuation import Evacuation
@@ -64,6 +66,7 @@ from zmesh._wire.messages import (
     Resolve,
     Shape,
     Stop,
+    Unstolen,
     WatchPeers,
     WorkerDied,
 )
@@ -72,6 +75,7 @@ from zmesh._wire.messages.links import Carry, Switch
 from zmesh._wire.messages.monitoring import Look, Seen
 from zmesh._wire.messages.nodes import Expelled, PeersDied
 from zmesh._wire.messages.objects import HoldAtLeast, ListObjects, Objects, Recount, Uncounted
+from zmesh._wire.messages.waiting import Notice
 
 
 class NodeCore:
@@ -106,7 +110,8 @@ class NodeCore:
         )
         self.remote_nodes = RemoteNodes(node, effects)
         self.clients = Clients(node, host, effects, timers, self.resources, self.remote_nodes)
-        self.links = Links(effects, timers, known=self.remote_nodes.hears)
+        self.detours = Detours(rng, self.remote_nodes.hosts, self._cannot_reach)
+        self.links = Links(effects, timers, known=self.remote_nodes.hears, detours=self.detours)
         self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
         self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
         self._make_scheduling(rng, limits)
@@ -116,6 +121,7 @@ class NodeCore:
             node,
             host,
             effects,
+            timers,
             clients=self.clients,
             resources=self.resources,
             matchmaking=self.matchmaking,
@@ -166,9 +172,10 @@ class NodeCore:
             elsewhere=remote_nodes.elsewhere,
             explain=remote_nodes.explain,
             pool_for=lambda shape: "" if remote_nodes.elsewhere(shape) else self.pools.could_serve(shape),
-            matched=lambda now: self.foreign_work.matched(now),
+            matched=self._matched,
             short=lambda: self.memory_monitor.short,
         )
+        self.stalled_programs = StalledPrograms(self.host, effects, self._timers, self.matchmaking)
         self.job_workers = JobWorkers(
             self.host,
             effects,
@@ -284,6 +291,7 @@ class NodeCore:
             Hello: self._hello,
             Goodbye: self._goodbye,
             Demand: self._demand,
+            Unstolen: lambda peer, m, now: self.stalled_programs.heard_from(peer, now),
             Outlive: self._outlive,
             CancelObject: self._cancel_object,
             ListObjects: self.listing.request,
@@ -353,6 +361,9 @@ class NodeCore:
             self.matchmaking.said_hello(worker, now)
 
     def _demand(self, peer: PeerID, m: Demand, now: float) -> None:
+        self.stalled_programs.heard_from(peer, now)
+        if m.avoid and (demand := self.matchmaking.demands.get(lease_key(peer, m.shape))) is not None:
+            self.node_leases.revoke(demand, m.avoid)
         self.matchmaking.demand(
             peer,
             m.job,
@@ -364,6 +375,7 @@ class NodeCore:
             modules=m.modules,
             work=(m.tasks, m.seconds),
             stall=(m.stalled_s, m.actors),
+            avoid=m.avoid,
         )
 
     def _outlive(self, peer: PeerID, message: Outlive, now: float) -> None:
@@ -400,7 +412,7 @@ class NodeCore:
             return
         box = self.host.black_box(worker.slot)
         owner, seq, attempt = (box.owner, box.seq, box.attempt) if box is not None else (b"", 0, 0)
-        self.matchmaking.worker_gone(worker, now)
+        self.matchmaking.worker_gone(worker, now, tail.strip().rpartition("\n")[2])
         self.clients.here.pop(peer, None)
         self.copies.client_gone(peer, now)
         borrowers = {victim: 1 for victim in worker.victims if self.clients.alive(victim)}
@@ -515,7 +527,32 @@ class NodeCore:
         """A member is dead or has left: so are its clients, and our link to it."""
         if node in self.remote_nodes.totals:
             self.links.died(node)
+            self.detours.forget(node)
             self._forget_member(node, why, now)
+
+    def _cannot_reach(self, node: NodeID, now: float) -> None:
+        """No route leads to a member that gossip keeps alive. Only gossip can tell it so."""
+        why = f"cannot connect to {self._address_of(node)}"
+        self.status.cannot_reach(node, why, now)
+        self._restart_link(node, f"this host {why}", now)
+
+    def _restart_link(self, node: NodeID, why: str, now: float) -> None:
+        """Treat a member as dead and back again, so that its work moves or fails and a new link keeps trying."""
+        total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
+        text = f"node {node.hex()} is alive, but {why}: check the firewall"
+        self._effects.append(Warn(text))
+        self._effects += [Send(peer, Notice(text)) for peer, one in self.clients.here.items() if one.kind == "driver"]
+        self.member_down(node, why, now)
+        self.member_up(node, total, now, python)
+
+    def _address_of(self, node: NodeID) -> str:
+        return next((row["address"] for row in self.host.members() if row["node"] == node.hex()), node.hex())
+
+    def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
+        """Gossip has brought the load of a member."""
+        if self.node in load.get("unreachable", ()) and self.detours.is_new_complaint(node, now):
+            self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
+        self.foreign_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:
         """That member took us for dead: nothing agreed with it counts any more, but it is there."""
@@ -573,6 +610,10 @@ class NodeCore:
         self.matchmaking.match(now)
 
     # How the parts meet.
+
+    def _matched(self, now: float) -> None:
+        self.stalled_programs.watch(now)
+        self.foreign_work.matched(now)
 
     def _counts(self, peer: PeerID) -> bool:
         """Whether a client of this host lives, or what it held is still counted; or it is this node itself."""

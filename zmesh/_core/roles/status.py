@@ -13,6 +13,7 @@ from zmesh._core.scheduling.matchmaking import IN_USE, Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.resource_users import rows
 from zmesh._core.scheduling.resources import Resources
+from zmesh._core.scheduling.stalled_programs import suspended_text
 from zmesh._core.scheduling.workers import SERVING, ClientDemand, Worker
 from zmesh._core.shapes import (
     BUNDLE,
@@ -25,15 +26,20 @@ from zmesh._core.shapes import (
     without_environment,
 )
 from zmesh._core.store.copies import Copies
+from zmesh._core.timers import Timers
 from zmesh._wire.constraints import LABEL, is_constraint
 from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
+from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
 BACKLOG_SHAPES_MAX = 16  # announced by gossip
 WORK_MAX_S = 1e8  # of one shape
 WORK_SHAPES_MAX = 4  # the same, for which hosts may be started
 REPLACED = "_"  # begins the namespaces of actors whose work goes on elsewhere without them
+PROBLEM_BYTES_MAX = 200
+UNREACHABLE_MAX = 16
+UNREACHABLE_S = 15.0  # less than GIVE_UP_S of detours.py, within which a member takes the complaint for the same one
 NAMES_MAX = 8  # named of what ends with a node
 
 
@@ -45,6 +51,7 @@ class NodeStatus:
         node: NodeID,
         host: HostCalls,
         effects: list[Effect],
+        timers: Timers,
         *,
         clients: Clients,
         resources: Resources,
@@ -68,15 +75,42 @@ class NodeStatus:
         self._directory = directory
         self._copies = copies
         self._has_pools = has_pools
+        self._timers = timers
+        self._avoided = ""  # why a program has lately avoided this node
+        self._avoided_timer = 0
+        self._unreachable: dict[NodeID, str] = {}
         self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
             AskBooked: self._ask_booked,
+            HostAvoided: lambda peer, m, now: self._set_avoided(m.reason, m.seconds, now),
         }
 
     def store_changed(self, used: int, capacity: int, spilled: int) -> None:
         """Note how full the store is and how much lies on disk, in bytes."""
         self._store = (used, capacity, spilled)
+
+    def _set_avoided(self, reason: str, seconds: float, now: float) -> None:
+        self._avoided = reason
+        self._timers.cancel(self._avoided_timer)
+        if reason:
+            self._avoided_timer = self._timers.set(now + seconds, lambda then: self._set_avoided("", 0.0, then))
+
+    def cannot_reach(self, node: NodeID, why: str, now: float) -> None:
+        """Gossip for a while that no route leads from here to a member."""
+
+        def expire(then: float) -> None:
+            self._unreachable.pop(node, None)
+
+        self._unreachable[node] = why
+        self._timers.set(now + UNREACHABLE_S, expire)
+
+    def _problem(self) -> str:
+        """Return why this node gets less work than its resources allow, or ""."""
+        avoided = self._avoided and f"avoided because {self._avoided}"
+        cut_off = next(iter(self._unreachable.values()), "")
+        text = cut_off or self._matchmaking.start_problem or avoided or self._memory_monitor.short
+        return "".join(filter(str.isprintable, text.encode()[:PROBLEM_BYTES_MAX].decode(errors="ignore")))
 
     def load(self) -> dict[str, Any]:
         """Return what gossip tells: overflows of groups first, as few nodes can serve them, then the largest."""
@@ -94,7 +128,13 @@ class NodeStatus:
         backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
         guests = list(self._host.guests().values())  # for their work, too, hosts of pools are started
         stalled = self._stalled([one for load in guests for one in load.get("stalled", ())])
-        rare = {"stalled": stalled, "kept": natural(self._kept()), "pools": self._has_pools()}
+        rare = {
+            "stalled": stalled,
+            "kept": natural(self._kept()),
+            "pools": self._has_pools(),
+            "problem": self._problem(),
+        }
+        rare["unreachable"] = list(self._unreachable)[-UNREACHABLE_MAX:]
         return {name: value for name, value in rare.items() if value} | {
             "backlog": backlog[:BACKLOG_SHAPES_MAX],
             "available": natural(self._resources.available),
@@ -204,11 +244,19 @@ class NodeStatus:
 
     def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
         """Tasks of a client wait: say which others have what they need, and what else keeps them."""
+        if m.process:
+            pid = self._clients.pid_of(m.process)
+            why = suspended_text(m.process, pid) if pid and self._host.is_stopped(pid) else ""
+            self._effects.append(Send(peer, Booked(m.request, [], why)))
+            return
         workers, bundles = self._matchmaking.workers.values(), self._resources.bundles.values()
         host, shape = self._host, without_environment(m.shape)
         found = rows(shape, workers, bundles, host.executing, host.label, self._clients.here, now)
         demand = self._matchmaking.demands.get((peer, shape_key(m.shape)))
         why = demand.waits_for if demand is not None and demand.waits_for != IN_USE else ""
+        obstacle = self._matchmaking.start_problem or self._memory_monitor.short
+        if obstacle and not why and self._resources.room_for(shape, {}, 1):
+            why = f"on node {self._node.hex()}, {obstacle}"
         self._effects.append(Send(peer, Booked(m.request, found, why)))
 
 

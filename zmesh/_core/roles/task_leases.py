@@ -1,7 +1,7 @@
 """Handles the replies for tasks that were sent to workers, and the death of such a worker or its node."""
 
 from collections.abc import Callable
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Disconnect, Effect, Send
@@ -9,19 +9,26 @@ from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.objects.references import References
 from zmesh._core.records import QUEUED, Creation, Entry, Handles, Specs, Task, TaskQueue, Thief
 from zmesh._core.shapes import shape_key
+from zmesh._core.tasks.host_failures import HostFailures
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import (
+    END,
     ERROR,
+    FAILED,
     INLINE,
     ITEM,
     LOST,
+    MANY,
+    RETRYABLE,
+    STORED,
     Blocked,
     Done,
     GiveBack,
+    HostFailure,
     Steal,
     Unblocked,
     Unsteal,
@@ -30,6 +37,8 @@ from zmesh._wire.messages import (
 )
 
 DRAIN_S = 0.05  # after a worker's death, what it had sent may still arrive for so long
+# {WorkerDied.reason that may be the host's fault: its description}
+_HOST_CAUSES = {"": "", "oom": "it ran out of memory", "timeout": "it exceeded its timeout"}
 
 
 class TaskLeases:
@@ -52,6 +61,7 @@ class TaskLeases:
         references: References,
         nested: NestedReferences,
         lineage: Lineage,
+        host_failures: HostFailures,
         push: Callable[[Task, float, bool], None],
         describe_status: Callable[[int], tuple[int | None, str | None, str]],
     ) -> None:
@@ -64,8 +74,12 @@ class TaskLeases:
         self._references = references
         self._nested = nested
         self._lineage = lineage
+        self._host_failures = host_failures
         self._push = push
         self._describe_status = describe_status
+        # {worker whose crash is not counted yet: thieves that its host has attached since}. They wait for the count, or
+        # a broken host would fail many more tasks during DRAIN_S.
+        self._crashed: dict[PeerID, list[Thief]] = {}
 
     # What workers say.
 
@@ -75,7 +89,12 @@ class TaskLeases:
         queue = self._victim.queues.get(key)
         if queue is None:
             queue = self._victim.queues[key] = TaskQueue(key, dict(message.shape))
-        self._victim.steal(peer, message.epoch, queue, message.credit_s, now)
+        thief = self._victim.steal(peer, message.epoch, queue, message.credit_s)
+        for crashed, replacements in self._crashed.items():
+            if crashed[:NODE_ID_BYTES] == peer[:NODE_ID_BYTES]:
+                replacements.append(thief)
+                return
+        self._victim.refill(thief, now)
 
     def done(self, peer: PeerID, message: Done, now: float) -> None:
         """Take in the results of a worker: the hot path."""
@@ -92,6 +111,8 @@ class TaskLeases:
         leased = thief.leased
         victim.timed(self._specs, message.timings)
         victim.answered(thief, message, now)
+        if victim.host_filter is not None:
+            self._record_successes(thief, message, now)
         for result in message.results:
             task = leased.get(result[0])
             if task is None:
@@ -110,6 +131,8 @@ class TaskLeases:
             elif result[2] == LOST:
                 victim.returned(thief, task)
                 self._lineage.starved(task, result[3], now)
+            elif result[2] in (FAILED, RETRYABLE):
+                self._raised(thief, task, result, now)
             else:
                 victim.returned(thief, task)
                 tasks.outcome(task, result, now)
@@ -117,6 +140,32 @@ class TaskLeases:
         victim.refill(thief, now)
         if thief.closing and not leased:
             victim.thief_gone(thief, now)
+
+    def _record_successes(self, thief: Thief, message: Done, now: float) -> None:
+        for seq, _, status, *_ in message.results:
+            task = thief.leased.get(seq)
+            if task is not None and (status in (INLINE, STORED, MANY, END) or (status, type(task)) == (ITEM, Creation)):
+                self._host_failures.succeeded(task, thief.peer[:NODE_ID_BYTES], now)
+
+    def _host_failure(self, peer: PeerID, message: HostFailure, now: float) -> None:
+        thief = self._victim.thieves.get(peer)
+        if thief is not None and message.seq in thief.leased:
+            thief.failures[message.seq] = message
+
+    def _raised(self, thief: Thief, task: Task, result: Any, now: float) -> None:
+        """A task has raised an exception. If it had not started, another host may be able to load it."""
+        report, host = thief.failures.pop(task.seq, None), thief.peer[:NODE_ID_BYTES]
+        is_retryable = result[2] == RETRYABLE
+        self._victim.returned(thief, task)
+        if report is not None and not report.started:
+            if self._host_failures.not_started(task, host, report.reason, now):
+                self._queue_again(task, now)
+                return
+        elif report is not None or is_retryable:
+            reason = "it raised an exception" if report is None else report.reason
+            self._host_failures.failed(task, host, reason, self._tasks.retries_left(task) if is_retryable else 0, now)
+        self._tasks.outcome(task, result, now)
+        self._nested.take(thief.peer, result)
 
     def _needed_by(self, peer: PeerID) -> list[Entry]:
         """Return what those tasks and calls of ours need that a process has."""
@@ -143,15 +192,18 @@ class TaskLeases:
         """Put tasks that a worker did not start back in front, in their old order."""
         for task in sorted(tasks, key=lambda task: task.seq, reverse=True):
             self._victim.returned(thief, task)
-            if task.timer:
-                self._timers.cancel(task.timer)
-                task.timer = 0
-            if task.cancelled:
-                task.state = QUEUED  # never started: nothing to interrupt
-                self._tasks.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {}))
-                self._tasks.entry_resolved(task, now)
-            else:
-                self._push(task, now, True)
+            self._queue_again(task, now)
+
+    def _queue_again(self, task: Task, now: float) -> None:
+        if task.timer:
+            self._timers.cancel(task.timer)
+            task.timer = 0
+        if task.cancelled:
+            task.state = QUEUED  # never started: nothing to interrupt
+            self._tasks.resolve(task, ERROR, ("TaskCancelledError", f"{task.spec.name} was cancelled", {}))
+            self._tasks.announce(task, now)
+        else:
+            self._push(task, now, True)
 
     def unsteal(self, peer: PeerID, message: Unsteal, now: float) -> None:
         """A worker takes no further tasks."""
@@ -170,12 +222,19 @@ class TaskLeases:
         thief = self._victim.thieves.get(message.worker)
         if thief is not None:
             self._victim.close(thief)
+            if type(thief.leased.get(message.seq)) is Task and not message.over and len(self._victim.totals) > 1:
+                self._crashed.setdefault(message.worker, [])
         how = message.detail or self._describe_status(message.status)[2]
         self._actors.dying(message.worker, how, message.call if message.caller == self._references.me else 0)
         self._timers.set(now + DRAIN_S, lambda then: self._drained(message, then))
 
     def _drained(self, message: WorkerDied, now: float) -> None:
         """Nothing more comes of a dead worker."""
+        self._settle_death(message, now)
+        for thief in self._crashed.pop(message.worker, ()):
+            self._victim.refill(thief, now)
+
+    def _settle_death(self, message: WorkerDied, now: float) -> None:
         self._references.readers_died(message.worker)
         self._nested.victim_died(message.worker)
         self._nested.death_handled(message.worker)
@@ -195,6 +254,10 @@ class TaskLeases:
         if charged is not None:
             self._victim.returned(thief, charged)
             how = self._describe_status(message.status)
+            has_served = type(charged) is Creation and charged.actor.peer
+            if message.reason in _HOST_CAUSES and not (charged.cancelled or has_served):
+                host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how[2]}"
+                self._host_failures.failed(charged, host, reason, self._tasks.retries_left(charged), now)
             self._tasks.worker_died(charged, message.pid, how, message.reason, message.tail, now, detail=message.detail)
         self._victim.thief_gone(thief, now)
         self._victim.serve(now)
@@ -218,6 +281,7 @@ class TaskLeases:
         Done: done,
         Blocked: lambda self, peer, message, now: self._victim.blocked(peer, True, now),
         Unblocked: lambda self, peer, message, now: self._victim.blocked(peer, False, now),
+        HostFailure: _host_failure,
         Steal: steal,
         GiveBack: give_back,
         Unsteal: unsteal,

@@ -9,7 +9,7 @@ from zmesh._core.objects.nested_references import NestedReferences
 from zmesh._core.records import Handles
 from zmesh._core.roles.unresolved import Unresolved
 from zmesh._core.tasks.lifecycle import OwnedTasks
-from zmesh._core.tasks.thief import FREE, ThiefHalf
+from zmesh._core.tasks.thief import CLOSING, FREE, ThiefHalf
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID, node_peer
 from zmesh._wire.messages import Stop, WorkerFree
 
@@ -68,7 +68,7 @@ class WorkerExit:
         del peer
         if message.over:
             self._job_ends(now)
-        elif self._thief.state == FREE and not self._tasks.open and self._nested.idle:
+        elif (self._thief.state == FREE and not self._tasks.open and self._nested.idle) or self._thief.state == CLOSING:
             self.begin(now)
         else:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))

@@ -24,6 +24,11 @@ def amount_of(name: str, amounts: Shape) -> int:
     return CONSTRAINT_PLENTY if _fit(name.removeprefix(LABEL_SELECTOR), amounts) else 0
 
 
+def provides(total: Shape, needs: Shape) -> bool:
+    """Return whether a node with these resources and labels could ever run a task with these needs."""
+    return all(amount_of(name, total) >= amount for name, amount in needs.items())
+
+
 def _fit(selection: str, amounts: Shape) -> bool:
     key, _, values = selection.partition("=")
     if key.startswith("!"):

@@ -42,6 +42,7 @@ from zmesh._wire.messages import UNIT, Attach, Detach, Shape, Stop
 from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
+SEE_LOG = "see the node's log"
 NEXT_ACTOR_S = 0.002  # so long after a worker became an actor its owner may say that it needs no other
 AHEAD_MAX = 8  # so many are then forked before there are resources for them
 
@@ -115,6 +116,7 @@ class Matchmaking:
         self._idle_timer = 0
         self._start_failures = 0
         self._paused_until = 0.0
+        self.start_problem = ""  # why the latest workers could not start
 
     # Demands.
 
@@ -132,6 +134,7 @@ class Matchmaking:
         modules: Sequence[str] = (),
         work: tuple[int, float] = (0, 0.0),
         stall: tuple[float, int] = (0.0, 0),
+        avoid: Sequence[NodeID] = (),
     ) -> None:
         """Take what a client could use; the latest demand counts.
 
@@ -139,6 +142,7 @@ class Matchmaking:
             lease: the number of the lease of a far client.
             work: (tasks, seconds) that are queued there.
             stall: (`stalled_s`, `actors`) of the Demand message.
+            avoid: nodes that must not serve it.
         """
         key = shape_key(shape)
         found = self.demands.get((client, key))
@@ -151,6 +155,9 @@ class Matchmaking:
         found.workers, found.depth, found.priority, found.modules = workers, depth, priority, modules
         found.tasks, found.seconds = work
         found.stalled_s, found.actors = stall
+        found.avoid = avoid
+        for worker in list(found.attached.values()) if self._node in avoid else ():
+            self.recall(worker)
         missing = self._resources.missing(found.needs)
         if missing and workers and not lease and not (self._elsewhere(found.needs) or self._pool_for(found.needs)):
             found.waits_for = self._explain(found.needs, missing)
@@ -158,6 +165,22 @@ class Matchmaking:
             self._effects.append(Send(client, Infeasible(dict(shape), found.waits_for)))
         self._forget_empty(found)
         self._watch_surplus(found, now)
+        self.match(now)
+
+    def suspend(self, client: PeerID, now: float) -> None:
+        """Treat the demands of a client as zero, because it does not respond."""
+        for demand in self.own():
+            if demand.client == client:
+                demand.workers, demand.suspended_workers = 0, demand.workers
+                demand.waits_for = "the program does not respond: it may be suspended"
+                self._watch_surplus(demand, now)
+        self.match(now)
+
+    def resume(self, client: PeerID, now: float) -> None:
+        """Undo `suspend`."""
+        for demand in self.own():
+            if demand.client == client:
+                demand.workers, demand.suspended_workers, demand.waits_for = demand.suspended_workers, 0, ""
         self.match(now)
 
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
@@ -170,7 +193,7 @@ class Matchmaking:
         self.match(now)
 
     def _forget_empty(self, demand: ClientDemand) -> None:
-        if not demand.workers and not demand.attached and not demand.lent:
+        if not (demand.workers or demand.attached or demand.lent or demand.suspended_workers):
             self.demands.pop((demand.client, demand.key), None)
             if demand.surplus_timer:
                 self._timers.cancel(demand.surplus_timer)
@@ -196,7 +219,7 @@ class Matchmaking:
 
     def said_hello(self, worker: Worker, now: float) -> None:
         """A forked worker is ready."""
-        self._start_failures = 0
+        self._start_failures, self.start_problem = 0, ""
         self._make_idle(worker, now)
         self.match(now)
 
@@ -252,6 +275,7 @@ class Matchmaking:
         if worker.booking is not None:
             self._resources.release(worker.booking)
             worker.booking = None
+        worker.is_waiting = worker.is_stalled = False
         self._leave_demand(worker)
 
     def _leave_demand(self, worker: Worker) -> None:
@@ -262,14 +286,21 @@ class Matchmaking:
             worker.demand = None
         worker.victim = b""
 
-    def worker_gone(self, worker: Worker, now: float) -> None:
-        """A worker ended: its bookings and its slot are free. The caller matches again when all is told."""
+    def worker_gone(self, worker: Worker, now: float, error: str = "") -> None:
+        """A worker ended: its bookings and its slot are free. The caller matches again when all is told.
+
+        Args:
+            error: the last line of its stderr, or why it could not be forked.
+        """
         if worker.state == STARTING and not self._short():
             self._start_failures += 1
             if self._start_failures >= self._limits.start_failures_max:
                 self._paused_until = now + self._limits.start_pause_s
                 self._timers.set(self._paused_until, self.match)
-                self._effects.append(Warn(f"{self._start_failures} workers exited before they were ready: see the log"))
+                if not self.start_problem:
+                    text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
+                    self._effects.append(Warn(text))
+                self.start_problem = f"workers fail to start: {error or SEE_LOG}"
         self._unbook(worker)
         _set_successor(worker, None)
         self._starting.discard(worker)
@@ -282,7 +313,7 @@ class Matchmaking:
     def client_gone(self, client: PeerID) -> list[Worker]:
         """Forget a client's demands; returns the workers attached to it, for the caller to kill or detach."""
         for demand in [demand for demand in self.demands.values() if demand.client == client]:
-            demand.workers = demand.lent = demand.pending = 0
+            demand.workers = demand.suspended_workers = demand.lent = demand.pending = 0
             self._forget_empty(demand)
         return [worker for worker in self.workers.values() if worker.victim == client]
 
@@ -299,6 +330,7 @@ class Matchmaking:
     def blocked(self, worker: Worker, now: float) -> None:
         """The worker's task waits: what it has booked may be used meanwhile."""
         if worker.booking is not None:
+            worker.is_waiting = True
             self._resources.block(worker.booking)
             if worker.demand is not None:
                 worker.demand.blocked[worker.peer] = True
@@ -306,17 +338,32 @@ class Matchmaking:
 
     def unblocked(self, worker: Worker, now: float) -> None:
         """The worker's task goes on. Its client may have too many workers now, as this one did not count."""
-        if worker.booking is not None:
-            self._resources.unblock(worker.booking)
-            self._oversubscription.look(now)
+        worker.is_waiting = False
+        self._rebook(worker, now)
         if worker.demand is not None:
             worker.demand.blocked.pop(worker.peer, None)
             self._watch_surplus(worker.demand, now)
+
+    def set_stalled(self, worker: Worker, is_stalled: bool, now: float) -> None:
+        """Lend the resources of an attached worker that cannot proceed, or take them back."""
+        if is_stalled != worker.is_stalled:
+            worker.is_stalled = is_stalled
+            if is_stalled:
+                self._resources.block(worker.booking)
+                self.match(now)
+            else:
+                self._rebook(worker, now)
+
+    def _rebook(self, worker: Worker, now: float) -> None:
+        if worker.booking is not None and not (worker.is_waiting or worker.is_stalled):
+            self._resources.unblock(worker.booking)
+            self._oversubscription.look(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
         """The worker's task is an actor: it never comes back, and does not need `shape` of what it has booked."""
         if worker.booking is None:
             return
+        self.set_stalled(worker, False, now)
         self._resources.reduce(worker.booking, shape)
         self._set_state(worker, SERVING)
         self._takers.pop(worker.peer, None)
@@ -392,6 +439,10 @@ class Matchmaking:
         """Return the demands of this host's clients."""
         return [demand for demand in self.demands.values() if not demand.far and demand.grant is None]
 
+    def is_paused(self, now: float) -> bool:
+        """Whether no worker is started for the moment, because the latest ones have failed."""
+        return bool(self.start_problem) and now < self._paused_until
+
     def executes(self, worker: Worker) -> bool:
         """Whether user code runs in a worker now."""
         return self._executing(worker.slot) is not None
@@ -417,7 +468,8 @@ class Matchmaking:
                 demand.waits_for = f"the node runs {self._limits.zero_cpu_workers_max} tasks without resources already"
                 continue
             # A guest has no workers, not even for a task that needs no resources.
-            elsewhere = demand.lacks if self._resources.missing(demand.needs) or not self._limits.workers_max else 0
+            is_unfit = self._resources.missing(demand.needs) or not self._limits.workers_max
+            elsewhere = demand.lacks if is_unfit or self._node in demand.avoid else 0
             lacks = demand.lacks - elsewhere
             if room := self._resources.room_for(demand.needs, reserved, lacks):
                 if demand.grant is not None:
@@ -430,10 +482,11 @@ class Matchmaking:
                     return True
                 coming = self._provide(demand, room, expected, now)
                 add_to(reserved, demand.needs, coming)
-                lacks -= coming + (coming < room)  # a worker that cannot start yet is not asked of other nodes
+                # Other nodes are asked for a worker that cannot start here, unless none of them may provide it.
+                lacks -= coming + (coming < room and bool(demand.host))
             demand.overflow = lacks + elsewhere
             demand.promised = demand.lacks - demand.overflow
-            if elsewhere and not demand.far and (pool := self._pool_for(demand.needs)):
+            if is_unfit and not demand.far and (pool := self._pool_for(demand.needs)):
                 demand.waits_for = f"no node has these resources: pool {pool} can start a host for it"
             if lacks > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
@@ -490,7 +543,8 @@ class Matchmaking:
         return shares
 
     def _zero_cpu(self) -> int:
-        return sum(len(demand.attached) for demand in self.demands.values() if not demand.needs)
+        attached = (demand.attached.values() for demand in self.demands.values() if not demand.needs)
+        return sum(not worker.booking.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
         """Return an idle worker that may serve a demand: one of its job first, the last to become idle."""
@@ -531,8 +585,8 @@ class Matchmaking:
 
     def _fork(self, demand: ClientDemand, now: float) -> bool:
         """Start a worker for a demand; False if none may be started."""
-        if now < self._paused_until:
-            demand.waits_for = "workers fail to start: see the node's log"
+        if self.is_paused(now):
+            demand.waits_for = self.start_problem
             return False
         if self.workers and (why := self._short()):
             demand.waits_for = why
@@ -587,7 +641,7 @@ class Matchmaking:
                 assert _alike(worker, worker.demand), worker
         for demand in self.demands.values():
             assert all(worker.demand is demand for worker in demand.attached.values())
-            assert demand.blocked == {peer: True for peer, one in demand.attached.items() if one.booking.blocked}
+            assert demand.blocked == {peer: True for peer, one in demand.attached.items() if one.is_waiting}
             assert all(worker.detached_for is demand for worker in demand.incoming.values())
             assert demand.lent >= demand.pending >= 0
         for index, state in ((self._starting, STARTING), (self._idle, IDLE)):

@@ -5,6 +5,9 @@ no worker and takes no work of other nodes. Above a second share it kills one ta
 retried, first of those that use more than they asked for, then of the program that uses most. The newest has lost
 least. Only memory that a process has alone is counted (anonymous pages), not arrays in the store.
 
+Workers without a task go first. Above the first share the node asks them to exit. Above the second it kills one that is
+still there, if that frees more than killing the chosen task.
+
 Source: Ray's memory monitor kills retriable tasks of the largest group first, the newest of them.
 """
 
@@ -18,6 +21,7 @@ from zmesh._wire.messages import UNIT
 STEADY_AT = 0.8  # of the memory
 KILL_AT = 0.92
 KILL_PAUSE_S = 1.0  # the memory of a killed task must be seen to be free before another is killed
+IDLE_BYTES_MIN = 64 << 20  # a worker without a task is not worth stopping for less
 ROWS_MAX = 10  # in the table of an error
 
 
@@ -86,6 +90,7 @@ class MemoryMonitor:
             return None
         found: dict[PeerID, Any] = {}
         usages = []
+        idle: list[tuple[int, Any]] = []  # (bytes, worker)
         for worker in workers:
             box = executing(worker.slot)
             outlives = worker.job == worker.peer  # and takes others along
@@ -94,10 +99,18 @@ class MemoryMonitor:
                 asked = worker.booking.shape.get("memory", 0) // UNIT
                 usages.append(Usage(worker.peer, worker.pid, box.job, function, nbytes, asked, box.start_s, retryable))
                 found[worker.peer] = worker
-        if not usages:
+            elif box is None and worker.pid and worker.epoch and not worker.reason and not outlives:
+                idle.append((told(worker.pid, worker.slot)[0], worker))
+        chosen = self.choose(usages) if usages else None
+        idle_bytes, worker = max(idle, key=lambda pair: pair[0], default=(0, None))
+        if worker is not None and idle_bytes > max(IDLE_BYTES_MIN, chosen.nbytes if chosen else 0):
+            self._killed_s, worker.reason = now, "oom"
+            worker.detail = f"was killed by its node because it held {idle_bytes / 1e6:,.0f} MB without running a task"
+            peer: PeerID = worker.peer
+            return peer
+        if chosen is None:
             return None
         self._killed_s = now
-        chosen = self.choose(usages)
         worker = found[chosen.worker]
         worker.reason, worker.detail = "oom", self.describe(chosen, usages)
         return chosen.worker

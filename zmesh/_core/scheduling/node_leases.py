@@ -9,7 +9,7 @@ Source: steal-half, Hendler and Shavit, PODC 2002.
 """
 
 import random
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -93,11 +93,21 @@ class NodeLeases:
             if demand.overflow > 0 and self._offers:
                 self._use_offers(demand, self._rng.sample(list(self._offers), len(self._offers)))
 
+    def revoke(self, demand: ClientDemand, thieves: Iterable[NodeID]) -> None:
+        """End the leases that these nodes have for a demand."""
+        for thief in thieves:
+            lease = self._leases.get((demand.client, demand.key), {}).get(thief)
+            if lease is not None:
+                self._resize(demand, thief, lease, 0, 0)
+                self._tell(demand, thief, lease)
+
     def _by_need(self) -> list[ClientDemand]:
         demands = [demand for demand in self._demands() if demand.lent or demand.overflow > 0]
         return sorted(demands, key=lambda demand: demand.lent)
 
     def _use_offers(self, demand: ClientDemand, thieves: list[NodeID]) -> None:
+        if demand.avoid:
+            thieves = [thief for thief in thieves if thief not in demand.avoid]
         for thief in thieves:
             if demand.overflow <= 0:
                 return

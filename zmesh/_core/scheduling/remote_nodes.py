@@ -8,7 +8,7 @@ members.
 from typing import Any
 
 from zmesh._core.effects import Effect, Send
-from zmesh._core.scheduling.labels import amount_of
+from zmesh._core.scheduling.labels import provides
 from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import PeersGone, Shape, WatchPeers
@@ -93,12 +93,12 @@ class RemoteNodes:
 
     def elsewhere(self, shape: Shape) -> bool:
         """Whether some other member could ever give a shape."""
-        return any(_gives(total, shape) and node not in self.foreign for node, total in self.totals.items())
+        return any(provides(total, shape) and node not in self.foreign for node, total in self.totals.items())
 
     def explain(self, shape: Shape, missing: str) -> str:
         """Say why no member can give a shape; `missing` is what this node lacks."""
         for node, python in self.foreign.items():
-            if _gives(self.totals[node], shape):
+            if provides(self.totals[node], shape):
                 return (
                     f"node {node.hex()} could, but runs Python {python}, not this program's, and functions pickled by "
                     "one may not load on the other: start a node with the Python of this program there"
@@ -114,7 +114,3 @@ class RemoteNodes:
         assert self._node not in self.totals
         assert all(node in self.totals for node in self.foreign)
         assert all(node in self.totals for node in self._watched)
-
-
-def _gives(total: Shape, shape: Shape) -> bool:
-    return all(amount_of(name, total) >= amount for name, amount in shape.items())

@@ -40,6 +40,8 @@ class Worker:
     demand: "ClientDemand | None" = None
     detached_for: "ClientDemand | None" = None
     victims: dict[PeerID, bool] = field(default_factory=dict)  # {client: True} it ever served
+    is_waiting: bool = False  # its task is blocked in `get` or `wait`
+    is_stalled: bool = False  # see stalled_programs.py
     reason: str = ""  # why it was killed
     detail: str = ""  # the same at length
 
@@ -54,6 +56,8 @@ class ClientDemand:
     key: ShapeKey
     order: int
     workers: int = 0
+    suspended_workers: int = 0  # the value of `workers` to restore when its client responds again
+    avoid: Sequence[NodeID] = ()  # nodes whose workers the client would not use
     depth: int = 0
     priority: int = 0
     attached: dict[PeerID, Worker] = field(default_factory=dict)

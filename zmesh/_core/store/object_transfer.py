@@ -42,6 +42,7 @@ class Ask:
     length: int
     insist: bool
     lane: int = 0  # which of the connections to that node
+    repeated: bool = False  # an earlier request of this transfer got no reply
 
 
 @dataclass(slots=True)
@@ -73,6 +74,7 @@ class Transfer:
     here: int = 0  # bytes
     chunks: dict[int, bool] = field(default_factory=dict)  # {offset: True} that are here
     why: str = ""  # it could not be had where it was made
+    has_stalled: bool = False
     queued: bool = True  # waiting for room in the window of its origin
 
     @property
@@ -155,7 +157,16 @@ class Receiver:
             length = min(CHUNK_BYTES, transfer.nbytes - offset)
             lane = next(self._lanes) if fast else 0
             self._effects.append(
-                Ask(transfer.source, transfer.oid, transfer.segment, offset, length, transfer.insist, lane)
+                Ask(
+                    transfer.source,
+                    transfer.oid,
+                    transfer.segment,
+                    offset,
+                    length,
+                    transfer.insist,
+                    lane,
+                    transfer.has_stalled,
+                )
             )
 
     def _count(self, source: NodeID, nbytes: int, now: float) -> None:
@@ -256,6 +267,7 @@ class Receiver:
         """Give up sources that have been silent for long. Called every second while there are transfers."""
         for transfer in [one for one in self.transfers.values() if self._stalled(one, now)]:
             if transfer.source == transfer.origin:
+                transfer.has_stalled = True
                 self._turn_to(transfer, transfer.origin, now)
             else:
                 self._return(transfer, now)

@@ -24,6 +24,7 @@ from zmesh._wire.messages import (
     Cancel,
     Detach,
     GiveBack,
+    HostFailure,
     Shape,
     Steal,
     Unblocked,
@@ -242,6 +243,11 @@ class ThiefHalf:
         if self.state == CLOSING:
             self.flush()
             self._leave()
+
+    def report_failure(self, reason: str, *, started: bool) -> None:
+        """The running task is about to fail, possibly because of this host."""
+        if self.running is not None and not self.victim_dead:
+            self._effects.append(Send(self.victim, HostFailure(self.running.seq, started, reason)))
 
     def item(self, status: int, value: Any, inside: list[bytes], now: float) -> None:
         """The running stream yielded an item: it goes out at once."""

@@ -1,23 +1,27 @@
 """Fails tasks that cannot run anywhere, because no node has their resources or their placement group is gone.
 
 A node may still join, so tasks that no node could run fail a moment later. The fate of a group does not change.
-Under Ray's semantics, tasks that only lack a suitable node stay queued, and the user is told why.
+Tasks that a former member could run stay queued, since it may be restarting, and the user is told why. Under Ray's
+semantics, so do all tasks that only lack a suitable node.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import ClassVar
 
 from zmesh._core.effects import Effect, Warn
 from zmesh._core.records import Handles, Spec, Task
-from zmesh._core.shapes import ShapeKey, group_of, host_of, in_group, shape_key
+from zmesh._core.scheduling.labels import provides
+from zmesh._core.shapes import ShapeKey, group_of, host_of, in_group, shape_key, without_environment
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
+from zmesh._wire.constraints import NODE
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import ERROR
+from zmesh._wire.messages import ERROR, Shape
 from zmesh._wire.messages.waiting import Infeasible
 
 INFEASIBLE_GRACE_S = 1.0  # work that no node can run fails after this time, so that one may still join
+DEPARTED_MAX = 1024  # former members that are remembered
 
 
 class Unschedulable:
@@ -46,6 +50,7 @@ class Unschedulable:
         self._push = push
         self.shapes: dict[ShapeKey, tuple[str, str]] = {}
         self.stays_pending: Callable[[], bool] = lambda: False
+        self._departed: list[Shape] = []  # the resources of former members that no other member has
         self._explained: dict[ShapeKey, bool] = {}  # shapes whose tasks stay pending, once the user has been told
 
     def add(self, key: ShapeKey, failure: tuple[str, str]) -> None:
@@ -72,8 +77,18 @@ class Unschedulable:
         self.shapes[key] = ("TaskUnschedulableError", message.text)
         self._timers.set(now + INFEASIBLE_GRACE_S, lambda then: self._fail(key, then))
 
-    def members_changed(self) -> None:
-        """Other nodes may have what was missing. The fate of a group does not change with them."""
+    def members_changed(self, before: list[Shape]) -> None:
+        """Other nodes may have what was missing. The fate of a group does not change with them.
+
+        Args:
+            before: the resources of each member before the change.
+        """
+        old, new = ({host_of(total): total for total in totals} for totals in (before, self._victim.totals))
+        joined = [total for host, total in new.items() if host not in old]
+        self._departed = [total for total in self._departed[-DEPARTED_MAX:] if not _is_replaced(total, joined)]
+        self._departed += [
+            total for host, total in old.items() if not (host in new or _is_replaced(total, new.values()))
+        ]
         for key in [key for key in self.shapes if not any(in_group(name) for name, _ in key)]:
             del self.shapes[key]
             self._explained.pop(key, None)
@@ -97,7 +112,9 @@ class Unschedulable:
             return  # each task has set a timer, and the first one has dealt with all of them
         name, text = failure
         # As in Ray, a task that is bound to one node, or to a group that was removed, fails in any case.
-        waits = self.stays_pending() and not (group_of(queue.shape) or host_of(queue.shape))
+        needs = without_environment(queue.shape)
+        may_return = any(provides(total, needs) for total in self._departed)
+        waits = (may_return or self.stays_pending()) and not (group_of(queue.shape) or host_of(queue.shape))
         for task in self._victim.take_all(queue):
             if task.spec.host or _has_fallback(task.spec, key):
                 self._push(task, now, False)
@@ -106,7 +123,7 @@ class Unschedulable:
                 self._keep_pending(task, text, now)
                 continue
             self._tasks.resolve(task, ERROR, (name, f"{task.spec.name}: {text}", {}))
-            self._tasks.entry_resolved(task, now)
+            self._tasks.announce(task, now)
         self._victim.serve(now)
 
     def _keep_pending(self, task: Task, reason: str, now: float) -> None:
@@ -117,6 +134,12 @@ class Unschedulable:
             self._effects.append(Warn(f"{task.spec.name} is pending until a suitable node joins: {reason}"))
 
     handles: ClassVar[Handles] = {Infeasible: infeasible}
+
+
+def _is_replaced(total: Shape, others: Iterable[Shape]) -> bool:
+    """Return whether another member can run everything that one with these resources could."""
+    needs = {name: amount for name, amount in total.items() if not name.startswith(NODE)}
+    return any(provides(other, needs) for other in others)
 
 
 def _has_fallback(spec: Spec, key: ShapeKey) -> bool:

@@ -12,9 +12,9 @@ perf/throughput.py: batches of 256 carry 2.5 times the tasks of batches of 16.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
-from typing import Any
+from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Send
 from zmesh._core.objects.references import References
@@ -30,7 +30,7 @@ from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
 
 LEASED_TASKS_MAX = 512  # a batch running and a batch waiting: the thief never runs dry between two messages
-LOOK_AHEAD_MAX = 16  # tasks looked at for one with its arguments on the thief's host
+LOOK_AHEAD_MAX = 16  # tasks looked at for one that suits the thief's host
 DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop of single calls sends none
 WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
 RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
@@ -42,6 +42,16 @@ ROUND_TRIP_MAX_S = 0.25  # a longer one is more likely a stalled process than a 
 ROUND_TRIPS_PER_TASK = 10  # a longer task is not worth sending ahead: it might wait while another worker is idle
 LEAST_GROWTH, RUN_MIN_S = 1.1, 1e-6  # of a function's shortest run, per Done
 PEAK_DECAY = 0.7  # of a function's longest run, per Done: a one-off slow call is forgotten after a dozen messages
+
+
+class HostFilter(Protocol):
+    """Restricts the hosts to which tasks are sent; see host_failures.py."""
+
+    def excluded(self, task: Task) -> Collection[NodeID]:
+        """Return the hosts to which a task must not be sent now."""
+
+    def is_failing(self, spec: Spec, host: NodeID) -> bool:
+        """Return whether a host should get the calls of a function one at a time."""
 
 
 class Victim:
@@ -70,6 +80,7 @@ class Victim:
         self.groups: dict[bytes, Shape] = {}  # {placement group: what its bundles have, by their names}
         self.queues: dict[ShapeKey, TaskQueue] = {}
         self.thieves: dict[PeerID, Thief] = {}
+        self.host_filter: HostFilter | None = None
 
     # Inputs from above.
 
@@ -95,7 +106,9 @@ class Victim:
         queue.count += 1
         queue.spec = spec
         idlers = queue.idle or queue.far
-        if idlers and not self._gathers(queue, spec, now):
+        if self.host_filter is not None and (front or queue.count <= LOOK_AHEAD_MAX):
+            self._serve(queue, now)
+        elif idlers and not self._gathers(queue, spec, now):
             self.fill(next(reversed(idlers.values())), now)
         if queue.count and (
             queue.told < queue.most or task.depth > queue.told_depth or spec.priority > queue.told_priority
@@ -141,14 +154,11 @@ class Victim:
 
     # Inputs from thieves.
 
-    def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float, now: float) -> None:
-        """A worker attached itself: it gets work, or stays parked."""
+    def steal(self, peer: PeerID, epoch: int, queue: TaskQueue, credit_s: float) -> Thief:
+        """A worker attached itself. It gets work, or is parked, with the first `refill`."""
         thief = Thief(peer, epoch, queue, credit_s, far=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
         self.thieves[peer] = queue.thieves[peer] = thief
-        thief.idlers[peer] = thief
-        self.fill(thief, now)
-        if queue.told:
-            self._watch(queue, now)
+        return thief
 
     def became_actor(self, thief: Thief, now: float) -> None:
         """The thief runs an actor: it takes no tasks any longer."""
@@ -217,6 +227,8 @@ class Victim:
             thief.idlers[thief.peer] = thief
         if queue.count:
             self.fill(thief, now)
+            if self.host_filter is not None:  # other tasks are at the front now
+                self._serve(queue, now)
         if queue.told:
             self._watch(queue, now)
 
@@ -247,7 +259,7 @@ class Victim:
 
     def fill(self, thief: Thief, now: float) -> None:
         """Send one batch to the thief, as far as its credit goes."""
-        queue, leased = thief.queue, thief.leased
+        queue, leased, host_filter = thief.queue, thief.leased, self.host_filter
         if thief.closing or thief.paused or thief.alone:
             return
         batch = Batch()
@@ -267,9 +279,17 @@ class Victim:
             if not level or level[0].state != QUEUED:
                 level = self._level(queue)
             place = self._nearest(level, thief) if len(self.totals) > 1 else 0
+            is_failing = False
+            if host_filter is not None:
+                host = thief.peer[:NODE_ID_BYTES]
+                if host in host_filter.excluded(level[place]):
+                    place = next((at for at, other in _front(level) if host not in host_filter.excluded(other)), -1)
+                if place < 0:
+                    break
+                is_failing = host_filter.is_failing(level[place].spec, host)
             task = level[place]
             spec = task.spec
-            alone = spec.alone or task.attempt
+            alone = spec.alone or task.attempt or is_failing
             peak_s = spec.peak_s
             if leased and (alone or peak_s is None or (load_s + peak_s > credit_s and not self._ahead(thief))):
                 break
@@ -347,7 +367,28 @@ class Victim:
                 self.fill(thief, now)
                 if thief.peer in idlers:
                     break
+        if self.host_filter is not None or queue.avoid:
+            self._serve_filtered(queue, now)
         self._renew(queue, now)
+
+    def _serve_filtered(self, queue: TaskQueue, now: float) -> None:
+        """Serve the idle thieves of hosts that may run one of the next tasks, and tell the node which hosts may not."""
+        avoid: dict[NodeID, bool] = {}
+        while queue.count and self.host_filter is not None:
+            exclusions = (self.host_filter.excluded(task) for _, task in _front(self._level(queue)))
+            avoid = dict.fromkeys(next(exclusions), True)
+            for excluded in exclusions if avoid else ():
+                avoid = {host: True for host in excluded if host in avoid}
+            idlers, count = chain(queue.idle.values(), queue.far.values()), queue.count
+            thief = next((idler for idler in idlers if idler.peer[:NODE_ID_BYTES] not in avoid), None)
+            if thief is not None:
+                self.fill(thief, now)
+            if queue.count == count:
+                break
+        if queue.avoid != sorted(avoid) and (queue.count or self.host_filter is None):
+            queue.avoid = sorted(avoid)
+            if queue.told:
+                self._tell(queue, queue.told, now)
 
     # Demand.
 
@@ -412,6 +453,7 @@ class Victim:
             each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
         seconds = min(tasks * each_s, SECONDS_MAX)
         demand = Demand(spec.job, queue.shape, workers, depth, priority, spec.modules, tasks, seconds)
+        demand.avoid = queue.avoid
         if stalled_s:
             demand.stalled_s, demand.actors = stalled_s, _actors_in(queue)
         self._effects.append(Send(self._node, demand))
@@ -467,6 +509,11 @@ class Victim:
         text = ", ".join((*amounts, *marks)) or "no resources"
         group = group_of(shape)
         return f"{text} in placement group {group.hex()}" if group else text
+
+
+def _front(level: deque[Task]) -> Iterator[tuple[int, Task]]:
+    """Yield (position, task) of the first tasks that are still queued."""
+    return islice(((place, task) for place, task in enumerate(level) if task.state == QUEUED), LOOK_AHEAD_MAX)
 
 
 def _stalled_s(queue: TaskQueue, head: Task, now: float) -> float:

@@ -127,7 +127,7 @@ class Reasons:
             then(Reason(self._tasks.waits_for(task)), now)
         else:
             question, sent = AskWhy(0, b"", task.seq, [*path, self.me]), self._tasks.waits_for(task)
-            self.ask(task.thief.peer, question, lambda m, at: then(_because(f"{sent}: it ", m, None), at), now)
+            self._ask_why(task.thief.peer, question, f"{sent}: it ", None, then, now)
 
     def runs(self, task: Task) -> bool:
         """Whether a task, or what it waits for, is under way: calls of actors excepted, as only the actor knows."""
@@ -169,6 +169,9 @@ class Reasons:
             then(Reason(f"{spec.name} cannot run: {impossible[1]}", STUCK, queue.key), now)
         elif group and not self._groups.is_there(group):
             self._explain_group(group, f"{spec.name} waits for its placement group: ", spec.job, then, now)
+        elif queue.avoid and not running:
+            hosts = ", ".join(host.hex() for host in queue.avoid[:NODES_MAX])
+            then(Reason(f"{spec.name} waits for another node, because it has failed on {hosts}", STUCK, hosts), now)
         elif spec.name in running:
             then(Reason(f"{self.of(task)}, and run other calls of it"), now)
         else:
@@ -202,7 +205,7 @@ class Reasons:
             then(Reason(f"{name} waits for a long chain of actors"), now)
         else:
             question = AskWhy(0, b"", call.seq, [*path, self.me])
-            self.ask(actor.peer, question, lambda m, at: then(_because(f"{name} ", m, actor.oid), at), now)
+            self._ask_why(actor.peer, question, f"{name} ", actor.oid, then, now)
 
     @staticmethod
     def _circle(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
@@ -250,9 +253,27 @@ class Reasons:
 
     def _ask_owner(self, oid: bytes, what: str, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         question = AskWhy(0, oid, 0, [*path, self.me])
-        self.ask(oid[:PEER_ID_BYTES], question, lambda m, at: then(_because(f"{what}: ", m, oid), at), now)
+        self._ask_why(oid[:PEER_ID_BYTES], question, f"{what}: ", oid, then, now)
 
     # Questions and answers.
+
+    def _ask_why(self, peer: PeerID, question: AskWhy, what: str, cause: Any, then: Then, now: float) -> None:
+        """Ask a process for a reason. If it does not reply, its node may know that it is suspended."""
+
+        def replied(answer: Because | None, at: float) -> None:
+            if answer is None:
+                self.ask(node_peer(peer[:NODE_ID_BYTES]), AskBooked(0, {}, peer), node_replied, at)
+            else:
+                then(Reason(f"{what}{answer.text}", answer.how, cause), at)
+
+        def node_replied(answer: Booked | None, at: float) -> None:
+            silent = f"{what}has not responded for {ANSWER_S:g} s"
+            if answer is not None and answer.why:
+                then(Reason(f"{silent}: {answer.why}", STUCK, peer), at)
+            else:
+                then(Reason(f"{silent}: it is very busy, stopped or unreachable"), at)
+
+        self.ask(peer, question, replied, now)
 
     def ask(self, peer: PeerID, question: AskWhy | AskBooked, then: Callable[[Any, float], None], now: float) -> None:
         """Send a question; `then` gets the answer, or None if there is none in time."""
@@ -336,9 +357,3 @@ class _Survey:
             self._then(Reason(f"{self._what}: {text}", RUNS if soon else STUCK, self._cause), now)
         else:
             self._then(Reason(f"{self._what}: a worker is about to start"), now)
-
-
-def _because(what: str, answer: Because | None, cause: Any) -> Reason:
-    if answer is None:
-        return Reason(f"{what}has not responded for {ANSWER_S:g} s: it is very busy, stopped or unreachable")
-    return Reason(f"{what}{answer.text}", answer.how, cause)

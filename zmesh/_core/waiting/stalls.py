@@ -6,13 +6,13 @@ wait does it look at what is waited for.
 
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import Any
+from typing import Any, ClassVar
 
 from zmesh._core.effects import Effect, Warn
-from zmesh._core.records import Entry, Task
+from zmesh._core.records import Entry, Handles, Task
 from zmesh._core.timers import Timers
 from zmesh._core.waiting.reasons import Reason, Reasons
-from zmesh._wire.messages.waiting import CIRCLE, STUCK
+from zmesh._wire.messages.waiting import CIRCLE, STUCK, Notice
 
 LOOK_S = 2.0
 LOOKS = 3  # times LOOK_S: then a wait is long, and is looked at; again after twice as long, and so on
@@ -90,6 +90,8 @@ class Stalls:
         if reason.how in (STUCK, CIRCLE) and reason.cause not in self._told:
             self._told[reason.cause] = True
             self._effects.append(Warn(f"still waiting: {reason.text}"))
+
+    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._tell(Reason(m.text, STUCK, m.text), now)}
 
 
 def _waits(waiter: Any, entry: Entry) -> bool:

@@ -55,6 +55,7 @@ function Host({ row, now }) {
       <td class="n ${dead ? "gone" : ""}" data-name="workers">${count(row.workers.length)}</td>
       <td class="n soft ${row.idle_s === null || dead ? "gone" : ""}" data-name="idle for">${row.idle_s === null || dead ? "–" : duration(row.idle_s)}</td>
     </tr>
+    ${row.problem && html`<tr class="opened"><td colspan="7" class="bad">${row.problem}</td></tr>`}
     ${open && html`<tr class="opened"><td colspan="7"><${Workers} rows=${row.workers} now=${now} /></td></tr>`}
   `;
 }

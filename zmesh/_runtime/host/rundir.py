@@ -153,6 +153,11 @@ class RunDir:
         """Return the socket path of a process of this host. That of the node ends with zeros."""
         return os.path.join(self.path, peer[NODE_ID_BYTES:].hex())
 
+    def remove_socket(self, peer: PeerID) -> None:
+        """Remove the socket file of a process that has exited or disconnected. ZeroMQ leaves it."""
+        with contextlib.suppress(OSError):
+            os.unlink(self.socket_of(peer))
+
     def segments_socket(self) -> str:
         """Return the path of the socket that serves shared memory."""
         return os.path.join(self.path, "segments")

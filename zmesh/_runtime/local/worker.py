@@ -153,12 +153,12 @@ class LocalWorker(Worker):
         self._given += inside
         return [self._program.object_id(entry) for entry in inside]
 
-    def failure(self, error: BaseException, spec: WorkSpec) -> Outcome:
+    def failure(self, error: BaseException, spec: WorkSpec, *, started: bool = True) -> Outcome:
         """See Worker.failure. KeyboardInterrupt, pytest.skip() and the like are raised in the program instead."""
         if isinstance(error, Exception | SystemExit):
             self._functions.of(spec)  # a method has no function, but classes to retry
             trace = error.__traceback__
-            outcome = super().failure(error, spec)
+            outcome = super().failure(error, spec, started=started)
             self._program.values.failed(outcome[1], trace)
             return outcome
         self._stop = error

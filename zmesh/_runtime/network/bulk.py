@@ -118,6 +118,9 @@ class Bulk:
         self._arrived = arrived
         self._post = post
         self._by_post: dict[NodeID, bool] = {}  # {node: True}; all, if we are a guest
+        # {member whose port for objects has not answered: True}. The control sockets are used until it does.
+        self._blocked: dict[NodeID, bool] = {}
+        self.on_blocked: Callable[[Address], None] = lambda address: None  # called in the loop thread
         self._orders = Mailbox()
         self._answers = Mailbox()
         self._effects: list[Any] = []
@@ -287,6 +290,7 @@ class Bulk:
         self._addresses.pop(node, None)
         self._known_by.pop(node, None)
         self._by_post.pop(node, None)
+        self._blocked.pop(node, None)
         self._receiver.node_gone(node, monotonic())
         self._server.node_gone(node)
         self._hang_up(node)
@@ -335,6 +339,12 @@ class Bulk:
             self._changed = True
             with contextlib.suppress(zmq.ZMQError):
                 socket.connect(endpoint(address[0], address[1] + 2))
+        if not link.connected and ask.repeated and ask.node not in self._blocked:
+            self._blocked[ask.node] = True
+            self._answers.stage(lambda: self.on_blocked(link.address))
+        if not link.connected and ask.node in self._blocked:
+            self._say_to(POST_ID + ask.node, request)
+            return
         with contextlib.suppress(zmq.ZMQError):
             link.socket.send(request, _DONTWAIT)
 
@@ -402,9 +412,10 @@ class Bulk:
             self._segments.forget(oid)
 
     def _watch(self, node: NodeID, link: Dialled) -> None:
-        was_connected = link.connected  # until the first handshake, requests wait in the socket
-        if link.events() and was_connected:
-            self._receiver.reconnected(node, monotonic())
+        if link.events():
+            self._blocked.pop(node, None)
+            if link.handshakes > 1:  # until the first one, requests wait in the socket
+                self._receiver.reconnected(node, monotonic())
 
     def _finished(self, effect: Finished) -> None:
         oid, error = effect.oid, effect.error

@@ -70,6 +70,7 @@ DIAL_BYTES = 4
 GUEST_ID = b"\x02"  # precedes the NodeID of a guest, which accepts no connections
 DIRECT_LINK_ID = LINK_NAME  # precedes the token of a direct link; both together are the name of the link
 _KINDS = (ROUTING_ID, GUEST_ID, DIRECT_LINK_ID)
+LETTER_FRAMES_MAX = 5  # two letter heads, and a chunk of an object
 SEEDS_MAX = 64  # connections to addresses with an unknown NodeID; then the oldest is closed
 
 
@@ -96,6 +97,7 @@ class Dialled:
             | zmq.EVENT_HANDSHAKE_FAILED_AUTH,
         )
         self.connected = False
+        self.handshakes = 0  # that `events` has seen
         self.accepted_s: float | None = None  # when TCP last connected, unless the other end has refused since
         self.refused = False  # the node has refused connections since it was last connected
         self.attempt = 0  # number of keys that were tried before
@@ -112,6 +114,9 @@ class Dialled:
                 return anew
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 anew = self.connected = True
+                self.handshakes += 1
+            elif event == zmq.EVENT_DISCONNECTED:
+                self.connected = False
 
     def close(self) -> None:
         """Close at once."""
@@ -142,6 +147,7 @@ class MeshSockets:
         self._key = keys[0]  # the server key of this node
         self._known_by: dict[NodeID, str] = {}  # {member: ID of its server key}
         self._heard = heard
+        self.relay_for: Callable[[NodeID], NodeID] = lambda node: b""  # see _core/links/detours.py
         self._addresses: dict[NodeID, Address] = {}  # {member: its address}; dialled with the first message
         self._nodes: dict[NodeID, Dialled] = {}  # control connections
         self._seeds: dict[Address, Dialled] = {}  # control connections to addresses with an unknown NodeID
@@ -348,15 +354,23 @@ class MeshSockets:
         """Send a message to a node, through its relay if it is a guest. Return whether there was a connection."""
         if node in self._guests or node in self._relays:
             return self._pass_on(node, (letter_head(self._me, node), *frames))
+        return self._send_or_detour(node, frames)
+
+    def _send_directly(self, node: NodeID, frames: tuple[Any, ...]) -> bool:
         dialled = self._to(node)
         return dialled is not None and self._send(dialled, frames)
+
+    def _send_or_detour(self, node: NodeID, frames: tuple[Any, ...]) -> bool:
+        if self._send_directly(node, frames):
+            return True
+        relay = b"" if self.connected(node) else self.relay_for(node)
+        return bool(relay) and self._send_directly(relay, (letter_head(self._me, node), *frames))
 
     def _pass_on(self, to: NodeID, letter: tuple[Any, ...], *, far: bool = True) -> bool:
         """Forward a letter to a guest of this node, or with `far` to a member or the relay of a guest."""
         connection = self._guests.get(to)
         if connection is None:
-            dialled = self._to(self._relays.get(to, to)) if far else None
-            return dialled is not None and self._send(dialled, letter)
+            return far and self._send_or_detour(self._relays.get(to, to), letter)
         sent = self._answer(connection, letter)
         if not sent:
             del self._guests[to]  # the guest registers again when it connects
@@ -446,7 +460,7 @@ class MeshSockets:
             hear(self._heard, self._me, node if kind == ROUTING_ID else sender, rest)
 
     def _letter(self, sender: bytes, source: NodeID, to: NodeID, letter: list[bytes]) -> None:
-        """Handle or forward a message from or for a guest. An empty one asks for the ID of this node."""
+        """Handle or forward a message of a guest or on a detour. An empty one asks for the ID of this node."""
         from_guest = sender[:1] == GUEST_ID
         if from_guest and sender[1 : 1 + NODE_ID_BYTES] != source:
             self._heard.bad(f"a guest that calls itself {source.hex()}")
@@ -456,7 +470,13 @@ class MeshSockets:
         if from_guest and len(letter) == 1:
             self._answer(sender, (letter_head(self._me, source),))
         elif to == self._me and len(letter) > 1:
-            hear(self._heard, self._me, source, letter[1:])
+            inner = None if from_guest or len(letter) > LETTER_FRAMES_MAX else read_letter(letter[1])
+            if inner is None:
+                hear(self._heard, self._me, source, letter[1:])
+            else:  # a guest's message has taken a detour
+                self._letter(ROUTING_ID + source, *inner, letter[1:])
+        elif to in self._addresses and not from_guest:
+            self._send_directly(to, tuple(letter))
         elif to != self._me:
             self._pass_on(to, tuple(letter), far=from_guest)
 

@@ -136,6 +136,7 @@ class Node:
             settings.get("preload") or (),
             settings["libraries"],
             self._make_recordings(settings),
+            run_dir,
         )
         self._unknown: set[str] = set()  # unknown message codes that were logged
         self._running = True
@@ -167,6 +168,7 @@ class Node:
             guests=lambda: self._mesh.guests() if self._mesh is not None else {},
             stacks=lambda pid, then: self._stacks.read(pid, then),
             is_stopped=_system.is_stopped,
+            is_output_blocked=lambda worker: self._workers.is_output_blocked(worker),
             recorded=lambda *asked: self._workers.recordings.look(*asked),
             keep_metrics=lambda rows: self._workers.recordings.keep_metrics(rows),
             tables=lambda: table_sizes(self, ("zmesh._core.", "zmesh._runtime.")),
@@ -537,6 +539,7 @@ class Node:
     def _watch_no_more(self, peer: PeerID) -> None:
         """Stop watching a driver that has ended or disconnected. Its process may live on and connect again."""
         self._workers.job_ended(peer)
+        self._run_dir.remove_socket(peer)
         fd = self._pidfds.pop(peer, None)
         if fd is not None:
             self._watch.remove(fd)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
+from zmesh import _system
 from zmesh._core import effects as fx
 from zmesh._core.effects import Address
 from zmesh._core.links.direct_links import LINK_NAME_BYTES, Parcel
@@ -19,6 +20,7 @@ from zmesh._core.members.membership import Membership
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.roles.status import labels, natural
 from zmesh._core.timers import Timers
+from zmesh._options.archives import digest_of
 from zmesh._runtime.host import machine
 from zmesh._runtime.network.curve import CurveKeys, Gate, check_library, curve_keys
 from zmesh._runtime.network.first_release import Probe
@@ -84,6 +86,7 @@ class Mesh:
         self.joined: bool | None = None  # once the first member answered, or refused
         self.refused = ""
         self._probe: Probe | None = None
+        self._detoured: set[NodeID] = set()  # members whose detour has been logged
         self._load_s = 0.0
         self._versions: dict[str, bool] = {}  # {other version of Python: True} once a warning was logged
         host, port = settings["host"], settings["port"]
@@ -112,6 +115,7 @@ class Mesh:
             lambda node, frames: self._sockets.send(node, BULK, *frames),
         )
         self._bulk = self.copies.bulk
+        self._bulk.on_blocked = _log_blocked_port
         meta = {
             "total": dict(core.resources.total),
             "version": __version__,
@@ -119,6 +123,7 @@ class Mesh:
             "python": platform.python_version() if core.host.python else "",
             "numpy": machine.numpy_version(),
             "pid": os.getpid(),
+            "files": digest_of(f"{_system.file_view_id()} {os.getuid()}".encode())[:8],
             "key": self._key.id,
             "keys": [key.id for key in keys],
         }
@@ -126,7 +131,7 @@ class Mesh:
         row = Row(core.node, 0, ALIVE, settings["name"] or "", self.address[0], self.address[1], meta)
         limits = GossipLimits(leave_s=0.02, leave_times=1) if self.guest else None  # its relay tells the others
         self.membership = Membership(
-            row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.foreign_work.load_changed
+            row, rng, effects, timers, limits, cluster=keyring.cluster, heard_load=core.load_changed
         )
         self.handlers = self._handlers_of_effects()
 
@@ -142,7 +147,9 @@ class Mesh:
             self._bad,
         )
         if not self.guest:
-            return MeshSockets(self._context, self._gate, node, self._host, self._port, keys, heard)
+            sockets = MeshSockets(self._context, self._gate, node, self._host, self._port, keys, heard)
+            sockets.relay_for = self._relay_for
+            return sockets
         return GuestSockets(
             self._context, node, self._seeds, keys, heard, self._timers, settings["guest"], self._relay_found
         )
@@ -293,6 +300,8 @@ class Mesh:
         self._sockets.knows(row.node, (row.host, row.port), key_id, row.relay)
         self._bulk.member(row.node, (row.host, row.port), key_id, guest=bool(row.relay))
         self._choose_key_soon()
+        if total and row.meta.get("files") != self.membership.me.meta["files"]:
+            self._core.clients.others_lack_files = True
         python = row.meta.get("python", "")
         minor = ".".join(python.split(".")[:2])
         if self._core.host.is_foreign(minor) and minor not in self._versions:
@@ -312,6 +321,7 @@ class Mesh:
             where = machine.format_address(*member.row.address)
             say(f"zmesh node: node {effect.node.hex()} at {where} is considered dead: {effect.why}")
         self._core.member_down(effect.node, effect.why, monotonic())
+        self._detoured.discard(effect.node)
         self._sockets.forgets(effect.node)
         self._bulk.gone(effect.node)
         self._choose_key_soon()
@@ -366,7 +376,17 @@ class Mesh:
         ids = {"key": self._key.id, "keys": [key.id for key in self._keys]}
         self.membership.set_meta(self.membership.me.meta | ids, now)
 
+    def _relay_for(self, node: NodeID) -> NodeID:
+        relay = self._core.detours.relay_for(node, monotonic())
+        if relay and node not in self._detoured:
+            self._detoured.add(node)
+            address = machine.format_address(*self.membership.members[node].row.address)
+            say(f"zmesh node: cannot connect to {address}, so messages for it go through another member")
+        return relay
+
     def _up(self, node: NodeID) -> None:
+        self._detoured.discard(node)
+        self._core.detours.forget(node)
         self._core.links.reconnected(node, monotonic())
 
     def _down(self, node: NodeID, refused: bool) -> None:
@@ -403,6 +423,7 @@ class Mesh:
                 "kept": loads[row.node].get("kept", {}),
                 "groups": loads[row.node].get("groups", []),
                 "busy": loads[row.node].get("busy", 1),
+                "problem": loads[row.node].get("problem", "") if row.alive else "",
                 "version": row.meta.get("version", ""),
                 "python": row.meta.get("python", ""),
                 "numpy": row.meta.get("numpy", ""),
@@ -475,6 +496,11 @@ class Mesh:
 
 def _curve(ring: Keyring) -> list[CurveKeys]:
     return [curve_keys(key.id, key.server_secret.reveal(), key.client_secret.reveal()) for key in ring.keys]
+
+
+def _log_blocked_port(address: Address) -> None:
+    host, port = address
+    say(f"zmesh node: cannot connect to {machine.format_address(host, port + 2)}, so objects take a slower route")
 
 
 def _mtime(path: str) -> int:

@@ -18,6 +18,7 @@ from zmesh._options.environments import start_variables
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import describe_status
+from zmesh._runtime.host.rundir import RunDir
 from zmesh._runtime.node.log import say
 from zmesh._runtime.node.memory import MemoryGauge
 from zmesh._runtime.node.recordings import Recordings
@@ -30,6 +31,7 @@ from zmesh._wire.ids import PeerID
 MEMORY_LOOK_S = 0.5
 MEMORY_IDLE_LOOK_S = 2.0  # while no task runs
 FILES_LATER = 2  # that a worker takes of its node once it runs: a connection, and a channel to the store
+_PROCESS_LIMIT = "the limit on processes and threads is reached; see `ulimit -u` and the cgroup's pids.max"
 
 
 class WorkerProcesses:
@@ -56,7 +58,9 @@ class WorkerProcesses:
         preload: Sequence[str],
         libraries: Sequence[str],
         recordings: Recordings,
+        run_dir: RunDir,
     ) -> None:
+        self._run_dir = run_dir
         self._core = core
         self._timers = timers
         self._boxes = boxes
@@ -82,6 +86,10 @@ class WorkerProcesses:
 
     def __iter__(self) -> Iterator[PeerID]:
         return iter(self._slots)
+
+    def is_output_blocked(self, peer: PeerID) -> bool:
+        """Return whether a worker cannot print, because nobody reads the output of its program."""
+        return self._outputs.is_blocked(peer)
 
     def job_ended(self, job: PeerID) -> None:
         """Note that a program of this host has ended, so that branches for its workers may end."""
@@ -135,8 +143,10 @@ class WorkerProcesses:
 
     def _ended(self, report: Ended) -> None:
         tail = self._outputs.close(report.peer)
+        self._run_dir.remove_socket(report.peer)
         if not report.pid and not self._core.memory_monitor.short:
-            say(f"zmesh node: no worker could be started: {os.strerror(report.status >> 8)}")
+            tail = _PROCESS_LIMIT if report.status >> 8 == errno.EAGAIN else os.strerror(report.status >> 8)
+            say(f"zmesh node: no worker could be started: {tail}")
         kills = _system.oom_kills()
         reason = "oom" if report.status == signal.SIGKILL and kills > self._oom_kills else ""
         self._oom_kills = kills
@@ -153,7 +163,7 @@ class WorkerProcesses:
             why = worker.reason or reason or ("signal" if code is None else "exit")
             self.recordings.ended(worker, why, worker.detail or how, tail, monotonic())
 
-    # Memory and files. Looked at while there are workers: only they can be told to use less.
+    # Memory and files. Looked at while there are workers, which can be told to use less, and until a shortage ends.
 
     def _look_at_memory(self, now: float) -> None:
         self._look_at_files()
@@ -162,7 +172,8 @@ class WorkerProcesses:
         self._core.job_workers.memory(self._gauge.read(anonymous), self._usage, now)
         workers = self._core.matchmaking.workers.values()
         wait_s = MEMORY_LOOK_S if any(map(self._core.matchmaking.executes, workers)) else MEMORY_IDLE_LOOK_S
-        self._memory_timer = self._timers.set(now + wait_s, self._look_at_memory) if self._slots else 0
+        is_needed = self._slots or self._core.memory_monitor.short
+        self._memory_timer = self._timers.set(now + wait_s, self._look_at_memory) if is_needed else 0
 
     def _usage(self, pid: int, slot: int) -> tuple[int, str, bool]:
         return _system.anonymous_bytes(pid), *self._boxes.label(slot)

@@ -19,6 +19,7 @@ from zmesh._wire.ids import PeerID
 # The capacity of a pipe: one read takes all of it, so that a mark in it is never cut or read later than the text
 # before.
 PIPE_BYTES = 16 * os.sysconf("SC_PAGESIZE")
+UNREAD_S = 1.0  # a program that takes longer to print one message has stopped printing
 REST_S = 0.005  # pause before a pipe with little text is read again, so that many lines travel together
 
 
@@ -31,6 +32,7 @@ class _Stream:
     fd: int
     log: LogStream = field(default_factory=LogStream)
     free: bool = True  # the program has printed all text that was sent
+    sent_s: float = 0.0  # when text was last sent
     watched: bool = False
     ended: bool = False  # all writers have closed it
     last_bytes: int = 0  # size of the last read
@@ -101,8 +103,17 @@ class Outputs:
 
     def _hand_on(self, stream: _Stream, texts: list[Text]) -> None:
         if texts and self._wrote(stream.worker, stream.number, texts):
-            stream.free = False
+            stream.free, stream.sent_s = False, monotonic()
             self._look_away(stream)
+
+    def is_blocked(self, worker: PeerID) -> bool:
+        """Return whether a pipe is full because the program has stopped printing. Its pages may be only half used."""
+        return any(
+            not stream.free
+            and monotonic() - stream.sent_s >= UNREAD_S
+            and _system.unread_bytes(stream.fd) >= PIPE_BYTES // 2
+            for stream in self._streams.get(worker, ())
+        )
 
     def read_on(self, effect: fx.ReadOutput) -> None:
         """Read a pipe again: the program has printed the text that was sent, or has ended."""

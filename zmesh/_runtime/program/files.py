@@ -119,7 +119,7 @@ class ProgramFiles:
 
     def lacks(self, root: str) -> bool:
         """Return whether this host does not have the directory of the program, or must not import from it."""
-        return not self._may_use(root)
+        return not (self._may_use(root) and os.access(root, os.R_OK | os.X_OK))
 
     def put_in_place(self, root: str, unpacked: str) -> None:
         """Use a copy of the program's directory instead of the original."""

@@ -37,7 +37,7 @@ def python_path_here(python_path: str) -> str:
 
 def is_standing_in() -> bool:
     """Return whether `import ray` gives zmesh in this process."""
-    return STAND_IN in sys.path
+    return STAND_IN in (sys.path or ())  # None in finalizers at exit
 
 
 def set_semantics(value: bool | None) -> None:

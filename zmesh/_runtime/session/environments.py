@@ -15,6 +15,7 @@ from zmesh._options import archives
 from zmesh._options import environments as envs
 from zmesh._runtime.program import ray_mode
 from zmesh._runtime.program.files import program_place, program_root
+from zmesh._runtime.program.outdated_files import fingerprint
 from zmesh._runtime.program.state import library_variables, logging_state
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import change_detection, modules
@@ -38,7 +39,7 @@ class Environments:
         self._far_workers = far_workers
         self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
         self._told: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
-        self._program: Any = None  # in a worker: what `program_package` returned in its program
+        self._program: dict[str, Any] = {}  # in a worker: what `program_package` returned in its program
         self._place: Any = None  # in a worker: what `place_of_tasks` returned in its program for the running task
         # In a program: (state of the process, `place_of_tasks` for it).
         self._places: tuple[Any, Any] = (self._state() if began and not modules.extensions() else None, None)
@@ -50,7 +51,7 @@ class Environments:
         self._told = self.of_task(given)
         self.here = given
 
-    def inherit(self, place: Any, program: Any, told: Any, here: Mapping[str, Any]) -> None:
+    def inherit(self, place: Any, program: dict[str, Any] | None, told: Any, here: Mapping[str, Any]) -> None:
         """In a worker: give the tasks that the running task submits the same environment.
 
         Args:
@@ -117,18 +118,22 @@ class Environments:
     def _state() -> list[Any]:
         return [change_detection.changes(), list(sys.argv), logging_state(), library_variables(), modules.extensions()]
 
-    def program_package(self) -> Any:
-        """Return (digest, ObjectID, directory): the package for hosts that do not have the directory of the program.
+    def program_package(self) -> dict[str, Any]:
+        """Return the task options for hosts that lack the directory of the program, or have an outdated copy.
 
-        None if no other hosts run its tasks, or the directory is empty.
+        "program" is (digest, ObjectID, directory) of its package, and "fingerprint" describes the files. There are none
+        if no other hosts run the program's tasks, or the directory is empty.
         """
-        if not self._far_workers:
+        if not (self._far_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
         paths = [getattr(module, "__file__", None) for module in sys.modules.copy().values()]
         with _packing:
             root = program_root()
             files = archives.files_beside(root, [path for path in paths if path]) if root else []
-            return (*self._packed(root, files), root) if files else None
+            if not files:
+                return {}
+            summary = fingerprint(root, [file.name for file in files])
+            return {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
 
     def _packed(self, key: Any, files: list[archives.File]) -> envs.Package:
         """Return a package of these files, packed again only if they have changed. The caller holds `_packing`."""

@@ -73,7 +73,7 @@ class Tasks:
         with self._reactor.lock:
             spec = self._specs.get(full)  # this reference keeps it in the table
         if spec is None:  # listing the program's files takes milliseconds, and a known spec has its package already
-            sent = {"program": environments.program_package(), "place": place}
+            sent = {**environments.program_package(), "place": place}
             options["options"] = options.get("options", {}) | {
                 name: what for name, what in sent.items() if what is not None
             }

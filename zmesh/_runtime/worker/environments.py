@@ -35,7 +35,7 @@ from zmesh._base.urls import redact
 from zmesh._options import archives
 from zmesh._options import environments as envs
 from zmesh._options.requirements import CONSTRAINT
-from zmesh._runtime.program import ray_mode
+from zmesh._runtime.program import outdated_files, ray_mode
 from zmesh._runtime.program.files import ProgramFiles
 from zmesh.exceptions import MeshError, RuntimeEnvError
 
@@ -373,11 +373,12 @@ class Environment:
             except Exception as error:
                 raise RuntimeEnvError(f"runtime_env: worker_process_setup_hook failed: {error!r}") from error
 
-    def enter_program(self, package: Sequence[Any]) -> None:
-        """Have the directory of the program here, if this host lacks it; waits for the bytes.
+    def enter_program(self, package: Sequence[Any], fingerprint: Sequence[Any] | None) -> None:
+        """Have the directory of the program here, if this host lacks it or has other files in it; waits for the bytes.
 
         Args:
             package: (digest, ObjectID, directory); a later one holds what was changed since.
+            fingerprint: of its files. Programs of zmesh 0.2 send none.
         """
         digest, oid, root = package
         if self._program != digest and self.program.lacks(root):
@@ -385,7 +386,25 @@ class Environment:
                 self.program.put_in_place(root, self._working_copy(self._unpacked(digest, oid)))
             except RuntimeEnvError as error:  # what the task needs may be here all the same
                 print(f"zmesh: continuing without the files next to the script: {error}", file=sys.stderr)
+        elif self._program != digest and self.program.elsewhere and fingerprint is not None:
+            self._replace_outdated(digest, oid, root, outdated_files.Fingerprint(*fingerprint))
         self._program = digest
+
+    def _replace_outdated(self, digest: str, oid: bytes, root: str, fingerprint: outdated_files.Fingerprint) -> None:
+        doubtful = outdated_files.doubtful_files(root, fingerprint)
+        if not doubtful:
+            return
+        package = self._unpacked(digest, oid)
+        differing = outdated_files.differing_files(root, package, doubtful)
+
+        def make(path: str) -> None:
+            _copy_tree(package, path)
+            outdated_files.link_other_entries(root, path)
+            found = f"{os.path.join(root, differing[0])} on {socket.gethostname()} differs from the program's file"
+            print(f"zmesh: {found}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
+
+        if differing:
+            self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", make))
 
     def _working_copy(self, package: str) -> str:
         """Return this program's copy of an unpacked package, so that other programs do not see what its tasks write."""

@@ -1,5 +1,6 @@
 """The functions that a worker has unpickled. They are kept for later calls, as long as their program has them."""
 
+import contextlib
 import gc
 from collections.abc import Callable
 from time import monotonic
@@ -51,7 +52,8 @@ class LoadedFunctions:
         """Whether a task that is retried after errors is retried after this one."""
         loaded = self._loaded.get(spec.digest)
         if loaded is None and spec.blob:
-            loaded = self._load_anew(spec)
+            with contextlib.suppress(Exception):  # the error may be that it cannot be loaded
+                loaded = self._load_anew(spec)
         classes = loaded[1] if loaded is not None else ()
         return not classes or isinstance(error, tuple(classes))
 

@@ -43,7 +43,7 @@ from zmesh._runtime.store.client import Store
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import change_detection, definitions, main_module, pool_globals, serialization, task_errors
 from zmesh._runtime.values.errors import TaskInterrupt
-from zmesh._runtime.worker import exit_handlers
+from zmesh._runtime.worker import exit_handlers, host_errors
 from zmesh._runtime.worker.actor import ActorProcess, stream_ended
 from zmesh._runtime.worker.environments import Environment
 from zmesh._runtime.worker.forkserver import WorkerStart
@@ -257,16 +257,18 @@ class Worker:
             self.running = None
 
     def _call(self, running: Running, spec: WorkSpec) -> tuple[int, Any, list[bytes], int]:
-        if spec is not self._entered_spec or self._since.over:
-            self._enter_environment(spec)  # what the function imports may be part of it
-        function, _, defined = self._functions.of(spec)
-        if defined is not self._defined:
-            self._defined = defined
-            definitions.run_with(defined)
         try:
+            if spec is not self._entered_spec or self._since.over:
+                self._enter_environment(spec)  # what the function imports may be part of it
+            function, _, defined = self._functions.of(spec)
+            if defined is not self._defined:
+                self._defined = defined
+                definitions.run_with(defined)
             args, kwargs = self._arguments.read(running)
         except ArgumentLost as lost:  # counts as no attempt: the owner may know another copy, or make it again
             return LOST, [lost.named], [], 64
+        except Exception as error:
+            return self.failure(error, spec, started=False)
         plan = spec.options.get("actor")
         if plan is not None:
             definitions.run_with(None)
@@ -310,7 +312,9 @@ class Worker:
             program = None
         self.environment.follow(place)
         if program is not None:
-            self.environment.enter_program(program)
+            fingerprint = spec.options.get("fingerprint")
+            self.environment.enter_program(program, fingerprint)
+            program = {"program": program, "fingerprint": fingerprint}
         if described is not None:
             is_new = not self.environment.variables
             self.environment.enter(described)
@@ -391,8 +395,14 @@ class Worker:
         with self.reactor.turn() as now:
             self.core.item(running, status, packed, oids, now)
 
-    def failure(self, error: BaseException, spec: WorkSpec) -> tuple[int, Any, list[bytes], int]:
-        """Return an exception of user code as `Done` carries it, and its size."""
+    def failure(
+        self, error: BaseException, spec: WorkSpec, *, started: bool = True
+    ) -> tuple[int, Any, list[bytes], int]:
+        """Return an exception of user code as `Done` carries it, and its size.
+
+        Args:
+            started: False if the exception was raised while the task was being loaded.
+        """
         if isinstance(error, ImportError) and self.environment.program.elsewhere:
             error.add_note(
                 f"The task ran on the host {socket.gethostname()}, not on the program's own. Install the module there, "
@@ -406,6 +416,11 @@ class Worker:
                 error.args = ("the debugger was quit, or had no terminal: then use breakpoint() and `zmesh debug`",)
         blob = task_errors.pack_error(error, spec.name, self.pid)
         status = RETRYABLE if spec.options.get("retry") and self._functions.retries(spec, error) else FAILED
+        is_task = self.running is not None and self.actor is None
+        if is_task and (not started or status == RETRYABLE or host_errors.points_to_host(error)):
+            reason = host_errors.summary(error)
+            with self.reactor.turn():
+                self.core.thief.report_failure(reason, started=started)
         BaseException.with_traceback(error, None)  # a frozen dataclass refuses assignment
         return status, blob, [], len(blob)
 

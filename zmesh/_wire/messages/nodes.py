@@ -79,6 +79,7 @@ class Demand:
 
     `modules` are the heavy modules that its tasks import. `tasks` more are queued, with `seconds` of work in total.
     `stalled_s` is how much longer than expected the queue has not moved. `actors` of the tasks create actors.
+    The client has no use for workers of the nodes in `avoid`, because the next tasks have failed there.
     """
 
     job: PeerID
@@ -91,6 +92,7 @@ class Demand:
     seconds: float = 0.0
     stalled_s: float = 0.0
     actors: Count = 0
+    avoid: list[NodeID] = field(default_factory=list)
 
 
 @message(5)
@@ -217,9 +219,13 @@ class StatusReply:
 
 @message(37)
 class MembersChanged:
-    """Node to client: membership has changed. `totals` has the resources of each live member, its own node first."""
+    """Node to client: membership has changed. `totals` has the resources of each live member, its own node first.
+
+    With `others_lack_files`, some member runs on another host, in a container or as another user.
+    """
 
     totals: list[Shape]
+    others_lack_files: bool = False
 
 
 @message(38)
@@ -300,3 +306,11 @@ class PeersDied:
 
     peers: list[PeerID]
     back: bool = False
+
+
+@message(129)
+class HostAvoided:
+    """Client to any node: the client avoids that node, which shows `reason` in its status for `seconds`."""
+
+    reason: str
+    seconds: float

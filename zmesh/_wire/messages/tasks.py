@@ -93,7 +93,10 @@ class GiveBack:
 
 @message(30)
 class Unsteal:
-    """Thief to victim: withdraw the steal `epoch`. The reply, Unstolen, follows any work that was already sent."""
+    """Thief to victim: withdraw the steal `epoch`. The reply, Unstolen, follows any work that was already sent.
+
+    A node sends epoch 0 to find out whether a client responds.
+    """
 
     epoch: int
 
@@ -160,3 +163,12 @@ class Wrote:
 
     workers: list[PeerID]
     versions: list[int] = field(default_factory=list)
+
+
+@message(130)
+class HostFailure:
+    """Thief to victim, ahead of a task's error: the host may be the cause. Unless `started`, the task did not run."""
+
+    seq: int
+    started: bool
+    reason: str

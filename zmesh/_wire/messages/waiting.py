@@ -27,10 +27,14 @@ class NoRoom:
 
 @message(105)
 class AskBooked:
-    """Client to node: ask which tasks and actors hold the resources for which tasks of this shape are waiting."""
+    """Client to node: ask which tasks and actors hold the resources for which tasks of this shape are waiting.
+
+    With `process`, it asks instead why that process of the node does not respond.
+    """
 
     request: int
     shape: Shape
+    process: PeerID | Empty = b""
 
 
 @message(106)
@@ -69,3 +73,10 @@ class Because:
     request: int
     text: str
     how: Count
+
+
+@message(131)
+class Notice:
+    """Node to client: a reason why the client's work makes no progress, to be shown to the user."""
+
+    text: str

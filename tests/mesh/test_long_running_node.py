@@ -1,0 +1,42 @@
+"""What a node that outlives many programs, and its restart, must not leave behind."""
+
+import os
+import pathlib
+import subprocess
+import sys
+
+import pytest
+
+from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.ports import free_ports
+from tests.until import until
+from zmesh import lifecycle
+
+PROGRAM = """
+import zmesh
+
+@zmesh.remote
+class Counter:
+    def count(self):
+        yield 1
+
+zmesh.init("n0")
+streams = [Counter.remote().count.remote() for _ in range(3)]
+print([zmesh.get(ref) for stream in streams for ref in stream])
+"""
+
+
+def test_a_program_leaves_no_socket_files_and_its_generators_no_traceback(nodes):  # noqa: F811
+    directory = pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh", nodes.start().name)
+    before = {path for path in directory.iterdir() if path.is_socket()}
+    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120)
+    assert (done.stdout, done.stderr) == ("[1, 1, 1]\n", "")
+    until(lambda: {path for path in directory.iterdir() if path.is_socket()} == before)
+
+
+@pytest.mark.slow
+def test_the_first_node_is_found_when_it_restarts_without_join(nodes):  # noqa: F811
+    port = free_ports()
+    first, _ = nodes.start(port=port), nodes.start()
+    lifecycle.stop(first.name)
+    nodes.await_members(nodes.start(port=port, join=[]), 2, seconds=15)  # a seed is otherwise tried after 24 to 36 s

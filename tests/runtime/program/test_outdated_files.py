@@ -1,0 +1,45 @@
+"""Telling a shared directory whose files change from an outdated copy."""
+
+import shutil
+
+import pytest
+
+from tests.until import until
+from zmesh._runtime.program.outdated_files import differing_files, doubtful_files, fingerprint
+
+NAMES = ["model.py", "results/log.txt"]
+
+
+@pytest.fixture
+def project(tmp_path):
+    (tmp_path / "project/results").mkdir(parents=True)
+    for name in NAMES:
+        (tmp_path / "project" / name).write_text("first")
+    return tmp_path / "project"
+
+
+def outdated(root, package, theirs):
+    return differing_files(root, package, doubtful_files(root, theirs))
+
+
+def test_later_changes_in_a_shared_directory_do_not_make_it_outdated(project, tmp_path):
+    package, theirs = shutil.copytree(project, tmp_path / "package"), fingerprint(project, NAMES)
+    assert doubtful_files(project, theirs) == []
+    (project / "model.py").write_text("edited")
+    shutil.rmtree(project / "results")
+    assert outdated(project, package, theirs) == []
+
+
+def test_a_copy_is_outdated_if_a_file_differs_or_is_missing(project, tmp_path):
+    copy, theirs = shutil.copytree(project, tmp_path / "copy", copy_function=shutil.copy), fingerprint(project, NAMES)
+    assert outdated(copy, project, theirs) == []
+    (copy / "model.py").write_text("other")
+    (copy / "results/log.txt").unlink()
+    assert outdated(copy, project, theirs) == NAMES
+
+
+def test_a_cloned_disk_has_the_same_inode_but_lacks_the_latest_edit(project, tmp_path):
+    clone, model = shutil.copytree(project, tmp_path / "clone"), project / "model.py"
+    until(lambda: model.write_text("newer") and model.stat().st_ctime_ns > (clone / "model.py").stat().st_ctime_ns)
+    theirs = fingerprint(project, NAMES)._replace(inode=clone.stat().st_ino)
+    assert outdated(clone, project, theirs) == ["model.py"]

@@ -1,0 +1,130 @@
+"""Which hosts are avoided, for how long, and what the user is told."""
+
+import pytest
+
+from tests.sim.degraded import Degraded
+from tests.sim.programs import program
+from tests.sim.simulator import NODE, node_id
+from zmesh._core.records import Limits
+from zmesh._core.tasks import host_failures
+from zmesh._wire import messages as m
+
+SEEDS = range(6)
+OTHER = node_id(1)
+
+
+class Mesh(Degraded):
+    def __init__(self, seed, defects, hosts=2):
+        super().__init__(seed, Limits(), hosts)
+        self.defects |= defects
+        self.program = self.driver("d")
+        self.run(0.1)
+
+    def statuses(self, count, code, within, **options):
+        spec = self.spec(self.program, **options)
+        tasks = [self.submit(self.program, spec, code) for _ in range(count)]
+        self.run_until(lambda: all(task.status != m.PENDING for task in tasks), within)
+        return [task.status for task in tasks]
+
+    def problems(self):
+        return [host.id for host in self.hosts.values() if host.core.status.load().get("problem")]
+
+    def hosts_used(self):
+        self.starts.clear()
+        assert self.statuses(20, program("work", seconds=0.5), 10) == [m.INLINE] * 20
+        return {start[-1][:8] for start in self.starts}
+
+
+@pytest.mark.parametrize("broken", [NODE, OTHER], ids=["local", "remote"])
+@pytest.mark.parametrize(("defect", "retries"), [("crashes", 1), ("raises", 1), ("cannot load", 0)])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_broken_host_is_avoided_reported_and_used_again_after_its_repair(seed, defect, retries, broken):
+    mesh = Mesh(seed, {broken: defect})
+    assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=retries) == [m.INLINE] * 100
+    assert sum(start[-1][:8] == broken for start in mesh.starts) < 35
+    (warning,) = mesh.warnings
+    assert f"f keeps failing on node {broken.hex()}" in warning
+    assert mesh.problems() == [broken]
+    mesh.heal()
+    mesh.run(mesh.now + 40)
+    assert mesh.hosts_used() == {NODE, OTHER}
+    assert mesh.problems() == []
+    mesh.run(mesh.now + 3 * host_failures.MEMORY_S)
+    assert mesh.program.core.victim.host_filter is None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_long_tasks_keep_their_last_attempt_for_the_healthy_host(seed):
+    assert Mesh(seed, {OTHER: "crashes"}).statuses(8, program("work", seconds=100), 410) == [m.INLINE] * 8
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_few_tasks_without_retries_are_lost_and_none_runs_twice(seed):
+    mesh = Mesh(seed, {OTHER: "crashes"})
+    assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=0).count(m.INLINE) >= 90
+    assert set(mesh.started.values()) == {1}
+
+
+@pytest.mark.parametrize(("count", "hosts"), [(1, 2), (30, 2), (1, 6), (30, 6)])
+@pytest.mark.parametrize("defect", ["crashes", "raises", "cannot load"])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_what_fails_everywhere_fails_promptly_and_no_host_is_blamed(seed, defect, count, hosts):
+    mesh = Mesh(seed, {node_id(index): defect for index in range(hosts)}, hosts)
+    assert m.INLINE not in mesh.statuses(count, program("work"), 5)
+    assert len(mesh.starts) <= 4 * count
+    assert (mesh.warnings, mesh.problems()) == ([], [])
+    mesh.heal()
+    assert len(mesh.hosts_used()) == hosts
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_first_attempts_that_fail_on_every_host_blame_none_in_the_end(seed):
+    mesh = Mesh(seed, {})
+    assert mesh.statuses(100, program("retry", times=1, seconds=0.1), 8) == [m.INLINE] * 100
+    assert mesh.problems() == []
+
+
+def test_a_retry_returns_to_its_host_if_the_others_stay_full():
+    mesh = Mesh(0, {})
+    mesh.create(mesh.program, program("actor", lends=False), cpus=2, node=OTHER)
+    mesh.run(1.0)
+    assert mesh.statuses(1, program("die", times=1), host_failures.RETRY_WAIT_S + 1) == [m.INLINE]
+
+
+def test_a_host_that_cannot_start_workers_passes_on_even_a_single_task():
+    mesh = Mesh(0, {NODE: "cannot fork"})
+    assert mesh.statuses(1, program("work"), 5) == [m.INLINE]
+    assert mesh.node.status.load()["problem"] == "workers fail to start: no more processes"
+
+
+def test_tasks_wait_for_the_only_suitable_host_to_restart():
+    mesh = Mesh(0, {})
+    mesh._cpus = 8
+    mesh.join()
+    mesh.run(2.0)
+    mesh.leave(mesh.newcomer)
+    mesh.run(5.0)
+    mesh.at(30, mesh.join)
+    assert mesh.statuses(1, program("work"), 5, cpus=9) == [m.ERROR]
+    assert mesh.statuses(3, program("work"), 35, cpus=8) == [m.INLINE] * 3
+    assert ["pending until a suitable node joins" in text for text in mesh.warnings] == [True]
+
+
+@pytest.mark.parametrize("blocked", [{(NODE, OTHER)}, {(OTHER, NODE)}, {(NODE, OTHER), (OTHER, NODE)}])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_work_moves_away_from_a_live_member_that_no_route_reaches(seed, blocked):
+    mesh = Mesh(seed, {})
+    mesh.at(1.0, lambda: mesh.blocked.update(blocked))
+    assert mesh.statuses(30, program("work", seconds=0.5), 60) == [m.INLINE] * 30
+    assert any("still waiting" in text and "cannot connect" in text for text in mesh.warnings)
+    mesh.heal()
+    mesh.run(mesh.now + 10)
+    assert mesh.hosts_used() == {NODE, OTHER}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_the_one_member_that_reaches_both_is_found(seed):
+    mesh = Mesh(seed, {}, hosts=4)
+    cuts = {pair for host in (NODE, node_id(2)) for pair in ((host, OTHER), (OTHER, host))}
+    mesh.at(1.0, lambda: mesh.blocked.update(cuts))
+    assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=0) == [m.INLINE] * 100

@@ -1,0 +1,95 @@
+"""Routes around a missing connection between two members, and gives up on a member that no route reaches.
+
+Gossip keeps a member alive as long as any node hears it, so it does not resolve a firewall between one pair of hosts.
+Frames that find no connection therefore go through a third member, each direction on its own. The reliable link needs
+no change for that: it tolerates lost, repeated and reordered frames. Nothing confirms that a relay works, except that
+the link stops retransmitting, so another relay is drawn while it does.
+"""
+
+import random
+from collections.abc import Callable, Mapping
+
+from zmesh._base.dataclass import dataclass
+from zmesh._wire.ids import NodeID
+from zmesh._wire.messages import Shape
+
+DETOUR_AFTER_S = 3.0  # without a connection; a new one normally takes milliseconds
+NEXT_RELAY_S = 3.0  # a relay gets this long to deliver
+GIVE_UP_S = 20.0  # without a connection, and without any progress through relays
+
+
+@dataclass(slots=True)
+class Outage:
+    """The time since a frame for a member first found no connection."""
+
+    began_s: float
+    relay: NodeID = b""
+    chosen_s: float = 0.0
+    stalled_s: float | None = None  # since when the link has been retransmitting in vain
+
+
+class Detours:
+    """The members to which one node has no connection.
+
+    Args:
+        hosts: the other members, without guests.
+        give_up: called with (member, now) if its link makes no progress on any route.
+    """
+
+    def __init__(
+        self, rng: random.Random, hosts: Mapping[NodeID, Shape], give_up: Callable[[NodeID, float], None]
+    ) -> None:
+        self._rng = rng
+        self._hosts = hosts
+        self._give_up = give_up
+        self._outages: dict[NodeID, Outage] = {}
+        self._complaints: dict[NodeID, float] = {}  # when each member was last heard to give up on this node
+
+    def relay_for(self, node: NodeID, now: float) -> NodeID:
+        """A frame has found no connection. Return the member that should forward it, or b"" to drop it."""
+        if node not in self._hosts:
+            return b""
+        outage = self._outages.setdefault(node, Outage(now))
+        if outage.relay not in self._hosts:
+            self._choose(outage, now)
+        return outage.relay
+
+    def _choose(self, outage: Outage, now: float) -> None:
+        if now - outage.began_s >= DETOUR_AFTER_S:
+            usable = [node for node in self._hosts if node not in self._outages]
+            others = [node for node in usable if node != outage.relay]
+            outage.relay, outage.chosen_s = self._rng.choice(others or usable or [b""]), now
+
+    def repeated(self, node: NodeID, now: float) -> None:
+        """Either side has sent a parcel again, so the relay may be losing it or its acknowledgement."""
+        outage = self._outages.get(node)
+        if outage is not None and now - outage.chosen_s >= NEXT_RELAY_S:
+            self._choose(outage, now)
+
+    def timed_out(self, node: NodeID, now: float) -> None:
+        """This node has waited in vain for an acknowledgement."""
+        self.repeated(node, now)
+        outage = self._outages.get(node)
+        if outage is None:
+            return
+        if outage.stalled_s is None:
+            outage.stalled_s = now
+        elif now - outage.stalled_s >= GIVE_UP_S:
+            self._give_up(node, now)
+
+    def recovered(self, node: NodeID) -> None:
+        """An acknowledgement has arrived after a timeout."""
+        if node in self._outages:
+            self._outages[node].stalled_s = None
+
+    def is_new_complaint(self, node: NodeID, now: float) -> bool:
+        """A member gossips that it has given up on this node. Return False if it only repeats that."""
+        self._complaints = {other: at for other, at in self._complaints.items() if now - at < GIVE_UP_S}
+        if node in self._complaints or node not in self._hosts:
+            return False
+        self._complaints[node] = now
+        return True
+
+    def forget(self, node: NodeID) -> None:
+        """A member is connected again, or gone."""
+        self._outages.pop(node, None)

@@ -1,0 +1,95 @@
+"""Frees the resources of programs that are alive but not working, such as one that was suspended with Ctrl-Z.
+
+A client that wants workers and has been silent is probed. While it does not reply, its demands count as zero, so its
+workers on all hosts become surplus and are detached. A worker cannot finish detaching without the client's reply, so it
+is then marked as *stalled*: like a blocked worker, it lends its resources to others. Unlike a blocked worker, it still
+counts towards its demand, because a replacement would stall too. The same applies to a worker that is suspended itself,
+or that cannot print because nobody reads the program's output.
+"""
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send
+from zmesh._core.host_calls import HostCalls
+from zmesh._core.scheduling.matchmaking import Matchmaking
+from zmesh._core.scheduling.workers import DETACHING, Worker
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.messages import Stop, Unsteal
+from zmesh._wire.messages.waiting import Notice
+
+CHECK_INTERVAL_S = 1.0
+PROBE_AFTER_CHECKS, SUSPEND_AFTER_CHECKS = 2, 4  # without a message from the client
+SUSPENSION_CHECK_S = 5.0  # the system is asked this often whether a worker is suspended
+
+
+@dataclass(slots=True)
+class WatchedWorker:
+    """What the previous checks have found about an attached worker."""
+
+    epoch: int
+    examined_s: float
+    was_stuck: bool = False
+    is_suspended: bool = False
+
+
+class StalledPrograms:
+    """Checks the clients and workers of one node, as long as it has any demand."""
+
+    def __init__(self, host: HostCalls, effects: list[Effect], timers: Timers, matchmaking: Matchmaking) -> None:
+        self._host = host
+        self._effects = effects
+        self._timers = timers
+        self._matchmaking = matchmaking
+        self._timer = 0
+        self._silent_checks: dict[PeerID, int] = {}  # of the clients that want workers
+        self._workers: dict[PeerID, WatchedWorker] = {}
+
+    def watch(self, now: float) -> None:
+        """Start the checks if there are demands."""
+        if not self._timer and self._matchmaking.demands:
+            self._timer = self._timers.set(now + CHECK_INTERVAL_S, self._check)
+
+    def heard_from(self, client: PeerID, now: float) -> None:
+        """A client has sent a demand or replied to a probe."""
+        if self._silent_checks.pop(client, 0) >= SUSPEND_AFTER_CHECKS:
+            self._matchmaking.resume(client, now)
+
+    def _check(self, now: float) -> None:
+        self._check_clients(now)
+        workers = [worker for demand in self._matchmaking.demands.values() for worker in demand.attached.values()]
+        self._workers = {worker.peer: self._check_worker(worker, now) for worker in workers}
+        self._timer = 0
+        self.watch(now)
+
+    def _check_clients(self, now: float) -> None:
+        wanting = [demand.client for demand in self._matchmaking.own() if demand.workers or demand.suspended_workers]
+        self._silent_checks = {client: self._silent_checks.get(client, 0) + 1 for client in wanting}
+        for client, checks in self._silent_checks.items():
+            if checks == PROBE_AFTER_CHECKS:
+                self._effects.append(Send(client, Unsteal(0)))  # clients of every release reply with Unstolen
+            elif checks == SUSPEND_AFTER_CHECKS:
+                self._matchmaking.suspend(client, now)
+
+    def _check_worker(self, worker: Worker, now: float) -> WatchedWorker:
+        watched = self._workers.get(worker.peer)
+        if watched is None or watched.epoch != worker.epoch:
+            watched = WatchedWorker(worker.epoch, now)
+        if now - watched.examined_s >= SUSPENSION_CHECK_S:
+            was_suspended, watched.examined_s = watched.is_suspended, now
+            watched.is_suspended = self._host.is_stopped(worker.pid)
+            if watched.is_suspended and not was_suspended:
+                self._effects.append(Send(worker.job, Notice(f"worker {suspended_text(worker.peer, worker.pid)}")))
+        if self._matchmaking.executes(worker):
+            is_stuck = self._host.is_output_blocked(worker.peer)
+        else:
+            is_stuck = worker.state == DETACHING
+            if is_stuck and watched.was_stuck and worker.gpus and not worker.is_stalled:
+                self._effects.append(Send(worker.peer, Stop()))  # only its exit frees the memory of its GPUs
+        self._matchmaking.set_stalled(worker, watched.is_suspended or (is_stuck and watched.was_stuck), now)
+        watched.was_stuck = is_stuck
+        return watched
+
+
+def suspended_text(peer: PeerID, pid: int) -> str:
+    """Tell the user that a process is suspended, and what to do."""
+    return f"process {pid} on node {peer[:NODE_ID_BYTES].hex()} is suspended: resume it with `kill -CONT {pid}`"

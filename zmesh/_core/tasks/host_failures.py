@@ -1,0 +1,249 @@
+"""Keeps tasks away from hosts on which they fail. A host that fails quickly would otherwise take most of the queue.
+
+There are two levels. A *task* that has failed on a host prefers another host for its next attempt. A host is *avoided*
+for a function once several of its tasks have failed there in a row, while another host runs it without failures. That
+comparison is what keeps a function that fails everywhere from putting any host out of use.
+
+Neither level can block a task forever: both expire, and neither applies if it would leave no suitable host.
+"""
+
+from collections.abc import Collection
+from dataclasses import field
+from math import inf
+
+from zmesh._base.dataclass import dataclass
+from zmesh._core.effects import Effect, Send, Warn
+from zmesh._core.records import QUEUED, RESOLVED, Spec, Task
+from zmesh._core.scheduling.labels import provides
+from zmesh._core.shapes import ShapeKey, host_of, without_environment
+from zmesh._core.tasks.victim import Victim
+from zmesh._core.timers import Timers
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, node_peer
+from zmesh._wire.messages import Shape
+from zmesh._wire.messages.nodes import HostAvoided
+
+FAILURES_TO_AVOID = 3  # different tasks in a row
+AVOID_S, AVOID_MAX_S = 5.0, 300.0  # doubles each time that the host fails again
+MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after the end of the avoidance
+BLIND_HOSTS_MAX = 3  # after failing on this many, a task goes only to this host or to one that has run the function
+# How long a task waits for a worker of another host: for a retry, for its last chance, and for its last chance while
+# its host keeps failing and other hosts are working through the same queue.
+RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
+
+
+@dataclass(slots=True)
+class Streak:
+    """The failures of one function on one host since it last succeeded there."""
+
+    tasks: int = 0
+    reason: str = ""
+    has_lost_tasks: bool = False  # some could not be retried, so no other host can show that they would succeed
+    is_confirmed: bool = False  # another host has succeeded where this one failed
+    avoid_s: float = 0.0  # the length of the latest avoidance
+    is_reported: bool = False
+
+
+@dataclass(slots=True)
+class History:
+    """The recent outcomes of a function that has failed somewhere."""
+
+    streaks: dict[NodeID, Streak] = field(default_factory=dict)
+    avoided: dict[NodeID, bool] = field(default_factory=dict)
+    failed_s: dict[NodeID, float] = field(default_factory=dict)  # when it last failed on each host
+    succeeded: dict[NodeID, bool] = field(default_factory=dict)
+    expiry_s: float = 0.0
+
+
+@dataclass(slots=True)
+class Retry:
+    """An unresolved task that has failed."""
+
+    task: Task
+    hosts: dict[NodeID, bool] = field(default_factory=dict)  # on which it has failed
+    timer: int = 0  # set while it waits for another host
+
+
+class HostFailures:
+    """The failures of one client's tasks. While there are any, it is the `host_filter` of the client's queues."""
+
+    def __init__(self, node: NodeID, effects: list[Effect], timers: Timers, victim: Victim) -> None:
+        self._node = node
+        self._effects = effects
+        self._timers = timers
+        self._victim = victim
+        self._histories: dict[str, History] = {}  # by the name of the function
+        self._retries: dict[int, Retry] = {}  # by the seq of the task
+        self._suitable_hosts: dict[ShapeKey, list[NodeID]] = {}  # a cache, valid for `_totals`
+        self._totals: list[Shape] | None = None
+
+    # The filter.
+
+    def excluded(self, task: Task) -> Collection[NodeID]:
+        """Return the hosts to which a task must not be sent now."""
+        history, retry = self._histories.get(task.spec.name), self._retries.get(task.seq)
+        if history is None:
+            return ()
+        if retry is not None and retry.timer and (untried := self._untried(retry, history)):
+            return [host for host in self._suitable(task.spec) if host not in untried]
+        if history.avoided and any(host not in history.avoided for host in self._suitable(task.spec)):
+            return history.avoided
+        return ()
+
+    def is_failing(self, spec: Spec, host: NodeID) -> bool:
+        """Return whether the latest call of a function on a host has failed. It then gets no batches."""
+        history = self._histories.get(spec.name)
+        return history is not None and host in history.streaks
+
+    def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
+        """Return the hosts that are worth trying for a task."""
+        is_blind = len(retry.hosts) < BLIND_HOSTS_MAX
+        return {
+            host: True
+            for host in self._suitable(retry.task.spec)
+            if host not in retry.hosts and host not in history.avoided
+            if is_blind or host == self._node or host in history.succeeded
+        }
+
+    def _suitable(self, spec: Spec) -> list[NodeID]:
+        """Return the hosts that have the resources for a function. Tasks of a placement group have no choice."""
+        if self._totals is not self._victim.totals:
+            self._totals, self._suitable_hosts = self._victim.totals, {}
+        hosts = self._suitable_hosts.get(spec.shape_key)
+        if hosts is None:
+            needs = without_environment(spec.shape)
+            hosts = [host_of(total) for total in self._totals if total and provides(total, needs)]
+            if self._histories:  # the cache is emptied with them
+                self._suitable_hosts[spec.shape_key] = hosts
+        return hosts
+
+    def overrides_spreading(self, task: Task) -> bool:
+        """Return whether a SPREAD task must use the queue for any host, where the filter has a choice."""
+        history = self._histories.get(task.spec.name)
+        return history is not None and (task.seq in self._retries or bool(history.avoided))
+
+    # Outcomes.
+
+    def not_started(self, task: Task, host: NodeID, reason: str, now: float) -> bool:
+        """Record that a host could not load a task. Return whether to queue it again, for another host."""
+        is_repeated = task.seq in self._retries and host in self._retries[task.seq].hosts
+        self.failed(task, host, reason, 1, now)
+        retry = self._retries.get(task.seq)
+        return retry is not None and not is_repeated and bool(self._untried(retry, self._histories[task.spec.name]))
+
+    def failed(self, task: Task, host: NodeID, reason: str, retries_left: float, now: float) -> None:
+        """Record a failure that the host may have caused. Call this before the task is queued again."""
+        spec = task.spec if task.spec.turns is None else task.spec.turns.base
+        if len(self._suitable(spec)) < 2:
+            return
+        task.spec = spec
+        if not self._histories:
+            self._timers.set(now + MEMORY_S, self._forget_old)
+            self._victim.host_filter = self
+        history = self._histories.setdefault(spec.name, History())
+        history.failed_s[host], history.expiry_s = now, max(history.expiry_s, now + MEMORY_S)
+        streak, retry = history.streaks.setdefault(host, Streak()), self._take_retry(task) or Retry(task)
+        streak.tasks += host not in retry.hosts
+        streak.reason = reason
+        retry.hosts[host] = True
+        if retries_left > 0:
+            self._retries[task.seq] = retry
+            self._wait_for_another_host(retry, streak, retries_left == 1, now)
+        elif len(retry.hosts) == 1:
+            streak.has_lost_tasks = True
+        if history.avoided and not any(self._is_sound(history, other, now) for other in self._suitable(spec)):
+            for other in list(history.avoided):  # it fails everywhere
+                self._acquit(history, other)
+        elif streak.is_confirmed or (streak.has_lost_tasks and self._runs_elsewhere(spec, history, now)):
+            self._avoid(spec, history, host, now)
+
+    def succeeded(self, task: Task, host: NodeID, now: float) -> None:
+        """Record a success. It clears the host, and counts against those that have failed."""
+        history, retry = self._histories.get(task.spec.name), self._take_retry(task)
+        if history is None:
+            return
+        history.succeeded[host] = True
+        if host in history.streaks:
+            self._acquit(history, host)
+        if self._is_sound(history, host, now):
+            for other, streak in history.streaks.items():
+                if not streak.is_confirmed and (streak.has_lost_tasks or (retry is not None and other in retry.hosts)):
+                    streak.is_confirmed = True
+                    self._avoid(task.spec, history, other, now)
+
+    def _take_retry(self, task: Task) -> Retry | None:
+        retry = self._retries.pop(task.seq, None)
+        if retry is not None:
+            self._timers.cancel(retry.timer)
+        return retry
+
+    @staticmethod
+    def _is_sound(history: History, host: NodeID, now: float) -> bool:
+        return now - history.failed_s.get(host, -inf) >= MEMORY_S and host not in history.streaks
+
+    def _runs_elsewhere(self, spec: Spec, history: History, now: float) -> bool:
+        """Return whether a host without recent failures is running tasks of the same queue."""
+        queue = self._victim.queues.get(spec.shape_key)
+        return queue is not None and any(
+            thief.leased and peer not in queue.blocked and self._is_sound(history, peer[:NODE_ID_BYTES], now)
+            for peer, thief in queue.thieves.items()
+        )
+
+    # Expiry.
+
+    def _wait_for_another_host(self, retry: Retry, streak: Streak, is_last: bool, since: float) -> None:
+        def expire(now: float) -> None:
+            spec, retry.timer = retry.task.spec, 0
+            history = self._histories.get(spec.name)
+            if history is None or retry.task.state != QUEUED:
+                return
+            is_doomed = is_last and streak.tasks >= FAILURES_TO_AVOID
+            if is_doomed and now < since + LAST_WAIT_MAX_S and self._runs_elsewhere(spec, history, now):
+                history.expiry_s = max(history.expiry_s, now + MEMORY_S)
+                retry.timer = self._timers.set(now + LAST_WAIT_S, expire)
+            else:
+                self._victim.serve(now)
+
+        retry.timer = self._timers.set(since + (LAST_WAIT_S if is_last else RETRY_WAIT_S), expire)
+
+    def _avoid(self, spec: Spec, history: History, host: NodeID, now: float) -> None:
+        streak = history.streaks[host]
+        if streak.tasks < FAILURES_TO_AVOID:
+            return
+
+        def try_again(then: float) -> None:
+            if history.streaks.get(host) is streak:
+                del history.avoided[host]
+                self._victim.serve(then)
+
+        if host not in history.avoided:
+            history.avoided[host] = True
+            streak.avoid_s = min(2 * streak.avoid_s or AVOID_S, AVOID_MAX_S)
+            history.expiry_s = max(history.expiry_s, now + streak.avoid_s + MEMORY_S)
+            self._timers.set(now + streak.avoid_s, try_again)
+        elif streak.is_reported:
+            return
+        if streak.is_confirmed:
+            report = HostAvoided(f"{spec.name} keeps failing: {streak.reason}", streak.avoid_s + MEMORY_S)
+            self._effects.append(Send(node_peer(host), report))
+            if not streak.is_reported:
+                streak.is_reported = True
+                text = f"{spec.name} keeps failing on node {host.hex()} but succeeds elsewhere: {streak.reason}"
+                self._effects.append(Warn(f"{text}. That node is avoided, and will be tried again later"))
+
+    def _acquit(self, history: History, host: NodeID) -> None:
+        history.avoided.pop(host, None)
+        streak = history.streaks.pop(host)
+        streak.tasks = 0  # retries that wait because of it may return
+        if streak.is_reported:
+            self._effects.append(Send(node_peer(host), HostAvoided("", 0.0)))
+
+    def _forget_old(self, now: float) -> None:
+        self._histories = {name: history for name, history in self._histories.items() if history.expiry_s > now}
+        for retry in list(self._retries.values()):
+            if retry.task.state == RESOLVED or retry.task.spec.name not in self._histories:
+                self._take_retry(retry.task)
+        if self._histories:
+            self._timers.set(now + MEMORY_S, self._forget_old)
+        else:
+            self._victim.host_filter, self._suitable_hosts = None, {}
+        self._victim.serve(now)

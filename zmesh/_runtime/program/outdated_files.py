@@ -1,0 +1,68 @@
+"""Finds out whether this host's directory at the program's path has the program's files, or an outdated copy of them.
+
+A shared directory must be used in place, because tasks write their results there. Its files may have changed since the
+program packed them, so a difference alone does not show that a directory is a copy. A shared one also has the same
+inode number, and each difference in it is newer than everything that the program saw.
+"""
+
+import os
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from zmesh._options.archives import digest_of
+
+
+class Fingerprint(NamedTuple):
+    """A summary of the files in a program's package, as they were on its host."""
+
+    names: bytes  # their relative paths, compressed
+    metadata: str  # a digest of their sizes and modification times
+    inode: int  # of the directory
+    changed_ns: int  # the latest status change of any of them
+
+
+def fingerprint(root: str, names: Sequence[str]) -> Fingerprint:
+    """Summarize some files of a directory."""
+    stats = [_stat(os.path.join(root, name)) for name in names]
+    metadata = digest_of(repr([(stat.st_size, stat.st_mtime_ns) for stat in stats]).encode())
+    packed = zlib.compress(os.fsencode("\0".join(names)))
+    return Fingerprint(packed, metadata, _stat(root).st_ino, max(stat.st_ctime_ns for stat in stats))
+
+
+def doubtful_files(root: str, theirs: Fingerprint) -> list[str]:
+    """Return the files whose contents must be compared with the package. Usually their metadata rules out all."""
+    names = os.fsdecode(zlib.decompress(theirs.names)).split("\0")
+    ours = fingerprint(root, names)
+    if ours.metadata == theirs.metadata:
+        return []
+    if ours.inode != theirs.inode:
+        return names
+    return [name for name in names if _stat(os.path.join(root, name)).st_ctime_ns < theirs.changed_ns]
+
+
+def differing_files(root: str, package: str, names: Iterable[str]) -> list[str]:
+    """Return those files of an unpacked package that are missing or different in a directory."""
+    import filecmp
+
+    packed = [name for name in names if os.path.exists(os.path.join(package, name))]
+    _, different, missing = filecmp.cmpfiles(root, package, packed, shallow=False)
+    return [*different, *missing]
+
+
+def link_other_entries(root: str, copy: str) -> None:
+    """Add links to a copy of the package for what only this host's directory has, such as large data sets."""
+    for name in os.listdir(root):
+        source, target = os.path.join(root, name), os.path.join(copy, name)
+        if os.path.isdir(target) and os.path.isdir(source):
+            link_other_entries(source, target)
+        elif name != "__pycache__" and not os.path.lexists(target):
+            os.symlink(source, target)
+
+
+def _stat(path: str) -> os.stat_result:
+    """Return the status of a file. If it is missing, its directory tells when it may have been deleted."""
+    try:
+        return os.stat(path)
+    except OSError:
+        return _stat(os.path.dirname(path))
