@@ -58,6 +58,17 @@ def test_a_repeated_iteration_never_mixes_two_checkpoints(root):
         assert stored_epochs() in ([1, 2], [1], [1, 20])
 
 
+def test_a_host_does_not_resume_from_its_own_checkpoint_of_an_iteration_that_another_has_repeated(root):
+    with running(root / "a") as report:
+        report(1, 1)
+        report(2, 2)
+    with running(root / "b") as report:
+        report(2, 20)
+    with contextlib.closing(StudyDB(str(root / "a"), Storage(URL))) as db:
+        assert [epoch_of(checkpoint) for checkpoint, _ in db.load()[0].checkpoints()] == [1, 20]
+    assert [file.read_text() for file in (root / "a" / ".superseded").rglob("weights")] == ["2"]
+
+
 def test_an_upload_completes_although_retention_drops_its_checkpoint(root, monkeypatch):
     started, dropped, upload = threading.Event(), threading.Event(), Storage.upload
     monkeypatch.setattr(Storage, "upload", lambda *args: (started.set(), dropped.wait(60), upload(*args)))

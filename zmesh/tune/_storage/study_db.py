@@ -14,6 +14,7 @@ import shutil
 import socket
 import sqlite3
 import time
+import uuid
 from collections.abc import Iterable
 from itertools import chain, count
 from math import inf
@@ -23,12 +24,13 @@ from weakref import WeakValueDictionary
 
 from zmesh import stored
 from zmesh._base.files.local import exists
-from zmesh._base.urls import join, redact, without_credentials
+from zmesh._base.urls import join, redact, split_query, without_credentials
 from zmesh._runs.checkpoints import (
     LENT_DIR,
     Checkpoint,
     folder_name,
     is_checkpoint_folder,
+    is_lent_path,
     remove_folder,
     rename,
     rename_remote,
@@ -58,6 +60,7 @@ from zmesh.tune.experiment import RUNNING, Trial
 
 LOCK = ".lock"
 ORIGIN = ".url"  # records the URL of the remote storage, without credentials
+SUPERSEDED_DIR = ".superseded"  # local checkpoints of a history that another host has replaced
 CHECKPOINT_INTERVAL_S = 10.0  # how often a running trial's latest checkpoint is written; the rest follow at its end
 TABLES_S = 0.5  # delay from writing a checkpoint to the next upload, which covers all trials
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
@@ -194,8 +197,10 @@ class StudyDB:
             for content, checkpoints in [] if is_new else copies:
                 version = tuple(int.from_bytes(content[at : at + 4]) for at in (68, 60))  # Source: SQLite's format
                 if version > ours or (version == ours and _is_ahead(content, connection)):
-                    connection.close()
-                    check_copy(content, f"another host's copy of {path}")
+                    with contextlib.closing(connection):
+                        check_copy(content, f"another host's copy of {path}")
+                        if any(ours):
+                            _move_superseded_checkpoints(self.folder, connection, content)
                     _replace_database(path, content)
                     connection, ours = connect(path), version
                 if version == ours:
@@ -563,6 +568,23 @@ def _replace_database(path: str, content: bytes) -> None:
     for ending in ("-wal", "-shm", "-journal"):
         pathlib.Path(path + ending).unlink(missing_ok=True)
     _replace_file(path, content)
+
+
+def _move_superseded_checkpoints(folder: str, connection: sqlite3.Connection, content: bytes) -> None:
+    """Move aside the checkpoints of reports that a newer copy lacks. They would be taken for those of its reports."""
+    reports = "select trial, iteration, timestamp from report"
+    with open_copy(content) as copy:
+        superseded = set(connection.execute(reports)) - set(copy.execute(reports))
+    trial_folders = {
+        trial: pathlib.PurePath(split_query(path)[0]).parent.name
+        for trial, path in connection.execute("select trial, checkpoint from report where checkpoint is not null")
+        if not is_lent_path(path)
+    }
+    target = pathlib.Path(folder, SUPERSEDED_DIR, uuid.uuid4().hex[:8])
+    for trial, iteration, _ in superseded:
+        if (name := trial_folders.get(trial)) and exists(source := pathlib.Path(folder, name, folder_name(iteration))):
+            (target / name).mkdir(parents=True, exist_ok=True)
+            source.rename(target / name / source.name)
 
 
 def _is_ahead(content: bytes, connection: sqlite3.Connection) -> bool:
