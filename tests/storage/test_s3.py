@@ -132,7 +132,7 @@ def test_credentials_are_not_stored(server, root, client):
     path = tune.Tuner(trial, run_config=tune.RunConfig("night", url, storage_filesystem=files)).fit().experiment_path
     tune.Tuner.restore("night", trial, num_samples=2).fit()
     secret = [file for file in root.rglob("*") if file.is_file() and s3.SECRET.encode() in file.read_bytes()]
-    assert [(file.name, file.stat().st_mode & 0o777) for file in secret] == [(".filesystem", 0o600)] * bool(files)
+    assert [(file.name, file.stat().st_mode & 0o777) for file in secret] == [(".filesystem", 0o600)]
     shutil.rmtree(root / "local-copies")
     assert len(tune.Tuner.restore(path, trial, storage_filesystem=files).fit()) == 2
     assert s3.SECRET.encode() not in b"".join(objects(server, top).values())
@@ -145,3 +145,9 @@ def test_renewed_credentials_name_the_same_location(server, root):
     renewed = path.replace(s3.SECRET, "renewed") + "&session_token=new"
     assert len(tune.Tuner.restore(renewed, trial, num_samples=2).fit()) == 2
     assert origin.read_text() == path.replace(f"{s3.KEY}:{s3.SECRET}@", "")
+
+
+def test_a_search_that_is_restored_by_its_name_uses_the_credentials_of_its_url(server, root):
+    path = tune.Tuner(trial, run_config=tune.RunConfig("night", server.url(uuid.uuid4().hex))).fit().experiment_path
+    assert s3.SECRET in path
+    assert tune.Tuner.restore("night", trial, num_samples=2).fit().experiment_path == path

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from zmesh import stored
+from zmesh._base.files.locations import is_url
 from zmesh._base.urls import without_credentials
 from zmesh._runs.settings import RunConfig
 
@@ -20,30 +21,40 @@ def storable_config(config: RunConfig, folder: str) -> RunConfig:
     """Return the config to store in the database.
 
     A filesystem object pickles its keys, and there is no general way to remove them. It goes to a local file that only
-    this user can read, so that the experiment can still be restored by its name.
+    this user can read, as does a URL with credentials, so that the experiment can still be restored by its name.
     """
     config = copy(config)
     if config.storage_filesystem is not None:
-        content = stored.cloud_dumps((config.storage_path, config.storage_filesystem))
-        path = os.path.join(folder, FILESYSTEM_FILE)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(content)
+        _set_aside(config, folder)
         config.storage_path, config.storage_filesystem = None, SET_ASIDE
-    elif isinstance(config.storage_path, str):
-        config.storage_path = without_credentials(config.storage_path)
+    elif (
+        isinstance(config.storage_path, str)
+        and (url := without_credentials(config.storage_path)) != config.storage_path
+    ):
+        _set_aside(config, folder)
+        config.storage_path = url
     return config
 
 
+def _set_aside(config: RunConfig, folder: str) -> None:
+    content = stored.cloud_dumps((config.storage_path, config.storage_filesystem))
+    path = os.path.join(folder, FILESYSTEM_FILE)
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        file.write(content)
+
+
 def with_filesystem(config: RunConfig, folder: str) -> RunConfig:
-    """Return a stored config with the filesystem that `storable_config` has set aside, if this user has it."""
-    if not isinstance(config.storage_filesystem, str):
+    """Return a stored config with the filesystem or URL that `storable_config` has set aside, if this user has it."""
+    needs_filesystem = isinstance(config.storage_filesystem, str)
+    if not (needs_filesystem or is_url(config.storage_path or "")):
         return config
     try:
         with open(os.path.join(folder, FILESYSTEM_FILE), "rb") as file:
             path, filesystem = stored.loads(file.read())
     except (FileNotFoundError, PermissionError):
-        _log.warning(
-            "%s will not be uploaded; to upload it, restore it by its remote path and storage_filesystem", folder
-        )
+        if needs_filesystem:
+            _log.warning(
+                "%s will not be uploaded; to upload it, restore it by its remote path and storage_filesystem", folder
+            )
         return config
     return replace(config, storage_path=path, storage_filesystem=filesystem)
