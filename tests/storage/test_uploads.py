@@ -141,3 +141,12 @@ def test_running_again_uploads_what_is_missing_without_repeating_trials(root, mo
     (first,) = tuner.get_results().trials
     assert [one.trial_id for one in tuner.fit().trials] == [first.trial_id]
     assert stored_names() == {"study.db", "values.pickle", "checkpoint_best"}
+
+
+@pytest.mark.parametrize("target", [".", "..", "latest", "weights/inside"])
+def test_a_checkpoint_with_a_cyclic_or_broken_link_can_be_shared(root, target):
+    (root / "model").mkdir()
+    (root / "model" / "weights").write_text("1")
+    (root / "model" / "latest").symlink_to(target)
+    tune.Checkpoint(root / "model").shared().to_directory(root / "copy")
+    assert [file.name for file in (root / "copy").iterdir()] == ["weights"]
