@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("joblib")
 
 from zmesh._memo.digests import digest
-from zmesh._memo.keys import keys_of
+from zmesh._memo.keys import join_digests, keys_of, split_digests
 
 pytestmark = pytest.mark.slow  # CI installs the extras for slow tests
 
@@ -80,3 +80,9 @@ def test_the_state_of_a_global_generator_counts_only_in_the_former_key(source: s
         later = keys_of({"function": digest(value, str)})
         assert later[0] == current
         assert later[1] != former
+
+
+@pytest.mark.parametrize(("digests", "text"), [("aaa", "a"), ("abb", "a\0b"), ("aab", "a\0a\0b")])
+def test_digests_are_sent_as_earlier_releases_expect_if_possible(digests, text):
+    assert join_digests(list(digests)) == text
+    assert split_digests(text) == list(digests)

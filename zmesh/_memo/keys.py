@@ -21,8 +21,13 @@ class Scheme(enum.IntEnum):
 
 
 def join_digests(digests: Sequence[str]) -> str:
-    """Combine a value's digest in each scheme into one string."""
-    return digests[0] if len(set(digests)) == 1 else _SEPARATOR.join(digests)
+    """Combine a value's digest in each scheme into one string.
+
+    Repetitions at the end are omitted, so that workers of releases with fewer schemes can read it.
+    """
+    while len(digests) > 1 and digests[-1] == digests[-2]:
+        digests = digests[:-1]
+    return _SEPARATOR.join(digests)
 
 
 def split_digests(text: str) -> list[str]:
