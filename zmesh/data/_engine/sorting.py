@@ -40,7 +40,8 @@ class Order:
             else (key.cast(pl.Int8) if key.dtype == pl.Null else key, down)
             for key, down in zip(frame.get_columns(), self.descending, strict=True)
         ]
-        return [key for key, _ in pairs], [down for _, down in pairs]
+        # In a descending sort, polars 1.34 reverses rows whose keys are all null.
+        return [key for key, _ in pairs], [down and key.null_count() < len(key) for key, down in pairs]
 
     def _sorted_indexes(self, table: Table) -> Any:
         keys, descending = self._sort_keys(table)
@@ -58,10 +59,12 @@ class Order:
         return frame[self._sorted_indexes(frame)]
 
     def first_rows(self, count: int, table: Table | Frame) -> Table | Frame:
-        """Return the rows that are among the first `count` in this order, without sorting them."""
+        """Return at least the rows that are among the first `count` in this order, without sorting them."""
         if len(table) <= count:
             return table
         keys, descending = self._sort_keys(table)
+        if any(key.dtype.is_nested() for key in keys):  # older versions of polars cannot select by these
+            return table
         frame = pl.DataFrame(keys).with_row_index("row").lazy()
         best = frame.sort([*(key.name for key in keys), "row"], descending=[*descending, False], nulls_last=True)
         return kernels.take(table, best.head(count).collect()["row"].sort())
