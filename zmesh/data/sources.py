@@ -763,3 +763,6 @@ def read_sql(
     """
     piece = Piece(partial(read_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
     return _with_read_options(Read("read_sql", lambda *_: [piece], is_uneven=True), options)
+
+
+_run_query = read_query  # its name in tasks of release 0.2.0

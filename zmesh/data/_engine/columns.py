@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import arrow_numpy, blocks, categories, kernels
+from zmesh.data._engine import arrow_numpy, blocks, categories, earlier_tasks, kernels
 from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
 from zmesh.data._engine.block_builder import align, build_column, from_series
@@ -165,3 +165,6 @@ def partial_aggregates(
 ) -> Table:
     """Return what aggregates need to know of each group of a block."""
     return aggregate_block(table, keys, aggregates)
+
+
+sort = earlier_tasks.sort_block  # its name in tasks of release 0.2.0

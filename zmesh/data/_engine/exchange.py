@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh._api import functions as api
-from zmesh.data._engine import allocators, arrow_numpy, blocks, joins, kernels, missing_columns
+from zmesh.data._engine import allocators, arrow_numpy, blocks, earlier_tasks, joins, kernels, missing_columns
 from zmesh.data._engine.aliases import Table
 from zmesh.data._engine.columns import distinct_rows
 from zmesh.data._engine.grouping import aggregate_groups, check_orders, merge_aggregates, partial_keys, split_by_key
@@ -138,7 +138,9 @@ def _partition(
             given = [block for _, block in some]
             left -= _size(given)
             spans = [block.span for block in given]
-            *made, sizes = task.remote([number for number, _ in some], spans, *[block.ref for block in given])
+            *made, sizes = settings.placed(task).remote(
+                [number for number, _ in some], spans, *[block.ref for block in given]
+            )
             running[sizes] = made, given[0].schema, lineage_refs_of(given)
             del some, given
         ref = next(iter(running))
@@ -182,12 +184,14 @@ def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, setting
     sampled = None
     if parts > 1:
         task = remote(name="sort: sample", **settings.options_for({}))
-        look = task(_sample_keys)
+        look = task(_sample_block)
         refs = [
-            look.remote(order, first, -(-SAMPLES * len(found) * block.bytes // total) or 1, block.span, block.ref)
+            settings.placed(look).remote(
+                order, first, -(-SAMPLES * len(found) * block.bytes // total) or 1, block.span, block.ref
+            )
             for first, block in zip(firsts, found, strict=False)
         ]
-        sampled = api.get(task(_find_boundaries).remote(order, api.get(refs), parts))
+        sampled = api.get(settings.placed(task(_find_boundaries)).remote(order, api.get(refs), parts))
 
     def cut(table: Table, number: int) -> list[Table]:
         return order.partition(sampled, given, table, firsts[number])
@@ -196,7 +200,7 @@ def sort(order: Order, boundaries: Sequence[Any] | None, source: Blocks, setting
         yield _piece(make, column)
 
 
-def _sample_keys(order: Order, first: int, count: int, span: Span, table: Table) -> KeyRows:
+def _sample_block(order: Order, first: int, count: int, span: Span, table: Table) -> KeyRows:
     return order.sample(span.read(table), first, count)
 
 
@@ -471,7 +475,7 @@ def _skewed_join(joining: joins.Join, ones: list[Block], others: list[Block], se
 
     def keys_of(found: list[Block], keys: Sequence[str]) -> list[Block]:
         def cut(table: Table, number: int) -> list[Table]:
-            return [kernels.distinct(table.select(list(dict.fromkeys(keys))), keys)]
+            return [joins.distinct(table, keys)]
 
         return [*next(_partition([*found], cut, 1, settings, "join: keys"))]
 
@@ -545,3 +549,9 @@ def _zip_tables(lengths: tuple[int, ...], *tables: Table) -> Iterator[Table]:
     sides = [concat_tables([next(rest) for _ in range(length)]) for length in lengths]
     names = blocks.deduplicate_names([name for side in sides for name in side.column_names])
     yield pa.table([column for side in sides for column in side.columns], names=names)
+
+
+# The names in tasks of release 0.2.0.
+_sample_keys, _partition_by_range = earlier_tasks.sample_keys, earlier_tasks.partition_by_range
+_merge_sorted, split_groups = earlier_tasks.merge_sorted, earlier_tasks.split_groups
+finish_aggregates = earlier_tasks.finish_aggregates

@@ -4,6 +4,7 @@ Mergeable aggregations run in two phases, `aggregate_block` and `merge_aggregate
 need all rows of a group in `aggregate_groups`.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -80,8 +81,8 @@ def _values(aggregate: Any, series: Any, with_nan: set[str]) -> Any:
 
 
 def partial_keys(keys: Sequence[str]) -> list[str]:
-    """Return the names of the keys among partial aggregates, whose other columns begin with a digit."""
-    return [f" {name}" if name[:1].isdigit() or name[:1] == " " else name for name in keys]
+    """Return the names of the keys among partial aggregates, where they must differ from those of the totals."""
+    return [f" {name}" if re.fullmatch(r" *\d+\.[a-z]+", name) else name for name in keys]
 
 
 def aggregate_block(table: Table | Frame, keys: Sequence[str], aggregates: Sequence[Any]) -> Table:

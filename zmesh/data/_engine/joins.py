@@ -51,6 +51,11 @@ def key_column(table: Table | Frame, name: str, kind: pa.DataType) -> Column:
         ) from None
 
 
+def distinct(table: Table, keys: Sequence[str]) -> Table:
+    """Return the columns of the keys, with a row for each key."""
+    return kernels.distinct(table.select(list(dict.fromkeys(keys))), keys)
+
+
 class Output(NamedTuple):
     """A column of the result of a join: its name, and the side (0 or 1) and column that it comes from."""
 

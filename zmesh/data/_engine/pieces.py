@@ -28,7 +28,7 @@ class Span(NamedTuple):
 
     start: int
     rows: int
-    schema: pa.Schema | None
+    schema: pa.Schema | None = None
 
     def read(self, table: Table) -> Table:
         """Return the rows of the block."""
@@ -65,7 +65,8 @@ class Block:
     is_narrow: bool = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Block, tuple([getattr(self, name) for name in self.__slots__])  # in a third of the usual time
+        values = tuple([getattr(self, name) for name in self.__slots__])  # in a third of the usual time
+        return Block, values if self.is_narrow else values[:-1]  # a driver of release 0.2.0 lacks that field
 
     def view(self, start: int, rows: int) -> "Block":
         """Return `rows` rows from row `start` on, without a copy."""
@@ -223,7 +224,7 @@ def load_pieces(parts: list[PackedPiece], tables: Iterable[Table]) -> Iterator[A
     """Yield the tables of pieces in a worker. `tables` are the values of the refs."""
     rest = iter(tables)
     for make, spans in parts:
-        yield from make(*[span.read(next(rest)) for span in spans])
+        yield from make(*[Span(*span).read(next(rest)) for span in spans])  # release 0.2.0 sends pairs
 
 
 def split_blocks(blocks: Iterable[Block], sizes: Iterable[int]) -> Iterator[list[Block]]:

@@ -1,28 +1,35 @@
 """The limits and shared state of one execution, derived from the `DataContext` and the resources of the mesh."""
 
 import functools
+import itertools
 import math
 import os
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from concurrent.futures import CancelledError
 from typing import Any
 
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
+from zmesh._version import __version__
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
     SLACK,
 )
 from zmesh.data._engine.report import REFRESH_INTERVAL_S, RunStats
 from zmesh.data.context import DataContext
+from zmesh.exceptions import ConfigError
 from zmesh.runtime_context import get_runtime_context
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 POLARS_THREADS = "POLARS_MAX_THREADS"
 TASKS_IN_FLIGHT = 2  # tasks for each CPU, and calls for each actor: one runs, one waits with its input
 PART_BYTES = 64 << 20  # in a large store: polars needs several times as much to sort or join it
 STORE_SHARE = 0.25  # of the stores of the mesh: what one run may use for blocks
+
+_turns = itertools.count()
 
 
 class RunSettings:
@@ -73,6 +80,7 @@ class RunSettings:
         inherited = get_runtime_context().runtime_env.get("env_vars", {})
         is_local = internal.node_info().is_in_process  # tasks run in this process
         self._limits_polars = not (is_local or POLARS_THREADS in os.environ or POLARS_THREADS in inherited)
+        self._may_mix_releases = not (is_local or internal.node_info().is_private)
         self.task_cpus = 1.0
         self.modules: tuple[str, ...] = ()
 
@@ -93,6 +101,33 @@ class RunSettings:
             variables = {POLARS_THREADS: str(max(1, int(own.get("num_cpus") or 1))), **environment.get("env_vars", {})}
             options["runtime_env"] = {**environment, "env_vars": variables}
         return options
+
+    def placed(self, function: Any, options: Mapping[str, Any] | None = None) -> Any:
+        """Return a remote function or class, bound to a host of this release if the mesh has others too.
+
+        Tasks refer to the code of the engine by name, and another release has other code.
+
+        Raises:
+            ConfigError: No host of this release has the resources in `options`.
+        """
+        members = _members(get_runtime_context().get_job_id(), int(time.monotonic())) if self._may_mix_releases else []
+        options = options or {}
+        is_placed = options.get("label_selector") or not isinstance(options.get("scheduling_strategy"), str | None)
+        if is_placed or all(member["version"] == __version__ for member in members):
+            return function
+        needs = {"CPU": options.get("num_cpus", 1), "GPU": options.get("num_gpus", 0), **options.get("resources", {})}
+        nodes = [
+            member["node"]
+            for member in members
+            if member["version"] == __version__ and all(member["total"].get(name, 0) >= needs[name] for name in needs)
+        ]
+        if not nodes:
+            raise ConfigError(
+                f"this dataset needs a host with zmesh {__version__} and the resources {needs}; upgrade one"
+            )
+        return function.options(
+            scheduling_strategy=NodeAffinitySchedulingStrategy(nodes[next(_turns) % len(nodes)], soft=True)
+        )
 
     def max_bytes(self, given_bytes: int) -> int:
         """Return how large a block may be that a task makes of so many bytes: what has not grown is not cut."""
@@ -116,3 +151,9 @@ class RunSettings:
 def _cluster_resources(program: str, second: int) -> dict[str, float]:
     """Return what the mesh has. The node is asked once a second at most: that takes as long as a run of ten rows."""
     return cluster.cluster_resources()
+
+
+@functools.lru_cache(maxsize=1)
+def _members(program: str, second: int) -> list[dict[str, Any]]:
+    """Return the living members that run tasks. The node is asked once a second at most."""
+    return [one for one in internal.node_status().get("members") or () if one["state"] == "alive" and one["total"]]

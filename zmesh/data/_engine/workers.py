@@ -5,6 +5,7 @@ import time
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from zmesh._api import functions as api
@@ -73,12 +74,13 @@ class TaskPool:
     def __init__(self, chain: Chain, settings: RunSettings, rows_max: int | None) -> None:
         options = settings.options_for(dict(chain.resources.options))
         decorator = remote(**{"name": chain.name, **options, "num_returns": 2})
-        self._function = decorator(ChainFunction(chain.steps, rows_max, settings.modules))
+        function = decorator(ChainFunction(chain.steps, rows_max, settings.modules))
+        self._function = partial(settings.placed, function, options)
         self.slots = chain.resources.limit or settings.ahead * chain.resources.parallelism(settings.cpus)
 
     def submit(self, parts: Any, task: TaskContext, refs: list[Any]) -> Any:
         """Submit a task, and return the refs of its block and its `TaskResult`."""
-        return self._function.remote(parts, task, *refs)
+        return self._function().remote(parts, task, *refs)
 
     def done(self, result: Any) -> None:
         """Record that a task has finished."""
@@ -112,7 +114,7 @@ class ActorPool:
         options = {"max_restarts": -1, "max_task_retries": ACTOR_TASK_RETRIES} | settings.options_for(options)
         made: Any = remote(type(chain.name, (ChainActor,), {"__preload__": settings.modules})).options(**options)
         facts = chain.steps, rows_max, count_live_hosts() > 1
-        self._create_actor: Callable[[], Any] = lambda: made.remote(*facts)
+        self._create_actor: Callable[[], Any] = lambda: settings.placed(made, options).remote(*facts)
         self._starting: dict[Any, Any] = {}  # {ref that is ready when the actor is: actor}
         self._busy: dict[Any, int] = {}  # {actor: its calls}
         self._calls: dict[Any, Any] = {}  # {ref of a TaskResult: the actor that makes it}

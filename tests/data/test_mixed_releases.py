@@ -1,0 +1,40 @@
+"""Datasets run in a mesh with hosts of two releases, whichever the driver has."""
+
+import pytest
+
+from tests.releases.history import extract_release
+from tests.releases.test_upgrades import CURRENT, SHARE_A_MESH, host  # noqa: F401
+
+pytestmark = pytest.mark.slow
+pytest.importorskip("pyarrow", reason="in the extra `data`")
+pytest.importorskip("polars", reason="in the extra `data`")
+
+PROGRAM = """
+import sys, tempfile, zmesh
+from zmesh.data.expressions import col
+
+class Model:
+    def __call__(self, batch):
+        return batch
+
+zmesh.init(sys.argv[1])
+limits = zmesh.data.ExecutionResources(object_store_memory=8000)  # forces partitioning
+zmesh.data.DataContext.get_current().execution_options.resource_limits = limits
+folder = tempfile.mkdtemp(dir=".")
+zmesh.data.range(900).map_batches(Model, concurrency=1).with_column("key", col("id") % 7).write_parquet(folder)
+rows = zmesh.data.read_parquet(folder).filter(expr="id >= 0")
+assert [row["id"] for row in rows.sort("key").take_all()] == sorted(range(900), key=lambda number: number % 7)
+assert rows.join(zmesh.data.range(800), "inner").groupby("key", 2).count().sum("count()") == 800
+assert rows.groupby("key").map_groups(dict).count() == 900
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):  # noqa: F811
+    released = extract_release(commit, tmp_path)
+    host.up(released, "old")
+    assert "this dataset needs a host with zmesh" in host.python(CURRENT, "-c", PROGRAM, "old").stderr
+    host.up(CURRENT, "new", "--join", "old")
+    for release, node in (released, "new"), (CURRENT, "old"):  # tasks prefer the driver's node
+        done = host.python(release, "-c", PROGRAM, node)
+        assert done.returncode == 0, done.stderr
