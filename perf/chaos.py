@@ -31,14 +31,24 @@ from tests.processes import gone
 
 FAULTS = (
     *("loss", "cut", "long_cut", "stop", "long_stop", "kill_node", "kill_worker", "kill_program"),
-    *("full_disk", "few_files"),
+    *("full_disk", "few_files", "suspend_program", "suspend_worker", "failing_host", "slow_host", "low_memory"),
+    *("cut_pair", "cut_direction", "cut_port", "drain"),
 )
-HARMLESS = ("loss", "cut", "stop", "kill_program")  # they cost nobody a task
+HARMLESS = (
+    "loss",
+    "cut",
+    "stop",
+    "kill_program",
+    "suspend_program",
+    "suspend_worker",
+    "slow_host",
+)  # they cost nobody a task
 HARM_S = 40.0  # after any other a job may still fail for so long
 HOSTS = 4
 DISK_BYTES = 256 << 20
 PROGRAM_S = (5.0, 25.0)  # how long a program works
 PAUSE_S = (0.5, 4.0)  # between two faults
+REPEAT_S = 1.0  # between the strikes of a fault that repeats
 LATE_S = 200.0  # a program that has not ended by then hangs
 QUIET_S = 90.0  # until nothing is left
 SEQ = 200_000  # what a job counts to: over 1 MiB of text
@@ -137,6 +147,7 @@ class Chaos:
             time.sleep(0.05)
         while self.later:  # all faults end
             self.later.pop(0)[1]()
+            time.sleep(0.05)
         while self.map is not None or any(host.program is not None for host in self.hosts):
             self._look(start=False)
             time.sleep(0.05)
@@ -209,9 +220,7 @@ class Chaos:
         """Kill a worker, which may be an actor."""
         if host := self._sound():
             self._begin("kill_worker", host.number)
-            for worker in self.cluster.status(host.number)["workers"][:1]:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(worker["pid"], signal.SIGKILL)
+            _signal(self._workers(host)[:1], signal.SIGKILL)
             host.broken = False
 
     def kill_program(self) -> None:
@@ -240,6 +249,99 @@ class Chaos:
             most = max(int(name) for name in os.listdir(f"/proc/{host.node}/fd")) + 1 + FILES_LEFT
             resource.prlimit(host.node, resource.RLIMIT_NOFILE, (min(most, limits[0]), limits[1]))
             self._later(seconds, lambda: self._free_files(host, limits))
+
+    def suspend_program(self) -> None:
+        """Suspend a program, as Ctrl-Z does."""
+        host, seconds = self.rng.choice(self.hosts), self.rng.uniform(3, 15)
+        if host.program is not None:
+            self._begin("suspend_program", host.number, seconds)
+            host.stops += 1  # it may be waiting for its node to respond
+            self._suspend([host.program.process.pid], seconds)
+
+    def suspend_worker(self) -> None:
+        """Suspend a worker, which may be an actor."""
+        if host := self._sound():
+            seconds = self.rng.uniform(3, 15)
+            self._begin("suspend_worker", host.number, seconds)
+            self._suspend(self._workers(host)[:1], seconds)
+            host.broken = False
+
+    def failing_host(self) -> None:
+        """Kill the workers of a host again and again."""
+        self._repeat("failing_host", lambda host: _signal(self._workers(host), signal.SIGKILL))
+
+    def slow_host(self) -> None:
+        """Let the workers of a host run only for short moments."""
+        self._repeat("slow_host", lambda host: self._suspend(self._workers(host), 0.9 * REPEAT_S))
+
+    def low_memory(self) -> None:
+        """Show a node a /proc/meminfo in which 85 % are in use."""
+        if host := self._sound():
+            seconds, file = self.rng.uniform(3, 15), pathlib.Path(self.net.config_home, "meminfo")
+            self._begin("low_memory", host.number, seconds)
+            file.write_text("MemTotal: 10000000 kB\nMemAvailable: 1500000 kB\n")
+            self.net.run(host.number, ["mount", "--bind", str(file), "/proc/meminfo"]).check_returncode()
+            self._later(seconds, lambda: self._undo(host, "umount", "--lazy", "/proc/meminfo"))
+
+    def cut_pair(self) -> None:
+        """Separate two hosts, which the others still reach."""
+        self._firewall("cut_pair", "")
+
+    def cut_direction(self) -> None:
+        """Keep one host from connecting to another, but not the reverse."""
+        self._firewall("cut_direction", "tcp dport 27700-27702")
+
+    def cut_port(self) -> None:
+        """Keep one host from connecting to one port of another."""
+        self._firewall("cut_port", f"tcp dport {27700 + self.rng.randrange(3)}")
+
+    def drain(self) -> None:
+        """Stop a node as `zmesh down` does; another is started in its place."""
+        if host := self._sound():
+            self._begin("drain", host.number)
+            self._check_log(host)
+            os.kill(host.node, signal.SIGTERM)
+            host.deaths += 1
+            pid, host.node = host.node, 0
+            self._restart_after(pid, host)
+
+    def _restart_after(self, pid: int, host: Host) -> None:
+        if gone(pid):
+            self._restart(host)
+        else:
+            self._later(1.0, lambda: self._restart_after(pid, host))
+
+    def _firewall(self, name: str, ports: str) -> None:
+        if host := self._sound():
+            other, seconds = self.rng.choice([one for one in self.hosts if one is not host]), self.rng.uniform(10, 30)
+            self._begin(name, host.number, seconds)
+            chain = "add table ip chaos; add chain ip chaos input { type filter hook input priority 0; }"
+            rule = f"add rule ip chaos input ip saddr {self.net.address(other.number)} {ports} drop"
+            self.net.run(host.number, ["nft", f"{chain}; {rule}"]).check_returncode()
+            self._later(seconds, lambda: self._undo(host, "nft", "delete table ip chaos"))
+
+    def _undo(self, host: Host, *command: str) -> None:
+        self.net.run(host.number, command).check_returncode()
+        host.broken = False
+
+    def _repeat(self, name: str, strike: Callable[[Host], None]) -> None:
+        def again(host: Host, times: int) -> None:
+            host.broken = times > 0
+            if times:
+                strike(host)
+                self._later(REPEAT_S, lambda: again(host, times - 1))
+
+        if host := self._sound():
+            times = self.rng.randint(3, 10)
+            self._begin(name, host.number, times * REPEAT_S)
+            again(host, times)
+
+    def _workers(self, host: Host) -> list[int]:
+        return [worker["pid"] for worker in self.cluster.status(host.number)["workers"] if worker["pid"]]
+
+    def _suspend(self, pids: list[int], seconds: float) -> None:
+        _signal(pids, signal.SIGSTOP)
+        self._later(seconds, lambda: _signal(pids, signal.SIGCONT))
 
     def _begin(self, name: str, host: int, seconds: float = 0.0) -> None:
         self.made[name] += 1
@@ -398,6 +500,12 @@ class Chaos:
         return [
             what for what in (told["workers"], told["objects"], told["demands"], told.get("detached"), kept) if what
         ]
+
+
+def _signal(pids: list[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def chaos(seconds: float, seed: int = 0, faults: list[str] | None = None) -> dict[str, Any]:
