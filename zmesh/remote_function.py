@@ -226,7 +226,9 @@ def remote(*args: Any, **given: Any) -> Any:
     RemoteAdder.remote()`. mypy ignores class decorators, so write `RemoteAdder = zmesh.remote(Adder)` for it.
 
     If no node in the mesh can satisfy a task's requirements, the task fails with TaskUnschedulableError after one
-    second. When a worker dies, only the task that was running uses up an attempt, not those queued in the same worker.
+    second, unless such a node has left during the program: then it waits for another.
+
+    When a worker dies, only the task that was running uses up an attempt, not those queued in the same worker.
     Tasks with `max_retries=0` or a `timeout` are sent to a worker one at a time, so each costs a round trip.
 
     Keyword Args:

@@ -172,6 +172,21 @@ def test_a_worker_with_the_patches_of_gevent_lends_its_cpu_and_can_be_cancelled(
     assert (tmp_path / "interrupted").exists()
 
 
+def test_a_task_that_has_polled_once_takes_its_cpu_back(tmp_path):
+    @zmesh.remote
+    def outer():
+        child = zmesh.remote(abs).options(num_gpus=1).remote(-1)
+        zmesh.wait([child], timeout=0.1)
+        (tmp_path / "polled").touch()
+        time.sleep(HANGS_S)
+
+    with zmesh.init("local", num_cpus=1, num_gpus=1):
+        ref = outer.options(num_gpus=1).remote()
+        until((tmp_path / "polled").exists)
+        until(lambda: not zmesh.available_resources().get("CPU"))
+        zmesh.cancel(ref)
+
+
 @pytest.mark.parametrize(("is_patched", "timeout"), [(True, None), (True, 0.001), (False, 0)])
 def test_a_loop_of_waits_lends_the_cpu_even_if_an_earlier_task_has_applied_gevent(is_patched, timeout):
     pytest.importorskip("gevent")

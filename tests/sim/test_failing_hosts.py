@@ -128,3 +128,23 @@ def test_the_one_member_that_reaches_both_is_found(seed):
     cuts = {pair for host in (NODE, node_id(2)) for pair in ((host, OTHER), (OTHER, host))}
     mesh.at(1.0, lambda: mesh.blocked.update(cuts))
     assert mesh.statuses(100, program("work", seconds=0.5), 30, max_retries=0) == [m.INLINE] * 100
+
+
+@pytest.mark.parametrize("defect", ["raises", "cannot load"])
+def test_a_long_queue_of_failing_tasks_waits_only_once_for_a_host_that_stays_full(defect):
+    mesh = Mesh(0, {NODE: defect})
+    mesh.create(mesh.program, program("actor", lends=False), cpus=2, node=OTHER)
+    mesh.run(1.0)
+    assert mesh.statuses(200, program("work"), 20) == [m.FAILED] * 200
+
+
+def test_an_idle_worker_that_was_stopped_for_memory_can_be_replaced():
+    mesh = Mesh(0, {}, hosts=1)
+    mesh.create(mesh.program, program("actor"))
+    assert mesh.statuses(4, program("work", seconds=0.1), 5) == [m.INLINE] * 4
+    mesh.run(10.0)
+    mesh.node.job_workers.memory(0.85, lambda pid, slot: (1 << 30, "f", True), mesh.now)
+    mesh.carry_out_all(mesh.node_process)
+    mesh.run(11.0)
+    assert len(mesh.live_workers()) == 1
+    assert mesh.statuses(4, program("work"), 5) == [m.INLINE] * 4

@@ -14,7 +14,7 @@ from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
 DETOUR_AFTER_S = 3.0  # without a connection; a new one normally takes milliseconds
-NEXT_RELAY_S = 3.0  # a relay gets this long to deliver
+NEXT_RELAY_S = 5.0  # three retransmissions: the first two may only open the connections to and from the relay
 GIVE_UP_S = 20.0  # without a connection, and without any progress through relays
 
 

@@ -6,6 +6,7 @@ from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
 BLOCK_AFTER_S = 0.002  # a wait longer than this gives the CPU back: shorter ones are not worth two messages
+POLLING_S = 0.05  # after a wait has timed out, the next one may follow within this time
 
 
 class Blocking:
@@ -13,7 +14,7 @@ class Blocking:
 
     def __init__(self, timers: Timers, thief: ThiefHalf, server: ActorServer, victim: Victim) -> None:
         self._victim = victim
-        self.is_polling = False  # the CPU stays released between the waits of the task
+        self.polling_timer = 0  # set while the CPU stays released after a wait
         self._timers = timers
         self._thief = thief
         self._server = server
@@ -21,6 +22,7 @@ class Blocking:
 
     def begin(self, now: float) -> None:
         """The task waits for others: its results go out, and soon its CPU is given back."""
+        self._stop_polling()
         self._thief.flush()
         self._server.flush()
         has_nothing = self._server.groups and not self._thief.shape  # an actor may have given all back already
@@ -32,15 +34,21 @@ class Blocking:
         self._timer = 0
         self._thief.block()
 
-    def end(self, *, timed_out: bool = False) -> None:
-        """The task goes on. If it polls for tasks that have no worker, they may need its CPU, so it stays blocked."""
-        self.is_polling = (
-            timed_out
-            and not self._server.groups
-            and any(queue.count and not queue.thieves for queue in self._victim.queues.values())
-        )
-        if self.is_polling:
-            return
+    def timed_out(self, now: float) -> None:
+        """A wait has timed out. The task may be polling for others that need its CPU, so it stays blocked briefly."""
+        if not self._server.groups and any(queue.count and not queue.thieves for queue in self._victim.queues.values()):
+            self.polling_timer = self._timers.set(now + POLLING_S, lambda then: self.end())
+        else:
+            self.end()
+
+    def _stop_polling(self) -> None:
+        if self.polling_timer:
+            self._timers.cancel(self.polling_timer)
+            self.polling_timer = 0
+
+    def end(self) -> None:
+        """The task goes on."""
+        self._stop_polling()
         if self._timer:
             self._timers.cancel(self._timer)
             self._timer = 0

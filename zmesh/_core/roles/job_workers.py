@@ -97,17 +97,22 @@ class JobWorkers:
         """So much of the memory is in use, 0 to 1. `told`: see MemoryMonitor.victim."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
-        workers = list(self._matchmaking.workers.values())
+        if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
+            self._matchmaking.replacements = 0
+            return
+        matchmaking = self._matchmaking
+        # A worker without a task is spared if it owns tasks or actors, which would be lost with it.
+        owners = dict.fromkeys([demand.client for demand in matchmaking.demands.values()], True)
+        owners |= {worker.victim: True for worker in matchmaking.workers.values()}
+        workers = [one for one in matchmaking.workers.values() if matchmaking.executes(one) or one.peer not in owners]
         victim = self._memory_monitor.victim(workers, self._host.executing, told, now)
         if victim is not None:
             self._effects.append(KillProcess(victim))
-        if used >= self._memory_monitor.steady_at:
-            # A small idle worker stays unless others wait: no new one could be started for its program.
-            others_wait = any(demand.lacks > 0 for demand in self._matchmaking.demands.values())
-            for worker in workers:
-                is_idle = worker.state == IDLE and not worker.reason
-                if is_idle and (others_wait or told(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
-                    self._matchmaking.stop(worker)
+        others_wait = any(demand.lacks > 0 for demand in matchmaking.demands.values())
+        for worker in workers:
+            is_idle = worker.state == IDLE and worker.job and not worker.reason
+            if is_idle and (others_wait or told(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
+                matchmaking.stop(worker)
 
     # The end of a program.
 

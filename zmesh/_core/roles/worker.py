@@ -101,7 +101,7 @@ class WorkerCore(ClientCore):
         running = self.thief.running
         assert running is not None
         self._current = None
-        if self.blocking.is_polling:
+        if self.blocking.polling_timer:
             self.blocking.end()
         if not self.server.groups:  # else it was the actor of this process, which is over
             self._record(running, status, value, now)

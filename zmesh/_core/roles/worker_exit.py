@@ -68,9 +68,9 @@ class WorkerExit:
         del peer
         if message.over:
             self._job_ends(now)
-        elif (self._thief.state == FREE and not self._tasks.open and self._nested.idle) or self._thief.state == CLOSING:
-            self.begin(now)
-        else:
+        elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
+            self.begin(now)  # if it is closing, its program does not respond, and others need its GPUs
+        elif self._thief.state != CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))
 
     def _job_ends(self, now: float) -> None:

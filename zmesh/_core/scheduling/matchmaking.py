@@ -116,6 +116,7 @@ class Matchmaking:
         self._idle_timer = 0
         self._start_failures = 0
         self._paused_until = 0.0
+        self.replacements = 0  # idle workers that have exited during a shortage; as many may be started despite it
         self.start_problem = ""  # why the latest workers could not start
 
     # Demands.
@@ -301,6 +302,8 @@ class Matchmaking:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
                     self._effects.append(Warn(text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
+        if worker.state == STOPPING and self._short():
+            self.replacements += 1
         self._unbook(worker)
         _set_successor(worker, None)
         self._starting.discard(worker)
@@ -589,8 +592,10 @@ class Matchmaking:
             demand.waits_for = self.start_problem
             return False
         if self.workers and (why := self._short()):
-            demand.waits_for = why
-            return False
+            if not self.replacements:
+                demand.waits_for = why
+                return False
+            self.replacements -= 1
         if not self._slots:
             demand.waits_for = f"the node has {self._limits.workers_max} workers already, which is its limit"
             if (idle := next(iter(self._idle), None)) is not None:  # of another job: its place is worth more

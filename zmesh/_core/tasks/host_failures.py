@@ -26,8 +26,9 @@ FAILURES_TO_AVOID = 3  # different tasks in a row
 AVOID_S, AVOID_MAX_S = 5.0, 300.0  # doubles each time that the host fails again
 MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after the end of the avoidance
 BLIND_HOSTS_MAX = 3  # after failing on this many, a task goes only to this host or to one that has run the function
+TRIED_HOSTS_MAX = 5  # after failing on this many, it is not the fault of the hosts
 # How long a task waits for a worker of another host: for a retry, for its last chance, and for its last chance while
-# its host keeps failing and other hosts are working through the same queue.
+# its host keeps failing and other hosts are running the same function.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 
@@ -51,6 +52,7 @@ class History:
     avoided: dict[NodeID, bool] = field(default_factory=dict)
     failed_s: dict[NodeID, float] = field(default_factory=dict)  # when it last failed on each host
     succeeded: dict[NodeID, bool] = field(default_factory=dict)
+    occupied: dict[NodeID, bool] = field(default_factory=dict)  # hosts for which a last retry has waited in vain
     expiry_s: float = 0.0
 
 
@@ -96,11 +98,13 @@ class HostFailures:
 
     def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
         """Return the hosts that are worth trying for a task."""
+        if len(retry.hosts) >= TRIED_HOSTS_MAX:
+            return {}
         is_blind = len(retry.hosts) < BLIND_HOSTS_MAX
         return {
             host: True
             for host in self._suitable(retry.task.spec)
-            if host not in retry.hosts and host not in history.avoided
+            if host not in retry.hosts and host not in history.avoided and host not in history.occupied
             if is_blind or host == self._node or host in history.succeeded
         }
 
@@ -162,6 +166,7 @@ class HostFailures:
         if history is None:
             return
         history.succeeded[host] = True
+        history.occupied.pop(host, None)
         if host in history.streaks:
             self._acquit(history, host)
         if self._is_sound(history, host, now):
@@ -181,11 +186,12 @@ class HostFailures:
         return now - history.failed_s.get(host, -inf) >= MEMORY_S and host not in history.streaks
 
     def _runs_elsewhere(self, spec: Spec, history: History, now: float) -> bool:
-        """Return whether a host without recent failures is running tasks of the same queue."""
+        """Return whether a host without recent failures is running the function."""
         queue = self._victim.queues.get(spec.shape_key)
         return queue is not None and any(
-            thief.leased and peer not in queue.blocked and self._is_sound(history, peer[:NODE_ID_BYTES], now)
+            any(task.spec.name == spec.name for task in thief.leased.values())
             for peer, thief in queue.thieves.items()
+            if peer not in queue.blocked and self._is_sound(history, peer[:NODE_ID_BYTES], now)
         )
 
     # Expiry.
@@ -200,8 +206,10 @@ class HostFailures:
             if is_doomed and now < since + LAST_WAIT_MAX_S and self._runs_elsewhere(spec, history, now):
                 history.expiry_s = max(history.expiry_s, now + MEMORY_S)
                 retry.timer = self._timers.set(now + LAST_WAIT_S, expire)
-            else:
-                self._victim.serve(now)
+                return
+            if is_last:  # or every task of a long queue would wait in turn
+                history.occupied |= self._untried(retry, history)
+            self._victim.serve(now)
 
         retry.timer = self._timers.set(since + (LAST_WAIT_S if is_last else RETRY_WAIT_S), expire)
 

@@ -3,8 +3,6 @@
 Each cloud announces this in its own way, 30 to 120 s ahead. docs/hosts.md has a command for each.
 """
 
-import contextlib
-import os
 from collections.abc import Callable
 
 from zmesh._core.timers import Timers
@@ -21,9 +19,13 @@ class TerminationNotice:
     Args:
         command: for the shell. Exit code 0: this host is about to go.
         leave: called once, when the command has said so.
+        log: writes a line to the log of the node.
     """
 
-    def __init__(self, command: str, commands: Commands, timers: Timers, leave: Callable[[], None]) -> None:
+    def __init__(
+        self, command: str, commands: Commands, timers: Timers, leave: Callable[[], None], log: Callable[[str], None]
+    ) -> None:
+        self._log = log
         self._command = command
         self._commands = commands
         self._timers = timers
@@ -41,7 +43,5 @@ class TerminationNotice:
         # Output counts as trouble too: a pipeline has the exit code of its last command, even if another is missing.
         if (code < 0 or code in _CANNOT_RUN or output) and code not in self._logged:
             self._logged.add(code)
-            line = f"zmesh node: --leave-when failed with exit code {code}, so a notice may be missed: {output!r}\n"
-            with contextlib.suppress(OSError):
-                os.write(2, line.encode())  # the log of the node
+            self._log(f"zmesh node: --leave-when failed with exit code {code}, so a notice may be missed: {output!r}")
         self._timers.set(asked_s + ASK_S, self.ask)

@@ -350,7 +350,7 @@ class Node:
         if self._dashboard is not None:
             self._dashboard.start(monotonic())
         if self._notice:
-            TerminationNotice(self._notice, self._commands, self._timers, self._stop).ask(monotonic())
+            TerminationNotice(self._notice, self._commands, self._timers, self._stop, say).ask(monotonic())
         while self._running and not self._broken:
             self._work()
             self._sleep()

@@ -121,6 +121,11 @@ class ProgramFiles:
         """Return whether this host does not have the directory of the program, or must not import from it."""
         return not (self._may_use(root) and os.access(root, os.R_OK | os.X_OK))
 
+    @property
+    def uses_copy(self) -> bool:
+        """Whether a copy has taken the place of the program's directory."""
+        return self._copy is not None
+
     def put_in_place(self, root: str, unpacked: str) -> None:
         """Use a copy of the program's directory instead of the original."""
         self._copy = root, unpacked

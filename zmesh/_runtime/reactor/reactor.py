@@ -472,8 +472,10 @@ class Reactor:
     def _resume_task(self, *, timed_out: bool = False) -> None:
         assert self._blocking is not None
         self._task_waits -= 1
-        if not self._task_waits:
-            self._blocking.end(timed_out=timed_out)
+        if not self._task_waits and timed_out:
+            self._blocking.timed_out(monotonic())
+        elif not self._task_waits:
+            self._blocking.end()
         if self.core.effects:
             self.pump(monotonic(), everything=False)
 

@@ -392,18 +392,24 @@ class Environment:
 
     def _replace_outdated(self, digest: str, oid: bytes, root: str, fingerprint: outdated_files.Fingerprint) -> None:
         doubtful = outdated_files.doubtful_files(root, fingerprint)
-        if not doubtful:
+        if not (doubtful or self.program.uses_copy):
             return
-        package = self._unpacked(digest, oid)
+        try:
+            package = self._unpacked(digest, oid)
+        except RuntimeEnvError:
+            if self.program.uses_copy or os.stat(root).st_ino != fingerprint.inode:
+                raise
+            return  # a shared directory must work without the cache
         differing = outdated_files.differing_files(root, package, doubtful)
 
         def make(path: str) -> None:
             _copy_tree(package, path)
             outdated_files.link_other_entries(root, path)
-            found = f"{os.path.join(root, differing[0])} on {socket.gethostname()} differs from the program's file"
-            print(f"zmesh: {found}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
+            for name in differing[:1]:
+                found = f"{os.path.join(root, name)} on {socket.gethostname()} differs from the program's file"
+                print(f"zmesh: {found}, so tasks there run in a copy of the program's files, {path}", file=sys.stderr)
 
-        if differing:
+        if differing or self.program.uses_copy:  # the copy of an earlier package must not stay in use
             self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", make))
 
     def _working_copy(self, package: str) -> str:
