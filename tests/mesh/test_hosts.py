@@ -598,7 +598,7 @@ def test_results_that_lay_on_a_node_that_goes_down_are_there_for_owner_and_borro
 
 
 @pytest.mark.slow
-def test_what_a_node_that_goes_down_counted_for_others_is_told_as_lost(nodes: Nodes) -> None:
+def test_what_a_node_that_goes_down_counted_for_others_is_handed_over(nodes: Nodes) -> None:
     a, b = nodes.start(), nodes.start()
     nodes.await_members(a, 2)
     zmesh.init(a.name)
@@ -612,12 +612,10 @@ def test_what_a_node_that_goes_down_counted_for_others_is_told_as_lost(nodes: No
     zmesh.wait([result], timeout=60)
     done = subprocess.run([*ZMESH, "down", "--node", b.name], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0
-    assert "1 object(s) stored only on this node were copied" in done.stdout
-    assert "zmesh: 2 object(s) were lost" in done.stderr
-    assert "belong to programs on this node" in done.stderr
-    assert zmesh.get(result)[0].sum() == 200_000
-    with pytest.raises(zmesh.exceptions.ObjectLostError):
-        zmesh.get(box[1])
+    assert "2 object(s) stored only on this node were copied" in done.stdout
+    assert "lost" not in done.stderr
+    assert zmesh.get(result)[0].sum() == zmesh.get(box[0]).sum() == 200_000
+    assert zmesh.get(box[1]) == "small"
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Hosts that are about to go: what tells them, and what their tasks see of it."""
 
+import asyncio
 import pathlib
 import time
 from collections.abc import Iterator
@@ -83,3 +84,54 @@ def test_actors_save_their_state_before_their_host_leaves(nodes: Nodes, tmp_path
         assert zmesh.get([actor.add.remote() for _ in range(3)])[-1] == (3, second.id)
     lifecycle.stop(second.name)
     assert [zmesh.get(actor.add.remote(), timeout=60) for actor in actors] == [(4, first.id)] * 2
+
+
+class Gated(Counter):
+    def add_when_leaving(self, begun):
+        pathlib.Path(begun).touch()
+        until(lambda: zmesh.get_runtime_context().leaving_in() is not None)
+        time.sleep(2)  # longer than a node takes to leave if it does not wait
+        return self.add()
+
+
+class AsyncGated(Gated):
+    async def add_when_leaving(self, begun):
+        return await asyncio.to_thread(super().add_when_leaving, begun)
+
+
+@pytest.mark.slow
+def test_running_calls_finish_and_the_others_move_without_retries(nodes, tmp_path):
+    first, second = nodes.start(), nodes.start(num_cpus=4)
+    nodes.await_members(first, 2)
+    zmesh.init(first.name)
+    there = NodeAffinitySchedulingStrategy(second.id, soft=True)
+    remote = zmesh.remote(checkpoint=Store(tmp_path / "states"), max_restarts=1, scheduling_strategy=there)
+    actors = [remote(cls).options(max_concurrency=n).remote() for cls, n in ((Gated, 1), (Gated, 2), (AsyncGated, 2))]
+    mortal = zmesh.remote(Gated).options(scheduling_strategy=there).remote()
+    busy = [*actors, *actors[1:], mortal]
+    running = [actor.add_when_leaving.remote(str(tmp_path / f"begun{i}")) for i, actor in enumerate(busy)]
+    until(lambda: len(list(tmp_path.glob("begun*"))) == len(busy))
+    queued = [[actor.add.remote() for _ in range(30)] for actor in actors]
+    assert lifecycle.stop(second.name).notes == []
+    assert {node for _, node in zmesh.get(running, timeout=60)} == {second.id}
+    assert zmesh.get(queued[0], timeout=60) == [(count, first.id) for count in range(2, 32)]
+    assert [max(zmesh.get(refs, timeout=60)) for refs in queued[1:]] == [(32, first.id)] * 2
+
+
+@pytest.mark.slow
+def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
+    @zmesh.remote
+    def create():
+        late = zmesh.remote(lambda: time.sleep(2) or bytes(200_000))
+        return [zmesh.put(bytes(3)), zmesh.put(bytes(500_000)), late.remote()]
+
+    first, second = nodes.start(), nodes.start()
+    nodes.await_members(first, 2)
+    zmesh.init(first.address)
+    refs = zmesh.get(create.options(**on(second)).remote(), timeout=60)
+    assert lifecycle.stop(second.name).lost == 0
+    third = nodes.start()
+    until(lambda: third.id in [one["NodeID"] for one in zmesh.nodes()])
+    assert lifecycle.stop(first.name).lost == 0
+    sizes = zmesh.remote(lambda refs: [*map(len, zmesh.get(refs))]).remote(refs)
+    assert zmesh.get(sizes, timeout=60) == [*map(len, zmesh.get(refs, timeout=60))] == [3, 500_000, 200_000]

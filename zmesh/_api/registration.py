@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._api.actor_description import Description
 from zmesh._api.cluster import resolve_addresses
+from zmesh._core.actors.last_state import FINISH, MOVE
+from zmesh._core.shapes import host_of
 from zmesh._options import actors as actor_options
 from zmesh._options import tasks as task_options
 from zmesh._options.actors import ASYNC_CONCURRENCY, ActorOptions, MethodOptions
@@ -98,6 +100,8 @@ def register_actor_class(
         "lent": startup_only,
         "name": options.name or "",
     }
+    if not cls.__module__.startswith("zmesh.") or cls.__module__ == "zmesh.util.queue":  # libraries move their own work
+        plan["drain"] = MOVE if options.max_restarts and not all(map(host_of, shapes)) else FINISH
     return session.tasks.register(
         (cls, description, actor_options.checkpoint_plan(options, cls, session.actors.namespace)),
         description.name,

@@ -315,6 +315,7 @@ class Actor:
         "open",
         "ordered",
         "own",
+        "paused",
         "peer",
         "queue",
         "retiring",
@@ -335,6 +336,7 @@ class Actor:
         self.own: Handle | None = None  # the entry of its handles here, if it is one
         self.version = 0 if creation is not None else -1  # see messages.ActorState
         self.peer: PeerID = b""  # where it is; empty while it is not known to be alive
+        self.paused = False  # `peer` takes no more calls, because the actor is about to move
         self.missed = False  # our node takes that of `peer` for dead; its home may not
         self.failure: Any = None  # (status, value) that every call gets, once it is dead
         self.queue: deque[MethodCall] = deque()  # to be sent, in order; resolved ones are skipped

@@ -37,6 +37,7 @@ from zmesh._wire.messages.actors import (
     ActorQuery,
     ActorShared,
     ActorState,
+    CallsPaused,
     Follow,
     KillActor,
     NameRequest,
@@ -234,7 +235,7 @@ class ActorCalls:
         self.serving.pop(actor.peer, None)
         if actor.creation is not None:
             self.outgoing.worker_gone(actor.peer)
-        actor.peer = b""
+        actor.peer, actor.paused = b"", False
 
     def retire(self, actor: Actor, now: float) -> None:
         """Have an actor end when it has done what it was sent."""
@@ -431,6 +432,12 @@ class ActorCalls:
                 self._tasks.interrupted(behind, None, now, final=True)
         self._lineage.starved(call, lost, now)
 
+    def _paused(self, peer: PeerID, message: CallsPaused, now: float) -> None:
+        actor = self.serving.get(peer)
+        for call in self.outgoing.pause(actor, message.running) if actor is not None else ():
+            if call.cancelled:
+                self._tasks.interrupted(call, None, now, final=True)
+
     def unresolved(self) -> list[Task]:
         """Return the calls without an outcome that do not wait for arguments."""
         found: list[Task] = []
@@ -452,6 +459,7 @@ class ActorCalls:
 
     handles: ClassVar[Handles] = {
         ActorState: lambda self, peer, message, now: self.state_changed(message, now),
+        CallsPaused: _paused,
         ShareActor: lambda self, peer, message, now: self.share(peer, message),
         NoHandles: lambda self, peer, message, now: self.no_handles(message.actor, own=True),
         KillActor: lambda self, peer, message, now: self.kill_requested(message, now),

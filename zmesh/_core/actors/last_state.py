@@ -1,38 +1,74 @@
-"""Makes an actor finish its work and save its state before its host leaves. The node waits for this."""
+"""Makes an actor finish its calls and save its state before its host leaves. The node waits for this.
 
+Calls from the leaving host itself are still served, because the tasks and calls that must finish there may need them.
+"""
+
+from zmesh._core.actors.server import ActorServer
 from zmesh._core.effects import Effect, Send
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages.nodes import StateSaved
+
+FINISH, MOVE = "finish", "move"  # an actor finishes its running calls; with MOVE, it also gives back the others
 
 
 class LastState:
     """Whether the actor of one process has to get ready now.
 
     Attributes:
-        due: the host leaves, and the node waits for the actor.
+        due: the host leaves, and the actor must save its state.
+        leaver: who announced that its host leaves, or b"": the node, or the supervisor of a detached actor.
     """
 
-    def __init__(self, node: PeerID, effects: list[Effect]) -> None:
-        self._node = node
+    def __init__(self, server: ActorServer, effects: list[Effect]) -> None:
+        self._server = server
         self._effects = effects
         self._can_save = False
+        self._drain = ""
+        self._is_saving = False
+        self._calls: list[tuple[PeerID, int]] = []  # (caller, seq) of the calls that must finish first
+        self._waiting: list[PeerID] = []  # for StateSaved
+        self.leaver: PeerID = b""
         self.due = False
 
     def can_save(self) -> None:
         """The actor can save its state, or has work to end."""
         self._can_save = True
 
-    def host_leaves(self) -> None:
-        """The host is about to leave."""
+    def set_drain(self, drain: str) -> None:
+        """Set what happens to calls when the host leaves: FINISH, MOVE, or "" if they are simply interrupted."""
+        self._drain = drain
+        if self.leaver:
+            self.host_leaves(self.leaver)
+
+    def host_leaves(self, peer: PeerID) -> None:
+        """The host of `peer` is about to leave, and this actor's process ends with it."""
+        self.leaver, host = peer, peer[:NODE_ID_BYTES]
+        self._waiting.append(peer)
+        if self._drain == MOVE:
+            self._server.pause(host)
+        if self._drain:
+            self._calls = [call for call in self._server.running if not call[0].startswith(host)]
         self.due = self._can_save
-        if not self.due:
-            self.saved()
+        self._report()
+
+    def call_finished(self) -> None:
+        """A call has finished while the host is leaving."""
+        if self._drain:
+            self._server.flush()
+            self._calls = [call for call in self._calls if call in self._server.running]
+            self.due = self.due or (self._can_save and not self._calls)
+            self._report()
 
     def begin(self) -> None:
         """The actor gets ready, which takes a while."""
-        self.due = False
+        self.due, self._is_saving = False, True
 
     def saved(self) -> None:
-        """The state is saved, or there is none: the host may leave."""
-        self.due = False
-        self._effects.append(Send(self._node, StateSaved()))
+        """The state as of the last `begin` is saved."""
+        self._is_saving = False
+        self._report()
+
+    def _report(self) -> None:
+        if not (self.due or self._is_saving or self._calls):
+            self._effects += [Send(peer, StateSaved()) for peer in self._waiting]
+            self._waiting.clear()

@@ -77,7 +77,7 @@ class OutgoingCalls:
 
     def send(self, actor: Actor, sent_max: int = SENT_SINGLY_MAX) -> None:
         """Send what may go, in order. One that waits for its arguments holds up those behind it."""
-        if not actor.peer:
+        if not actor.peer or actor.paused:
             return
         queue, sent = actor.queue, actor.sent
         while queue and (not actor.ordered or len(sent) < sent_max):
@@ -117,6 +117,16 @@ class OutgoingCalls:
         call.state = WAITING  # in front of the queue: nothing goes before its fate is known
         return behind
 
+    @staticmethod
+    def pause(actor: Actor, running: list[int]) -> list[MethodCall]:
+        """Send no more to the actor's process. Queue again, and return, the sent calls that are not `running`."""
+        actor.paused, started = True, dict.fromkeys(running)
+        unstarted = [actor.sent.pop(seq) for seq in list(actor.sent) if seq not in started]
+        for call in unstarted:
+            call.thief, call.state = None, QUEUED
+        actor.queue.extendleft(reversed(unstarted))
+        return unstarted
+
     def worker_gone(self, peer: PeerID) -> None:
         """The process of an actor has ended."""
         self._losses.pop(peer, None)
@@ -125,6 +135,8 @@ class OutgoingCalls:
     def waits_for(call: MethodCall) -> str:
         """Say why a call was not sent yet."""
         actor = call.actor
+        if actor.paused:
+            return f"{call.spec.name} waits for its actor to move to another host"
         if not actor.peer:
             return f"{call.spec.name} waits for its actor to be created{'' if actor.version < 1 else ' again'}"
         return f"{call.spec.name} is queued behind {len(actor.sent)} calls of the same actor"

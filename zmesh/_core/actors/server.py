@@ -9,15 +9,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from zmesh._core.effects import Effect, Interrupt
+from zmesh._core.effects import Effect, Interrupt, Send
 from zmesh._core.records import Handles
 from zmesh._core.store.pulls import Pulls
 from zmesh._core.tasks.execution import NOT_STARTED, Arguments, Running, WorkSpec
 from zmesh._core.tasks.outbox import FLUSH_AGE_S, STALL_S, Outbox
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, PeerID
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import CANCELLED, ERROR, ITEM, LOST, Cancel
-from zmesh._wire.messages.actors import Call, Retire
+from zmesh._wire.messages.actors import Call, CallsPaused, Retire
 
 GONE_MAX = 1024  # dead callers of which calls may still be on their way
 
@@ -67,6 +67,7 @@ class ActorServer:
         self._callers: dict[PeerID, Caller] = {}
         self._gone: dict[PeerID, bool] = {}  # {dead caller of this host: True}, the oldest first
         self._flush_timer = 0
+        self._only_from: NodeID = b""  # see `pause`
 
     def open(self, places: dict[str, int]) -> None:
         """Serve from now on. `places` is {group: calls at once}, with the default group ""."""
@@ -93,6 +94,9 @@ class ActorServer:
                 self._add(peer, (record[0], record[1], *self.failure), 0, now)
             self.flush()
             return
+        if self._only_from and not peer.startswith(self._only_from):
+            self._give_back(peer)
+            return
         self._arguments.fetch(peer, message.calls)
         self.may_have_calls = True
         for record in message.calls:
@@ -103,6 +107,18 @@ class ActorServer:
                 self._add(peer, (record[0], record[1], ERROR, ("ConfigError", text, {})), 0, now)
             else:
                 group.queue.append((peer, record))
+
+    def pause(self, host: NodeID) -> None:
+        """Give back all calls that have not started, now and in future, except those of callers on this host."""
+        self._only_from = host
+        for peer in self._callers:
+            if not peer.startswith(host):
+                self._drop_queued(peer)
+                self._give_back(peer)
+
+    def _give_back(self, peer: PeerID) -> None:
+        self.flush()  # otherwise the caller would take finished calls for ones that have not started
+        self._effects.append(Send(peer, CallsPaused([seq for caller, seq in self.running if caller == peer])))
 
     def _forget(self, peer: PeerID, caller: Caller, index: int) -> None:
         """Forget a method with its options, unless a call is queued here that its caller has given up."""
@@ -171,6 +187,9 @@ class ActorServer:
         for running in self.running.values():
             if running.victim == peer:
                 running.stopped = CANCELLED
+        self._drop_queued(peer)
+
+    def _drop_queued(self, peer: PeerID) -> None:
         for group in self.groups.values():
             self._arguments.forget(peer, [record for caller, record in group.queue if caller == peer])
             group.queue = deque(entry for entry in group.queue if entry[0] != peer)

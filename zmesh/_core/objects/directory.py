@@ -282,7 +282,8 @@ class Directory:
         for oid in self.held_elsewhere():
             if self._records[oid].status == INLINE:
                 for holder in filter(self._is_far, list(self._records[oid].holders)):
-                    self.fetch(holder, [oid])
+                    if holder != node_peer(holder[:NODE_ID_BYTES]):
+                        self.fetch(holder, [oid])
 
     def free_segments(self, segments: list[Any]) -> None:
         """Let producers write segments again. Those of dead producers, and unclean ones, are dropped for good."""
@@ -367,6 +368,15 @@ class Directory:
         """Return where the bytes of a stored object lie, None if it is none."""
         record = self._records.get(oid)
         return record.value if record is not None and record.status == STORED else None
+
+    def small_value(self, oid: ObjectID) -> tuple[int, Any] | None:
+        """Return (status, value) of an object that has an inline value or an error, and otherwise None."""
+        record = self._records[oid]
+        return None if record.status in (PENDING, STORED) else (record.status, record.value)
+
+    def is_pending(self, oid: ObjectID) -> bool:
+        """Return whether an object is still being computed."""
+        return oid in self._records and self._records[oid].status == PENDING
 
     def lying_on(self, node: NodeID) -> list[tuple[ObjectID, Any]]:
         """Return (object, place) of all objects that lie on another node."""

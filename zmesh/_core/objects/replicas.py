@@ -7,6 +7,8 @@ The home node chooses the members that score highest for the object's ID. So any
 to ask. A replica whose home node is gone is counted nowhere: when its room is needed it spills like
 any other, and goes ORPHAN_S later, or at once if nothing can spill.
 
+A node that leaves passes on the objects that other hosts hold, and its replicas that have no home.
+
 Source: rendezvous hashing, Thaler and Ravishankar 1998.
 """
 
@@ -29,9 +31,11 @@ from zmesh._wire.messages.objects import (
     Replicate,
     Replicated,
     Seek,
+    SmallReplica,
 )
 
 ORPHAN_S = 3600.0  # a run that lost a host needs its replicas soon, and just then its store is full
+SMALL_BYTES_MAX = 64 << 20  # of inline values that have no home; beyond this, the oldest are dropped
 ASK_MAX = 8  # members asked for a replica: some may have come after it was made, and score higher
 
 
@@ -76,7 +80,9 @@ class Replicas:
         self._members = members
         self._directory = directory
         self._replicated: dict[ObjectID, ReplicatedObject] = {}
-        self._kept: dict[ObjectID, bool] = {}  # {replica here: whether its home lives}
+        self._kept: dict[ObjectID, NodeID] = {}  # {replica here: the node that asked for it, or b"" if that is gone}
+        self._small: dict[ObjectID, tuple[int, Any]] = {}  # {object without a home: (status, value)}, oldest first
+        self._small_bytes = 0
         self._crowded_s: dict[ObjectID, float] = {}  # {replica without a home: when its room was first needed}
         self._searches: dict[ObjectID, Search] = {}
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
@@ -84,7 +90,8 @@ class Replicas:
             Seek: lambda peer, m, now: self.seek(peer, m.objects),
         }
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
-            KeepReplica: lambda node, m, now: self.keep(m.oid, m.place),
+            KeepReplica: lambda node, m, now: self.keep(m.oid, m.place, node),
+            SmallReplica: lambda node, m, now: self._keep_small(m.oid, m.value),
             Replicated: lambda node, m, now: self.replicated(node, m.oid, m.why),
             DropReplica: lambda node, m, now: self.drop(m.oid),
             AskReplica: lambda node, m, now: self.asked(node, m.oid),
@@ -101,9 +108,18 @@ class Replicas:
         self._fill(oid, replicated)
 
     def leave(self, objects: list[ObjectID]) -> None:
-        """This node ends, and others hold these: have a host keep each."""
+        """This node ends, and others hold these: have a host keep each, and also the replicas that have no home."""
+        places = {oid: self._copies.place_of(oid) for oid, asker in self._kept.items() if not asker}
+        small = dict(self._small)
         for oid in objects:
-            replicated = self._replicated.setdefault(oid, ReplicatedObject(self._directory.place_of(oid), 1))
+            if (value := self._directory.small_value(oid)) is not None:
+                small[oid] = value
+            else:
+                places[oid] = self._directory.place_of(oid)
+        for oid, value in small.items():
+            self._effects += [Send(node_peer(node), SmallReplica(oid, value)) for node in _best(oid, self._members, 2)]
+        for oid, place in places.items():
+            replicated = self._replicated.setdefault(oid, ReplicatedObject(place, 1))
             replicated.wanted = max(1, replicated.wanted)
             self._fill(oid, replicated)
 
@@ -111,6 +127,11 @@ class Replicas:
     def complete(self) -> bool:
         """Whether all replicas that were asked for are there."""
         return all(all(replicated.nodes.values()) for replicated in self._replicated.values())
+
+    def count_copied(self) -> tuple[int, int]:
+        """After `leave`, return how many large or unfinished objects another host keeps, and how many none does."""
+        copied = sum(any(replicated.nodes.values()) for replicated in self._replicated.values())
+        return copied, len(self._replicated) - copied
 
     def _fill(self, oid: ObjectID, replicated: ReplicatedObject) -> None:
         """Ask for as many replicas as are missing; report the count when no answer is due."""
@@ -144,17 +165,28 @@ class Replicas:
 
     # Nodes that keep one.
 
-    def keep(self, oid: ObjectID, place: Any) -> None:
-        """Have a copy of another home's object until it says otherwise."""
-        if oid not in self._kept:
-            self._kept[oid] = True
+    def keep(self, oid: ObjectID, place: Any, asker: NodeID = b"") -> None:
+        """Have a copy of another home's object until it says otherwise. `asker` defaults to that home."""
+        known, self._kept[oid] = oid in self._kept, asker or oid[:NODE_ID_BYTES]
+        if not known:
             self._copies.keep(oid, *place)
+        elif self._copies.place_of(oid) is not None:
+            self.copied(oid, "")
+
+    def _keep_small(self, oid: ObjectID, value: tuple[int, Any]) -> None:
+        if (search := self._searches.pop(oid, None)) is not None:
+            self._effects += [Send(peer, Fetched([(oid, *value)])) for peer in search.peers]
+        if oid not in self._small:
+            self._small[oid] = value
+            self._small_bytes += _size(value)
+        while self._small_bytes > SMALL_BYTES_MAX:
+            self._small_bytes -= _size(self._small.pop(next(iter(self._small))))
 
     def copied(self, oid: ObjectID, error: str) -> bool:
         """A copy that this node asked for is here, or `error` says why not; False if it is no replica."""
         if oid not in self._kept:
             return False
-        self._effects.append(Send(node_peer(oid[:NODE_ID_BYTES]), Replicated(oid, error)))
+        self._effects.append(Send(node_peer(self._kept[oid] or oid[:NODE_ID_BYTES]), Replicated(oid, error)))
         if error:
             self.drop(oid)
         return True
@@ -176,6 +208,9 @@ class Replicas:
     def seek(self, peer: PeerID, oids: list[ObjectID]) -> None:
         """The home of these is gone: find a copy on any host. Each is answered by Fetched."""
         for oid in oids:
+            if oid in self._small:
+                self._effects.append(Send(peer, Fetched([(oid, *self._small[oid])])))
+                continue
             place = self._copies.place_of(oid)
             if place is not None:
                 self._effects.append(Send(peer, Fetched([(oid, STORED, place)])))
@@ -189,6 +224,8 @@ class Replicas:
 
     def asked(self, node: NodeID, oid: ObjectID) -> None:
         """Another node looks for a copy."""
+        if oid in self._small:  # ReplicaAt follows for earlier releases, which ignore this
+            self._effects.append(Send(node_peer(node), SmallReplica(oid, self._small[oid])))
         self._effects.append(Send(node_peer(node), ReplicaAt(oid, self._copies.place_of(oid) or ())))
 
     def found(self, node: NodeID, oid: ObjectID, place: Any) -> None:
@@ -220,7 +257,7 @@ class Replicas:
             replicated.failed.pop(node, None)
             if replicated.nodes.pop(node, None) is not None:
                 self._fill(oid, replicated)
-        self._kept |= {oid: False for oid in self._kept if oid[:NODE_ID_BYTES] == node}
+        self._kept |= {oid: b"" for oid, asker in self._kept.items() if asker == node}
         for oid, search in list(self._searches.items()):
             if search.asked.pop(node, False):
                 self._give_up(oid, search)
@@ -231,6 +268,11 @@ class Replicas:
             assert len(replicated.nodes) <= max(0, replicated.wanted)
             assert replicated.asker is None or not all(replicated.nodes.values())
         assert all(search.asked and search.peers for search in self._searches.values())
+
+
+def _size(value: tuple[int, Any]) -> int:
+    """Return roughly how many bytes it takes to keep a (status, value)."""
+    return 256 + len(value[1])
 
 
 def _best(oid: ObjectID, nodes: Collection[NodeID], count: int) -> list[NodeID]:

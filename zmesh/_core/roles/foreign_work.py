@@ -137,7 +137,12 @@ class ForeignWork:
         self.matched(now)
 
     @property
+    def busy_actors(self) -> int:
+        """The number of actors that have not yet finished their calls and saved their state."""
+        return sum(peer in self._matchmaking.workers for peer in self._saving)
+
+    @property
     def drained(self) -> bool:
         """Whether nothing of other hosts runs here any more, and actors have saved what they can."""
-        saving = any(peer in self._matchmaking.workers for peer in self._saving)
+        saving = self.busy_actors
         return not saving and not any(demand.far and demand.attached for demand in self._matchmaking.demands.values())

@@ -25,7 +25,7 @@ from zmesh._wire.messages.tasks import Wrote
 
 def _host_leaves(core: "WorkerCore", peer: PeerID, message: HostLeaves, now: float) -> None:
     core._host_leaves(peer, message, now)
-    core.last_state.host_leaves()
+    core.last_state.host_leaves(peer)
 
 
 class WorkerCore(ClientCore):
@@ -52,7 +52,7 @@ class WorkerCore(ClientCore):
             self.node, effects, keeps=self._keeps, watched=lambda: self.borrowed.watched, pulls=self.pulls
         )
         self.server = ActorServer(self.node, effects, keeps=self._keeps, pulls=self.pulls)
-        self.last_state = LastState(self.node, effects)
+        self.last_state = LastState(self.server, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
         self.looks.add_calls(lambda: list(self.server.running.values()))
         self.blocking = Blocking(timers, self.thief, self.server, self.victim)
@@ -168,6 +168,8 @@ class WorkerCore(ClientCore):
         self._current = None
         self._record(running, status, value, now)
         self.server.finished(running, status, value, inside, size, now)
+        if self.last_state.leaver:
+            self.last_state.call_finished()
         if self.dead_callers.waiting:
             self.dead_callers.count()
         if self.server.failure is not None:

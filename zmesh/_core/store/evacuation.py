@@ -6,7 +6,7 @@
 
 A client has its results copied to its host and keeps the copies. A node does so with the shared objects that it counts.
 A reader that fails at the old place then asks the object's home node (_core/store/object_transfer.py). Objects that the
-leaving node counts itself end with it; it only reports them. The runtime decides how long to wait for answers.
+leaving node counts itself become replicas (_core/objects/replicas.py). The runtime decides how long to wait.
 """
 
 from collections.abc import Collection
@@ -89,7 +89,7 @@ class Evacuation:
         return self._asked is not None and not self._asked
 
     def report(self, ours: int) -> LeaveReport:
-        """Return what was moved and what was lost, as far as is known now; `ours` objects are held elsewhere."""
+        """Return what was moved and what was lost, as far as is known now; `ours` of its own are lost too."""
         told = self._report
         notes = list(told.notes)
         if ours:

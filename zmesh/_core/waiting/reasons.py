@@ -192,7 +192,9 @@ class Reasons:
     def _explain_call(self, call: MethodCall, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         actor, name = call.actor, call.spec.name
         creation = actor.creation
-        if not actor.peer and creation is not None and creation.state == LEASED:
+        if actor.paused and call.state == QUEUED:
+            then(Reason(self.of(call), STUCK, actor.oid), now)
+        elif not actor.peer and creation is not None and creation.state == LEASED:
             text = f"{name} waits for its actor: {actor.name}.__init__ has not returned yet"
             then(Reason(text, STUCK, ("init", actor.name)), now)
         elif not actor.peer and creation is not None:

@@ -389,15 +389,22 @@ class Node:
             doing = f"it stops the hosts of its pools, for up to {2 * part_s:g} s"
         self._run_dir.write_leave_report({"doing": doing})
         self.core.leave(part_s, monotonic())
+        deadline, directory, replicas = monotonic() + part_s, self.core.directory, self.core.replicas
         self._serve_until(lambda: self.core.foreign_work.drained and not pools.stopping(), part_s)
+        self._finish_returned_tasks(deadline)
         pools.hurry(monotonic())
         if self.core.remote_nodes.totals:
             doing = f"other hosts copy the objects that only it stores, for up to {part_s:g} s"
             self._run_dir.write_leave_report({"doing": doing})
+        directory.tell_small()
+        replicas.leave(self._held_objects())  # first, so that the replies to the next step also confirm small values
         self.core.evacuation.leave()
-        self._serve_until(lambda: self.core.evacuation.done and not pools.stopping(), part_s)
-        held, actors = self.core.directory.held_elsewhere(), self.core.actors.directory
-        leave_report = self.core.evacuation.report(sum(actors.describe(one)[0] == "dead" for one in held))
+        self._serve_until(lambda: self.core.evacuation.done and replicas.complete and not pools.stopping(), part_s)
+        copied, lost = replicas.count_copied()
+        leave_report = self.core.evacuation.report(lost)
+        leave_report.moved += copied
+        if busy := self.core.foreign_work.busy_actors:
+            leave_report.notes.append(f"{busy} actor(s) did not finish their calls or save their state in time")
         if hosts := pools.abandoned():
             leave_report.notes.append(f"no node is left that could stop these hosts of pools: {', '.join(hosts)}")
         for note in leave_report.notes:
@@ -407,6 +414,19 @@ class Node:
         )
         self._mesh.leave(monotonic())
         self._serve_until(lambda: False, GOODBYE_S)
+
+    def _held_objects(self) -> list[bytes]:
+        """Return the objects of this node that other hosts hold, without the handles of live actors."""
+        actors = self.core.actors.directory
+        return [oid for oid in self.core.directory.held_elsewhere() if actors.describe(oid)[0] == "dead"]
+
+    def _finish_returned_tasks(self, deadline: float) -> None:
+        """Wait for the tasks that workers here have submitted, if other hosts hold their refs."""
+        directory, workers = self.core.directory, self.core.matchmaking.workers
+        while self._running and not self._forks.died and monotonic() < deadline:
+            self._serve_until(lambda: False, TELL_S)  # the receiver of a last result may not hold its refs yet
+            if not any(directory.is_pending(oid) and oid[:PEER_ID_BYTES] in workers for oid in self._held_objects()):
+                return
 
     def _leave_as_guest(self, mesh: "Mesh") -> None:
         """Give objects that others still hold to other hosts, and leave."""

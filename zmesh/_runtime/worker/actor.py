@@ -171,6 +171,7 @@ class ActorProcess:
             self._worker.sockets.listen()
             several = self.loop is not None or places != {"": 1}
             self._core.serve(places, self._plan["lent"], calls.NONE, now, _current_here if several else None)
+            self._core.last_state.set_drain(self._plan.get("drain", ""))
         self.serving = True
         return None
 
@@ -275,6 +276,8 @@ class ActorProcess:
 
     def save_before_leaving(self) -> None:
         """Save the state of the actor, for which the node waits, as this host leaves the mesh."""
+        with self._reactor.lock:
+            self._core.last_state.begin()
         if self.checkpoints is not None:
             self.checkpoints.host_leaves()
         with self._reactor.turn():
@@ -430,7 +433,7 @@ class ActorProcess:
             if core.effects or core.timers.soonest_s != soonest_s or not following:
                 reactor.send_out(now)
             reactor.holder = 0
-        if self.failure is not None:
+        if self.failure is not None or core.last_state.due:
             reactor.nudge()
         return following
 

@@ -100,6 +100,7 @@ class ActorLoop:
 
     def __init__(self, actor: "ActorProcess", worker: "Worker") -> None:
         self._actor = actor
+        self._leaving: asyncio.Task[None] | None = None
         self._worker = worker
         self._core = worker.core
         self._reactor = worker.reactor
@@ -203,7 +204,10 @@ class ActorLoop:
                 reactor.holder = 0
         if core.last_state.due:
             core.last_state.begin()
-            self._leaving = self._loop.create_task(self._leave())
+            if self._leaving is None:
+                self._leaving = self._loop.create_task(self._leave())
+            elif self._leaving.done():
+                self._loop.call_soon(self._actor.save_before_leaving)
         if self._there:
             self._settle()
         while self._taken:

@@ -110,6 +110,16 @@ class ActorShared:
     error: str = ""
 
 
+@message(140)
+class CallsPaused:
+    """Actor to caller: it is about to move, and starts no more calls. Only those in `running` will be answered.
+
+    The caller sends the others to the actor's next process, which does not count as a retry.
+    """
+
+    running: list[int]
+
+
 # Names of actors, and of placement groups.
 
 

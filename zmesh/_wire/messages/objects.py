@@ -15,6 +15,7 @@ from zmesh._wire.schema import (
     Count,
     Nothing,
     Place,
+    Resolved,
     Segment,
     Size,
     are_ids,
@@ -256,3 +257,11 @@ class ReplicaAt:
 
     oid: ObjectID
     place: Place | Nothing
+
+
+@message(141)
+class SmallReplica:
+    """Node to node: keep this inline value or error, because the sender is leaving. Also a reply to AskReplica."""
+
+    oid: ObjectID
+    value: Resolved
