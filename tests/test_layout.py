@@ -76,6 +76,7 @@ RANKS = (
     "zmesh.watch",
     "zmesh.util",
     "zmesh._jobs",
+    "zmesh._detached",
     "zmesh.job_submission",
     "zmesh.serve",
     "zmesh._runs",
@@ -95,6 +96,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
         "zmesh._runtime.session.object_ref",
         "zmesh._runtime.session.session",
     ): "a ref that arrives in a value belongs to the session there",
+    ("zmesh._runtime.session.detached", "zmesh._detached.records"): "actors hold the records of detached actors",
     ("zmesh.actor", "zmesh._types"): "types only",
     ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
 }

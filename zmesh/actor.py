@@ -20,6 +20,7 @@ from zmesh._options.actors import ActorOptions, MethodOptions
 from zmesh._options.arguments import CallSignature
 from zmesh._options.limits import is_text
 from zmesh._runtime.session.object_ref import ActorExit, ObjectRef
+from zmesh._wire.ids import actor_identity
 from zmesh.exceptions import (
     ActorAlreadyExistsError,
     ActorNotFoundError,
@@ -179,7 +180,7 @@ class ActorClass(Generic[C]):
             get_if_exists: If an actor with this name exists, make `.remote()` return its handle instead of raising an
                 error. Default: False.
             lifetime: With "detached", the actor outlives the program and needs a `name`. It runs until `zmesh.kill` or
-                `exit_actor` is called, or the node on which it was created stops. With None (the default) or
+                `exit_actor` is called, or its host stops and it cannot restart. With None (the default) or
                 "non_detached", it exits when its last handle is deleted or the program ends.
             checkpoint: A `zmesh.util.checkpoint.Store` in which the actor's state is saved, and from which a restarted
                 actor resumes. The class must define `__zmesh_save__()`, which returns the state, and
@@ -211,7 +212,7 @@ class ActorClass(Generic[C]):
         traceback. With `name=`, this waits until the mesh has registered the name.
 
         The actor runs until its last handle is deleted, `zmesh.kill` is called, or the program ends. With
-        `lifetime="detached"`, it runs until it is killed or its node stops.
+        `lifetime="detached"`, it runs until it is killed or its host stops and it cannot restart.
 
         Raises:
             ActorAlreadyExistsError: Another actor has the same name. With `get_if_exists=True` that actor is returned.
@@ -375,12 +376,12 @@ class ActorHandle(_HandleBase):  # type: ignore[misc]  # on purpose
         return self._session.object_id(self._entry)
 
     def __hash__(self) -> int:
-        return hash(self._actor_id)
+        return hash(actor_identity(self._actor_id))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, ActorHandle):
             return NotImplemented
-        return self._entry is other._entry or self._actor_id == other._actor_id
+        return self._entry is other._entry or actor_identity(self._actor_id) == actor_identity(other._actor_id)
 
     def __copy__(self) -> "ActorHandle":
         return self
@@ -551,7 +552,7 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle:
 
 @shortened
 def kill(actor: "ActorHandle | ActorProxy[Any]", *, no_restart: bool = True) -> None:
-    """Kill an actor immediately, even while a method is running. Does not block.
+    """Kill an actor immediately, even while a method is running. Does not wait for it to exit.
 
     The actor's unfinished calls raise ActorDiedError.
 

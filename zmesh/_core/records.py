@@ -306,6 +306,7 @@ class Actor:
         "failure",
         "gathering",
         "handle",
+        "homeless",
         "how",
         "kept",
         "last",
@@ -337,6 +338,7 @@ class Actor:
         self.version = 0 if creation is not None else -1  # see messages.ActorState
         self.peer: PeerID = b""  # where it is; empty while it is not known to be alive
         self.paused = False  # `peer` takes no more calls, because the actor is about to move
+        self.homeless: Any = None  # while a detached one has no known home: its failure if it does not get one
         self.missed = False  # our node takes that of `peer` for dead; its home may not
         self.failure: Any = None  # (status, value) that every call gets, once it is dead
         self.queue: deque[MethodCall] = deque()  # to be sent, in order; resolved ones are skipped

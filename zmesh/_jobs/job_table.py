@@ -86,7 +86,7 @@ class JobTable:
             if sender and sender != self._me:
                 self._seen.setdefault(record.job_id, {})[sender] = _version_of(record)
             if _version_of(now) != _version_of(record):
-                reply.newer.append(_brief(now))
+                reply.newer.append(brief(now))
         return reply
 
     def on_reply(self, node: str, records: Iterable[Record], reply: SyncReply) -> None:
@@ -119,7 +119,7 @@ class JobTable:
         idle = sorted(finished.keys() - asked.keys(), key=lambda node: (node <= self._last_probed, node))
         for node in idle[:IDLE_PROBES]:
             asked[node], self._last_probed = finished[node], node
-        return {node: [replace(_brief(record), output=b"")] for node, record in asked.items()}
+        return {node: [replace(brief(record), output=b"")] for node, record in asked.items()}
 
     def is_probe(self, records: Iterable[Record], sender: str) -> bool:
         """Return whether these records tell nothing new, neither about their jobs nor about what the sender has."""
@@ -244,15 +244,20 @@ class JobTable:
         elif not record.node:
             wanted = {"CPU": record.order.num_cpus, **record.order.resources}
             staying = [node for node in members if node not in self._leavers and node != record.leaver]
-            fits = [node for node in ranked(job_id, staying) if _fits(wanted, free[node])]
-            if fits:
-                for name, amount in wanted.items():
-                    free[fits[0]][name] -= amount
-                self.records[job_id] = record.changed(node=fits[0], why="starting")
+            if node := self._choose(record, ranked(job_id, staying), free):
+                self.records[job_id] = record.changed(node=node, why="starting")
                 return
             why = _lacks(wanted, [member.total for member in members.values()])
             if why != record.why:
                 self.records[job_id] = record.changed(why=why)
+
+    def _choose(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
+        """Return the first host with room for a job, or "", and deduct the job's resources from `free`."""
+        wanted = {"CPU": record.order.num_cpus, **record.order.resources}
+        node = next((node for node in hosts if _fits(wanted, free[node])), "")
+        for name, amount in wanted.items() if node else ():
+            free[node][name] -= amount
+        return node
 
     def _agreed(self, record: Record, members: Mapping[str, Member]) -> bool:
         """Return whether all live holders have acknowledged exactly this record."""
@@ -289,7 +294,7 @@ class JobTable:
             del seen[node]
         for node in dict.fromkeys((*_holders(job_id, members), record.node)):
             if node in members and node != self._me and seen.get(node) != _version_of(record):
-                actions.send.setdefault(node, []).append(_brief(record) if node in seen else record)
+                actions.send.setdefault(node, []).append(brief(record) if node in seen else record)
 
     def _forget(self, now: float) -> None:
         """Drop finished jobs that are too old or exceed the limit."""
@@ -328,7 +333,7 @@ def _holders(job_id: str, members: Iterable[str]) -> list[str]:
     return ranked(job_id, members)[:COPIES]
 
 
-def _brief(record: Record) -> Record:
+def brief(record: Record) -> Record:
     """Return the record without its large fields, for a host that already knows the job."""
     return replace(record, order=replace(record.order, package=None, environment={}))
 

@@ -9,7 +9,6 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,8 +17,9 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
 from zmesh._jobs import streams
-from zmesh._jobs.job_table import JobTable, Member, Run, SyncReply
+from zmesh._jobs.job_table import JobTable, Run, SyncReply
 from zmesh._jobs.log_directory import create_log_directory
+from zmesh._jobs.peers import NOT_READY, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.runner import TERM_S, JobRunner, NoStore
@@ -32,7 +32,6 @@ NAMESPACE = "_zmesh"  # starts with _, so the actor does not keep a host alive: 
 POLL_INTERVAL_S = 1.0  # between steps, when idle
 BUSY_INTERVAL_S = 0.1  # between steps, while a reply is pending
 MIN_INTERVAL_S = 0.005  # between the first steps after an event
-PROBE_INTERVAL_S = 5.0  # between probes of peers; a manager that was killed may leave a job unfinished
 PENDING_NOTICE_S = 5.0  # a start that takes longer is reported as waiting for CPUs
 HANDOVER_TIMEOUT_S = 2.0  # how long a leaving host waits for others to acknowledge its last records
 READ_BYTES_MAX = 1 << 20
@@ -66,18 +65,13 @@ class JobManager:
         self._files = RecordFiles(internal.node_info().run_dir)
         self._table.merge(self._files.load())
         self._table.mark_leaving(self._files.stopped() - {self._me})
-        self._other_pythons: set[str] = set()  # minor Python versions of incompatible members
         self._has_news_for_others = False
         self._has_handed_over = False
         self._changed = threading.Condition()
         self._news = False
         self._runs: dict[Run, _LocalRun] = {}
-        self._peers: dict[str, Any] = {}  # {node: handle of its manager}
-        self._starting_peers: set[str] = set()  # nodes whose managers are being looked up or created
-        self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
+        self._peers = Peers(self._me, self._table, self._changed, ensure_manager, self._wake)
         self._published: list[Record] = []  # the records last published to monitoring
-        self._asked_s = 0.0  # when the peers were last probed
-        self._probes: dict[str, list[Record]] = {}  # {node: its probe}, until the node's manager is found
         self._logs, self._lock = create_log_directory()
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -89,7 +83,7 @@ class JobManager:
             self._table.merge([record])
             self._files.save(self._table.records)
             self._wake()
-            enough = min(COPIES, len(self._members()))
+            enough = min(COPIES, len(self._peers.members()))
             self._changed.wait_for(lambda: self._table.copies(record.job_id) >= enough, timeout=30.0)
             return self._table.copies(record.job_id)
 
@@ -158,43 +152,21 @@ class JobManager:
             except Exception:  # all jobs depend on this thread, so it must survive
                 _log.exception("unexpected error in the job manager; retrying shortly")
             with self._changed:
-                awaited = (
-                    self._starting_peers
-                    or self._in_flight
-                    or any(one.ended is None or one.asked or self._has_handed_over for one in self._runs.values())
+                awaited = self._peers.is_busy or any(
+                    one.ended is None or one.asked or self._has_handed_over for one in self._runs.values()
                 )
                 pause_s = min(2 * pause_s, BUSY_INTERVAL_S if awaited else POLL_INTERVAL_S)
                 if self._changed.wait_for(lambda: self._news, timeout=pause_s):
                     pause_s = MIN_INTERVAL_S  # replies will arrive soon
                 self._news = False
 
-    def _members(self) -> dict[str, Member]:
-        """Return the live hosts that can run jobs. Also record which are leaving, and other Python versions."""
-        status = internal.node_status()
-        alone = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
-        known = [one for one in status.get("members") or [alone] if one["total"]]
-        living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
-        with self._changed:
-            self._table.mark_leaving(one["node"] for one in known if one["state"] in ("leaving", "left"))
-            if get_runtime_context().leaving_in() is not None:
-                self._table.mark_leaving([self._me])
-            self._other_pythons = {cluster.other_python(one) for one in living} - {""}
-        members = {
-            one["node"]: Member(
-                {"CPU": 0.0, **one["available"]} if one["state"] != "leaving" else {"CPU": -1.0}, one["total"]
-            )
-            for one in living
-            if not cluster.other_python(one)
-        }
-        return {self._me: Member({"CPU": -1.0}, {})} | members
-
     def _step(self) -> None:
-        members = self._members()
+        members = self._peers.members()
         self._lend()
         with self._changed:
             now = time.time()
             self._process_events(now)
-            actions = self._table.step(members, self._runs, now, self._other_pythons)
+            actions = self._table.step(members, self._runs, now, self._peers.other_pythons)
             self._has_news_for_others = bool(actions.send)
             self._files.save(self._table.records)  # before anything starts
             for record in actions.start:
@@ -206,14 +178,7 @@ class JobManager:
                     one.runner.stop.remote()
             for run in actions.kill:
                 actor.kill(self._runs.pop(run).runner)
-            for node in [node for node in self._peers if node not in members]:
-                del self._peers[node]
-            if now >= self._asked_s + PROBE_INTERVAL_S:
-                self._asked_s = now
-                self._probes = self._table.probes(members)
-            for node, records in (self._probes | actions.send).items():
-                self._send(node, records)
-            self._probes = {node: records for node, records in self._probes.items() if node in self._starting_peers}
+            self._peers.send(actions.send, members, now)
             self._remove_old_logs()
             records = [record for record in self._table.records.values() if not record.deleted]
             if records != self._published:
@@ -241,25 +206,17 @@ class JobManager:
 
     def _process_events(self, now: float) -> None:
         """Process the replies from peers, and the progress of local runs."""
-        for node, (ref, records) in list(self._in_flight.items()):
-            reply = _value(ref, lambda error: None)
-            if reply is not _NOT_READY:
-                del self._in_flight[node]
-                if reply is None:  # that manager has died, and will be restarted
-                    self._peers.pop(node, None)
-                    self._table.reset_peer(node)
-                else:
-                    self._table.on_reply(node, records, reply)
+        self._peers.receive()
         for run, one in list(self._runs.items()):
             self._follow(run, one, now)
 
     def _follow(self, run: Run, one: _LocalRun, now: float) -> None:
         if one.ended is None:
-            begun = _value(one.begun, lambda error: error)
+            begun = poll(one.begun, lambda error: error)
             if not isinstance(begun, int) and get_runtime_context().leaving_in() is not None:
                 actor.kill(self._runs.pop(run).runner)  # the job table moves the job to another host
                 return
-            if begun is _NOT_READY:
+            if begun is NOT_READY:
                 if now > one.since_s + PENDING_NOTICE_S:
                     self._table.on_waiting(run, "waiting for free CPUs on its host")
                 return
@@ -270,14 +227,14 @@ class JobManager:
                 return
             one.ended = one.runner.wait.remote()
             self._table.on_started(run, now)
-        code = _value(one.ended, lambda error: None)
+        code = poll(one.ended, lambda error: None)
         with contextlib.suppress(FileNotFoundError), open(one.log, "rb") as file:  # a cleaner of /tmp may remove it
             size = os.fstat(file.fileno()).st_size
             if size != one.written:
                 one.written = size
                 file.seek(max(0, size - OUTPUT_BYTES_MAX))
                 self._table.on_output(run, file.read(OUTPUT_BYTES_MAX), size)
-        if code is not _NOT_READY:
+        if code is not NOT_READY:
             if code != 0 and get_runtime_context().leaving_in() is not None:
                 self._table.on_host_leaving(run, code, now)
             elif code is not None:  # otherwise the runner was killed, which the next step detects
@@ -301,41 +258,6 @@ class JobManager:
         self._name = self._name or next(one["NodeName"] for one in cluster.nodes() if one["NodeID"] == self._me)
         begun = runner.start.remote(order, self._me, self._name, self._log(run))
         self._runs[run] = _LocalRun(runner, begun, self._log(run), time.time())
-
-    def _send(self, node: str, records: list[Record]) -> None:
-        """Send records to a host, unless its reply to the previous ones is still pending."""
-        peer = self._peers.get(node)
-        if peer is None and node not in self._starting_peers:
-            self._starting_peers.add(node)
-            threading.Thread(target=self._connect, args=(node,), daemon=True).start()
-        elif peer is not None and node not in self._in_flight:
-            self._in_flight[node] = peer.merge.remote(records, self._me), records
-
-    def _connect(self, node: str) -> None:
-        """Get a handle of a host's manager. It runs in a thread of its own, because a silent host may delay it."""
-        try:
-            peer = ensure_manager(node)
-        except Exception as error:  # a later step tries again
-            _log.debug("%s", error)
-            peer = None
-        with self._changed:
-            self._starting_peers.remove(node)
-            if peer is not None:
-                self._peers[node] = peer
-                self._wake()
-
-
-_NOT_READY = object()
-
-
-def _value(ref: Any, failed: Callable[[Exception], Any]) -> Any:
-    """Return the value of a ref, `failed(error)` if it failed, or _NOT_READY."""
-    if not api.wait([ref], timeout=0)[0]:
-        return _NOT_READY
-    try:
-        return api.get(ref)
-    except Exception as error:
-        return failed(error)
 
 
 def _job_of(pid: int) -> str:

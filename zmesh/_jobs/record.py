@@ -142,9 +142,12 @@ def merged(one: Record, other: Record) -> Record:
 def ranked(job_id: str, nodes: Iterable[str]) -> list[str]:
     """Sort nodes by their responsibility for a job. The order differs between jobs, and is the same on all hosts.
 
+    Only the part of the ID before a slash counts, so that records can share their holders.
+
     Source: rendezvous hashing, Thaler and Ravishankar 1996.
     """
-    return sorted(nodes, key=lambda node: hashlib.blake2b(f"{job_id} {node}".encode(), digest_size=8).digest())
+    prefix = job_id.partition("/")[0]
+    return sorted(nodes, key=lambda node: hashlib.blake2b(f"{prefix} {node}".encode(), digest_size=8).digest())
 
 
 def row(record: Record) -> dict[str, Any]:

@@ -5,6 +5,9 @@
     ObjectID 28 bytes: the owner's PeerID, a sequence number (8), the index among the task's results (4)
 
 A sequence number counts what one client has made, from 1: tasks and put objects share the count.
+
+A detached actor has a random *key* instead of a sequence number. It keeps the key when it gets a new owner, and thus a
+new ID. The second half of a detached placement group's ID is such a key too.
 """
 
 import struct
@@ -15,6 +18,8 @@ PEER_ID_BYTES = 16
 TOKEN_BYTES = PEER_ID_BYTES - NODE_ID_BYTES
 OBJECT_ID_BYTES = 28
 ACTOR_INDEX = 1
+# How keys begin. A durable actor or group has a replicated record, from which another host can recreate it.
+DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
 # Bytes, of the length that a message may carry: zmesh/_wire/schema.py.
 NodeID = Annotated[bytes, NODE_ID_BYTES]
@@ -57,3 +62,19 @@ def split_object_id(oid: ObjectID) -> tuple[PeerID, int, int]:
     """Return (owner, seq, index) of an ObjectID."""
     seq, index = _TAIL.unpack_from(oid, PEER_ID_BYTES)
     return oid[:PEER_ID_BYTES], seq, index
+
+
+def detached_key(one: bytes) -> bytes:
+    """Return the key in the ID of a detached actor or placement group, and b"" for any other ID."""
+    key = one[NODE_ID_BYTES:] if len(one) == PEER_ID_BYTES else one[PEER_ID_BYTES : PEER_ID_BYTES + 8]
+    return key if key.startswith((DETACHED_MARK, DURABLE_MARK)) else b""
+
+
+def is_durable(one: bytes) -> bool:
+    """Return whether the actor or placement group with this ID may continue on another node when its own is gone."""
+    return detached_key(one).startswith(DURABLE_MARK)
+
+
+def actor_identity(actor: ObjectID) -> bytes:
+    """Return what all IDs of an actor have in common."""
+    return detached_key(actor) or actor

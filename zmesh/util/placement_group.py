@@ -16,7 +16,7 @@ from zmesh.exceptions import (
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 BUNDLES_MAX = 10_000
-NODE_ID_BYTES = 8  # the ID of a group begins with the ID of the node that coordinates it
+NODE_ID_BYTES = 8  # the ID of a group begins with the ID of the node that first coordinated it
 
 
 class PlacementGroup:
@@ -88,8 +88,7 @@ def placement_group(
 ) -> PlacementGroup:
     """Reserve a set of resource bundles atomically: all of them or none. Does not wait for the reservation.
 
-    The group is removed by `remove_placement_group`, when its node stops, or, unless it is detached, when the program
-    ends.
+    The group is removed by `remove_placement_group`, or, unless it is detached, when the program ends.
 
     Args:
         bundles: A list of 1 to 10,000 dicts `{name: amount}`, such as `[{"CPU": 1, "GPU": 1}] * 4`. Each bundle needs
@@ -97,7 +96,7 @@ def placement_group(
         strategy: "PACK" uses as few nodes as possible, and "SPREAD" as many as possible. "STRICT_PACK" requires all
             bundles to be on one node, and "STRICT_SPREAD" requires a different node for each.
         name: A name for `get_placement_group`. It must be unique in the mesh.
-        lifetime: "detached" makes the group outlive the program.
+        lifetime: "detached" makes the group outlive the program and its node.
 
     Raises:
         ConfigError: An argument is invalid, or the name is already in use.
@@ -222,14 +221,17 @@ def placement_group_table(placement_group: PlacementGroup | None = None) -> dict
     if placement_group is not None:
         _check(placement_group)
     session = api.auto_init()
+    coordinator = "" if placement_group is None else session.groups.coordinator(placement_group.id).hex()
     here = session.status()
     alive = [one["node"] for one in here.get("members", ()) if one["state"] in ("alive", "suspect")] or [here["node"]]
     if placement_group is not None:
-        alive = [node for node in alive if node == placement_group.id[:NODE_ID_BYTES].hex()]
+        alive = [node for node in alive if node == coordinator]
     tables: dict[str, Any] = {}
     for node in alive:
         status = here if node == here["node"] else session.status(node=node)
-        tables |= status.get("placement_groups", {})
+        for group, row in status.get("placement_groups", {}).items():
+            if group not in tables or row["state"] != "REMOVED":  # a former coordinator may list it too
+                tables[group] = row
     if placement_group is None:
         return tables
     specs = dict(enumerate(placement_group.bundle_specs))

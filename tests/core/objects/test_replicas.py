@@ -33,6 +33,9 @@ class Host:
         self.replicas = Replicas(self.effects, copies=self.copies, members=self.members, directory=self)
         self.refused: list[bytes] = []
 
+    def small_value(self, oid):
+        return None
+
     def place_of(self, oid: bytes) -> Any:
         return self.known.get(oid)
 

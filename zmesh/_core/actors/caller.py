@@ -5,10 +5,14 @@
 An actor that this process made is a creation task (_core/tasks/lifecycle.py), so its restarts are that task's retries.
 The state of a borrowed actor comes from its home node. A call is a task that goes straight to the actor. The link is
 FIFO and each restart is another process, so calls arrive in the order of submission and need no numbers.
+
+A detached actor whose home is gone is *homeless*. Its calls wait while the runtime looks for its current ID.
 """
 
+from collections.abc import Callable
 from typing import Any, ClassVar
 
+from zmesh._core.actors.directory import may_continue
 from zmesh._core.actors.outgoing import SENT_MAX, OutgoingCalls
 from zmesh._core.effects import Connect, Effect, Send
 from zmesh._core.objects.nested_references import NestedReferences
@@ -26,14 +30,27 @@ from zmesh._core.records import (
     MethodCall,
     Task,
 )
+from zmesh._core.shapes import host_of
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.lineage import Lineage
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import PEER_ID_BYTES, NodeID, ObjectID, PeerID, actor_id, home_of
-from zmesh._wire.messages import ERROR, FAILED, INLINE, ITEM, LOST, STORED, Kill
+from zmesh._wire.ids import (
+    NODE_ID_BYTES,
+    PEER_ID_BYTES,
+    NodeID,
+    ObjectID,
+    PeerID,
+    actor_id,
+    actor_identity,
+    detached_key,
+    home_of,
+    is_durable,
+)
+from zmesh._wire.messages import ERROR, FAILED, INLINE, ITEM, LOST, STORED, Kill, Shape
 from zmesh._wire.messages.actors import (
     ACTOR_DEAD,
+    SUPERSEDED,
     ActorQuery,
     ActorShared,
     ActorState,
@@ -45,9 +62,10 @@ from zmesh._wire.messages.actors import (
     Retire,
     ShareActor,
 )
-from zmesh._wire.messages.nodes import Followed
+from zmesh._wire.messages.nodes import IT_LEFT, Followed, HostLeaves, StateSaved
 
 KILLED = "it was killed by zmesh.kill()"
+MOVED_MAX = 1000  # detached actors whose current ID is remembered
 RETIRE_S = 30.0  # an actor without handles that has not ended by itself after this time is killed
 
 
@@ -78,7 +96,10 @@ class ActorCalls:
         self._tickets = tickets
         self._lineage = lineage
         self.outgoing = OutgoingCalls(effects, timers, references)
-        self.known: dict[ObjectID, Actor] = {}
+        self.known: dict[bytes, Actor] = {}  # own ones by ID, borrowed ones by `actor_identity`
+        self.relocate: Callable[[Actor], None] | None = None  # starts a search that ends in `relocated` or `give_up`
+        self.draining: dict[PeerID, bool] = {}  # {worker that has not replied to `drain`: True}
+        self._moved: dict[bytes, ObjectID] = {}  # {key of a detached actor: its last known ID}
         self.serving: dict[PeerID, Actor] = {}  # {worker: the actor that lives in it}
         # {worker: True} that this process dialled. A link stays until the worker ends, as the actor may use it as well.
         self._links: dict[PeerID, bool] = {}
@@ -99,17 +120,26 @@ class ActorCalls:
         if type(entry) is Handle:
             return entry.actor
         oid = self._references.oid(entry)
-        actor = self.known.get(oid)
+        actor = self.known.get(oid) or self._get(oid)
         if actor is None:
-            actor = self.known[oid] = Actor(oid, name, ordered=ordered)
+            identity = actor_identity(oid)
+            actor = self.known[identity] = Actor(self._moved.get(identity, oid), name, ordered=ordered)
             self._ask(actor)
         return actor
 
+    def _get(self, oid: ObjectID) -> Actor | None:
+        return self.known.get(oid) or self.known.get(detached_key(oid))
+
     def found(self, oid: ObjectID) -> None:
-        """Its home has just counted us as a holder: an actor that we took for dead with that home may live."""
-        actor = self.known.get(oid)
-        if actor is not None and actor.creation is None and actor.failure is not None:
-            del self.known[oid]  # the next call asks its home, which knows
+        """An actor currently has this ID: one that we took for dead with its home may live."""
+        self._moved.pop(detached_key(oid), None)
+        actor = self._get(oid)
+        if actor is None or actor.creation is not None:
+            return
+        if actor.failure is not None:
+            del self.known[actor_identity(oid)]  # the next call asks its home, which knows
+        elif actor.homeless or actor.oid != oid:
+            self.relocated(actor, oid)
 
     def opened(self, call: MethodCall, handle: Entry) -> None:
         """A call was made: it holds the handle until it has a result, and its place among the others."""
@@ -117,15 +147,21 @@ class ActorCalls:
         if not actor.open:
             actor.handle = handle
             handle.refs += 1
+            if actor.homeless and self.relocate is not None:
+                self.relocate(actor)
         actor.open += 1
         if actor.ordered:
             actor.queue.append(call)
 
-    def kill(self, actor: Actor, now: float, *, no_restart: bool) -> None:
-        """End an actor at once, whatever it does; with `no_restart` for good."""
+    def kill(self, actor: Actor, now: float, *, no_restart: bool, superseded: bool = False) -> None:
+        """End an actor at once, whatever it does; with `no_restart` for good. `superseded`: see KillActor."""
         creation = actor.creation
         if creation is None:
-            self._effects.append(Send(home_of(actor.oid), KillActor(actor.oid, no_restart)))
+            self._effects.append(Send(home_of(actor.oid), KillActor(actor.oid, no_restart, superseded)))
+        elif superseded:
+            self._die(actor, _died(actor, SUPERSEDED, {}), now)
+            if not self._unstarted(creation):
+                self._tasks.cancel(creation, now, force=True, recursive=False)
         elif creation.state == LEASED and (actor.peer or not no_restart):
             creation.cancelled = creation.cancelled or no_restart
             self._kill_worker(creation)
@@ -145,7 +181,9 @@ class ActorCalls:
         """Another process wants an actor of this one killed."""
         actor = self.known.get(message.actor)
         if actor is not None and actor.creation is not None:
-            self.kill(actor, now, no_restart=message.no_restart)
+            self.kill(
+                actor, now, no_restart=message.no_restart, superseded=message.superseded and is_durable(actor.oid)
+            )
 
     def abandon(self, handle: Handle, why: str) -> None:
         """An actor that was not started will not be."""
@@ -198,12 +236,12 @@ class ActorCalls:
 
     def no_handles(self, oid: ObjectID, *, own: bool) -> None:
         """No handle is left: here of a borrowed actor, anywhere of an own one. May be called at any moment."""
-        actor = self.known.get(oid)
+        actor = self._get(oid)
         if actor is not None and (actor.creation is not None) == own:
             self._timers.set(0.0, lambda now: self._unheld(oid, now))
 
     def _unheld(self, oid: ObjectID, now: float) -> None:
-        actor = self.known.get(oid)
+        actor = self._get(oid)
         if actor is None or actor.open:
             return  # a handle came back meanwhile
         actor.retiring, creation = True, actor.creation
@@ -226,13 +264,14 @@ class ActorCalls:
                 self._unheld(actor.oid, now)
 
     def _forget(self, actor: Actor) -> None:
-        del self.known[actor.oid]
+        del self.known[actor.oid if actor.creation is not None else actor_identity(actor.oid)]
         actor.own = None
         self._leave(actor)
 
     def _leave(self, actor: Actor) -> None:
         """The actor is not where it was, if it was anywhere."""
         self.serving.pop(actor.peer, None)
+        self.draining.pop(actor.peer, None)
         if actor.creation is not None:
             self.outgoing.worker_gone(actor.peer)
         actor.peer, actor.paused = b"", False
@@ -289,10 +328,19 @@ class ActorCalls:
 
     def state_changed(self, message: ActorState, now: float) -> None:
         """The home of an actor reports its new state."""
-        actor = self.known.get(message.actor)
-        if actor is None or actor.creation is not None or message.version <= actor.version:
+        actor = self._get(message.actor)
+        if (
+            actor is None
+            or actor.creation is not None
+            or message.version <= actor.version
+            or actor.oid != message.actor
+        ):
             return
         self._leave(actor)
+        actor.homeless = None
+        if message.failure and is_durable(actor.oid) and may_continue(message.failure):
+            self._lose_home(actor, message.failure, now)
+            return
         if message.failure:
             self._die(actor, message.failure, now)
             return
@@ -310,7 +358,7 @@ class ActorCalls:
     def followed(self, message: Followed) -> None:
         """Its node tells the actor of our death from now on: calls may go to it, with all they lend."""
         actor, version = self._following.pop(message.worker, (None, 0))
-        if actor is not None and actor.version == version and self.known.get(actor.oid) is actor:
+        if actor is not None and actor.version == version and self._get(actor.oid) is actor:
             self._serve(actor, version, message.worker)
 
     def lost(self, peer: PeerID, *, missed: bool = False) -> None:
@@ -324,8 +372,12 @@ class ActorCalls:
             actor.missed = missed
             self._ask(actor)
 
-    def members_changed(self) -> None:
+    def members_changed(self, totals: list[Shape]) -> None:
         """Members came or went. An actor may be where it was, if only our node took its node for dead."""
+        for identity, actor in list(self.known.items()):
+            is_missing, home = actor.failure and actor.homeless, actor.oid[:NODE_ID_BYTES]
+            if is_missing and (is_durable(actor.oid) or home in map(host_of, totals)):
+                del self.known[identity]  # the next call looks for it again
         for actor in [actor for actor in self.known.values() if actor.missed]:
             actor.missed = False
             actor.version -= 1  # so that its home says once more where it is
@@ -337,7 +389,52 @@ class ActorCalls:
             self.lost(peer, missed=True)
         text = f"the node {node.hex()} of the program that created it is gone: {why}"
         for actor in [a for a in self.known.values() if a.creation is None and a.oid.startswith(node)]:
-            self._die(actor, _died(actor, text, {}), now)
+            if not detached_key(actor.oid) or (why == IT_LEFT and not is_durable(actor.oid)):
+                self._die(actor, _died(actor, text, {}), now)
+            elif not actor.peer and actor.failure is None:  # otherwise its home is not needed until its worker ends
+                self._lose_home(actor, _died(actor, text, {}), now)
+
+    # Detached actors that change their home.
+
+    def _lose_home(self, actor: Actor, failure: tuple[int, Any], now: float) -> None:
+        self._reset(actor)
+        actor.homeless = failure
+        if self.relocate is None:
+            self.give_up(actor, "", now)
+        elif actor.open:
+            self.relocate(actor)
+
+    def _reset(self, actor: Actor) -> None:
+        self._leave(actor)
+        self._following = {peer: one for peer, one in self._following.items() if one[0] is not actor}
+        actor.version, actor.missed, actor.homeless = -1, False, None
+
+    def relocated(self, actor: Actor, oid: ObjectID) -> None:
+        """A detached actor has this ID now. Calls that were sent before are treated as after a restart."""
+        self._reset(actor)
+        actor.oid = self._moved[detached_key(oid)] = oid
+        if len(self._moved) > MOVED_MAX:
+            del self._moved[next(iter(self._moved))]
+        self._ask(actor)
+
+    def give_up(self, actor: Actor, why: str, now: float) -> None:
+        """A homeless actor is dead for this reason. Without one, it is sought again when members change."""
+        failure = actor.homeless
+        if why:
+            failure, actor.homeless = _died(actor, why, {}), None
+        self._die(actor, failure, now)
+
+    def drain(self, actor: Actor, seconds: float) -> None:
+        """Have an actor on another host finish its calls and save its state, because its home, our node, leaves."""
+        if actor.peer and home_of(actor.peer) != self._references.node:
+            self.draining[actor.peer] = True
+            self._effects.append(Send(actor.peer, HostLeaves(seconds)))
+
+    def _drained(self, peer: PeerID, message: StateSaved, now: float) -> None:
+        del message, now
+        self.draining.pop(peer, None)
+
+    # Changes of state.
 
     def _ask(self, actor: Actor) -> None:
         self._effects.append(Send(home_of(actor.oid), ActorQuery(actor.oid, actor.version)))
@@ -449,17 +546,18 @@ class ActorCalls:
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         for oid, actor in self.known.items():
-            assert actor.oid == oid
+            assert oid in (actor.oid, detached_key(actor.oid))
             assert not actor.peer or self.serving[actor.peer] is actor
             assert all(call.state == LEASED for call in actor.sent.values())
             assert actor.open >= len(actor.sent)
             assert (actor.handle is not None) == (actor.open > 0)
             assert actor.failure is None or not (actor.sent or actor.queue or actor.peer)
-        assert all(self.known[actor.oid] is actor and actor.peer == peer for peer, actor in self.serving.items())
+        assert all(self._get(actor.oid) is actor and actor.peer == peer for peer, actor in self.serving.items())
 
     handles: ClassVar[Handles] = {
         ActorState: lambda self, peer, message, now: self.state_changed(message, now),
         CallsPaused: _paused,
+        StateSaved: _drained,
         ShareActor: lambda self, peer, message, now: self.share(peer, message),
         NoHandles: lambda self, peer, message, now: self.no_handles(message.actor, own=True),
         KillActor: lambda self, peer, message, now: self.kill_requested(message, now),

@@ -12,7 +12,9 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, ObjectID, PeerID
 from zmesh._wire.messages import ERROR
-from zmesh._wire.messages.actors import ACTOR_DEAD, ActorState, KillActor, NoHandles
+from zmesh._wire.messages.actors import ACTOR_DEAD, SUPERSEDED, ActorState, KillActor, NoHandles
+
+UNKNOWN, OWNER_EXITED = "no handle to it remains", "the program that created it has exited"
 
 
 @dataclass(slots=True)
@@ -62,7 +64,7 @@ class ActorDirectory:
         """Send a caller the first state that is newer than `version`, now or when there is one."""
         place = self._places.get(oid)
         if place is None:
-            self._effects.append(Send(peer, ActorState(oid, ACTOR_DEAD, b"", _failure(oid, "no handle to it remains"))))
+            self._effects.append(Send(peer, ActorState(oid, ACTOR_DEAD, b"", _failure(oid, UNKNOWN))))
         elif place.state.version > version:
             self._effects.append(Send(peer, place.state))
         else:
@@ -84,7 +86,7 @@ class ActorDirectory:
         for oid, place in list(self._places.items()):
             place.waiters.pop(peer, None)
             if oid[:PEER_ID_BYTES] == peer and place.state.version < ACTOR_DEAD:
-                why = _failure(oid, "the program that created it has exited")
+                why = _failure(oid, OWNER_EXITED)
                 self._change(place, ActorState(oid, ACTOR_DEAD, b"", why))
             if oid[:PEER_ID_BYTES] == peer and not self._held(oid):
                 del self._places[oid]  # it died before its handle was counted, so no Release will follow
@@ -108,6 +110,11 @@ class ActorDirectory:
         """Verify the tables; for tests and the simulator."""
         assert all(place.state.actor == oid for oid, place in self._places.items())
         assert all(version == p.state.version for p in self._places.values() for version in p.waiters.values())
+
+
+def may_continue(failure: tuple[int, Any]) -> bool:
+    """Return whether a durable actor with this failure may continue under another owner."""
+    return failure[0] == ERROR and failure[1][1].partition(" is dead: ")[2] in (UNKNOWN, OWNER_EXITED, SUPERSEDED)
 
 
 def _failure(oid: ObjectID, why: str) -> tuple[int, Any]:

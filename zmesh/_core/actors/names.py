@@ -13,7 +13,16 @@ from zmesh._core.effects import Effect, Send
 from zmesh._core.rendezvous import hash64
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, PeerID, node_peer
-from zmesh._wire.messages.actors import GROUPS, NAME_DROP, NAME_FIND, NAME_KEEP, NAME_TAKE, NameReply, NameRequest
+from zmesh._wire.messages.actors import (
+    GROUPS,
+    NAME_DROP,
+    NAME_FIND,
+    NAME_KEEP,
+    NAME_TAKE,
+    SUPERVISORS,
+    NameReply,
+    NameRequest,
+)
 
 SURE_S = 1.0  # so long after members came or went all nodes have noticed, and have told a new home their names
 
@@ -241,7 +250,7 @@ class Names:
 
     def listed(self) -> list[Key]:
         """Return the names of actors this node is the home of."""
-        return sorted(key for key in self._entries if key[0] != GROUPS)
+        return sorted(key for key in self._entries if key[0] not in (GROUPS, SUPERVISORS))
 
     def of_actors(self) -> list[Entry]:
         """Return the names of actors of this node."""

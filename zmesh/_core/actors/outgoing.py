@@ -135,7 +135,7 @@ class OutgoingCalls:
     def waits_for(call: MethodCall) -> str:
         """Say why a call was not sent yet."""
         actor = call.actor
-        if actor.paused:
+        if actor.paused or actor.homeless:
             return f"{call.spec.name} waits for its actor to move to another host"
         if not actor.peer:
             return f"{call.spec.name} waits for its actor to be created{'' if actor.version < 1 else ' again'}"

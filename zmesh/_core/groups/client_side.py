@@ -4,7 +4,7 @@ A client watches each group that one of its functions is for, or that a thread w
 it may still be placed, and fail when it is removed. A client does not know on which nodes the bundles are.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import field
 from typing import Any, ClassVar
 
@@ -14,8 +14,9 @@ from zmesh._core.records import BUNDLE_TASKS_MAX, Entry, Handles
 from zmesh._core.shapes import BUNDLE, ShapeKey, bundle_names, group_of, is_bundle
 from zmesh._core.tickets import Tickets
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable, node_peer
 from zmesh._wire.messages import ERROR, INLINE, PENDING, Shape
+from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, RemoveGroup, WatchGroup
 
 GRACE_S = 1.0  # a wait for a group that is infeasible already fails after this time
@@ -61,11 +62,41 @@ class ClientGroups:
         self._fail = fail
         self._groups: dict[bytes, Watched] = {}
         self._asked: dict[int, bytes] = {}  # {request: group to be made or removed}
+        self._moved: dict[bytes, NodeID] = {}  # {detached group: its coordinator, if its ID names another}
+        self.relocate: Callable[[bytes], None] | None = None  # starts a search that ends in `relocated` or REMOVED
         self._lost: Any = None  # the failure of everything, once our own node is gone
         self.stays_pending: Callable[[], bool] = lambda: False  # whether an infeasible group waits for more nodes
 
+    def coordinator(self, group: bytes) -> NodeID:
+        """Return the last known coordinator of a group."""
+        return self._moved.get(group, group[:NODE_ID_BYTES])
+
+    def relocated(self, group: bytes, node: NodeID) -> None:
+        """This node coordinates a detached group now."""
+        self._moved[group] = node
+        if group in self._groups:
+            if self._groups[group].state == "REMOVED":  # it was only out of reach
+                self._groups[group].state = "RESCHEDULING"
+            self._effects.append(Send(node_peer(node), WatchGroup(group)))
+
+    def _seek(self, group: bytes) -> bool:
+        """Have the next coordinator of a watched group looked for; returns False if it cannot have one."""
+        watched = self._groups[group]
+        if self.relocate is None or not is_durable(group) or watched.state == "REMOVED":
+            return False
+        watched.state, watched.text = "RESCHEDULING", "its node is gone, and another has yet to take it over"
+        self.relocate(group)
+        return True
+
     def create(
-        self, group: bytes, job: PeerID, name: str, strategy: str, bundles: list[Shape], description: bytes = b""
+        self,
+        group: bytes,
+        job: PeerID,
+        name: str,
+        strategy: str,
+        bundles: list[Shape],
+        description: bytes = b"",
+        nodes: Sequence[NodeID] = (),
     ) -> Entry:
         """Have the node that the ID names make a group; the entry resolves when it has taken that on, or is gone.
 
@@ -73,15 +104,15 @@ class ClientGroups:
         """
         ticket = self._tickets.ask()
         self._asked[ticket.seq] = group
-        message = CreateGroup(ticket.seq, group, job, name, strategy, bundles, description)
-        self._effects.append(Send(_coordinator(group), message))
+        message = CreateGroup(ticket.seq, group, job, name, strategy, bundles, description, list(nodes))
+        self._effects.append(Send(node_peer(self.coordinator(group)), message))
         return ticket
 
-    def remove(self, group: bytes) -> Entry:
+    def remove(self, group: bytes, *, superseded: bool = False) -> Entry:
         """Have a group removed; the entry resolves when its coordinator has done so, or is gone."""
         ticket = self._tickets.ask()
         self._asked[ticket.seq] = group
-        self._effects.append(Send(_coordinator(group), RemoveGroup(ticket.seq, group)))
+        self._effects.append(Send(node_peer(self.coordinator(group)), RemoveGroup(ticket.seq, group, superseded)))
         return ticket
 
     def replied(self, m: GroupReply) -> None:
@@ -94,7 +125,7 @@ class ClientGroups:
         watched = self._groups.get(group)
         if watched is None:
             watched = self._groups[group] = Watched()
-            self._effects.append(Send(_coordinator(group), WatchGroup(group)))
+            self._effects.append(Send(node_peer(self.coordinator(group)), WatchGroup(group)))
         return watched
 
     def need(self, shape: Shape, key: ShapeKey) -> tuple[str, str] | None:
@@ -142,7 +173,7 @@ class ClientGroups:
     def state_changed(self, m: GroupState, now: float) -> None:
         """The coordinator says how a group is."""
         watched = self._groups.get(m.group)
-        if watched is None or watched.state == "REMOVED":
+        if watched is None or watched.state == "REMOVED" or (m.text == SUPERSEDED and self._seek(m.group)):
             return
         is_pending = m.state == "INFEASIBLE" and self.stays_pending()
         if is_pending and m.text != watched.text:
@@ -160,10 +191,11 @@ class ClientGroups:
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
         """A member is gone, and the groups it coordinated."""
-        for group in [group for group in self._groups if group[:NODE_ID_BYTES] == node]:
+        for group in [group for group in self._groups if self.coordinator(group) == node]:
             text = f"node {node.hex()}, which coordinated it, is gone: {why}"
-            self.state_changed(GroupState(group, "REMOVED", text, []), now)
-        for request in [request for request, group in self._asked.items() if group[:NODE_ID_BYTES] == node]:
+            if not self._seek(group):
+                self.state_changed(GroupState(group, "REMOVED", text, []), now)
+        for request in [request for request, group in self._asked.items() if self.coordinator(group) == node]:
             self.replied(GroupReply(request))
 
     def lose(self, error: Any, now: float) -> None:
@@ -207,10 +239,6 @@ class ClientGroups:
         GroupState: lambda self, _, message, now: self.state_changed(message, now),
         GroupReply: lambda self, _, message, now: self.replied(message),
     }
-
-
-def _coordinator(group: bytes) -> PeerID:
-    return node_peer(group[:NODE_ID_BYTES])
 
 
 def _totals(group: bytes, bundles: list[Any]) -> Shape:

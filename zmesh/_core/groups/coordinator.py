@@ -8,7 +8,7 @@ The coordinator is the node of the client that made the group. The group's ID be
 looked up. The coordinator asks each node for its share. If one refuses, all give back what they reserved, and the
 coordinator plans again after a random pause, so that two groups that collided do not collide again. Each time the nodes
 are asked to wait longer for running tasks. The other half is _core/groups/participant.py. A group ends with its
-coordinator, and with its program unless it is detached.
+coordinator and with its program, unless it is detached: then zmesh/_detached/ has another node take it over.
 """
 
 import random
@@ -24,16 +24,19 @@ from zmesh._core.groups import bin_packing as packing
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.shapes import GROUP_ID_BYTES, ShapeKey, is_bundle, shape_key
 from zmesh._core.timers import Timers
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import UNIT, Shape
+from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import (
     AskGroup,
+    BundlesReleased,
     Commit,
     CreateGroup,
     GroupReply,
     GroupState,
     Refused,
     ReleaseBundles,
+    ReleaseUnused,
     RemoveGroup,
     Reserve,
     Reserved,
@@ -46,12 +49,16 @@ RETRY_S = 0.05  # after a refusal, half of it by chance; doubles too
 RETRY_MAX_S = 1.0
 ANSWER_S = 10.0  # beyond its patience, a node that has not answered is asked anew
 GRACE_S = 1.0  # what no members could hold is called infeasible after this time, so that one may still join
+STUCK_S = 5.0  # a group that lacks bundles for this long says why, and lets waiting groups have its unused ones
 WAITING_MAX = 4  # groups that gossip tells of, for which hosts may be started
 SEARCHES_KEPT = 5  # for each group: as many as one attempt makes
 ENDED_MAX = 100  # groups that were removed, kept for the table
 
 PENDING, CREATED, RESCHEDULING = "PENDING", "CREATED", "RESCHEDULING"
 INFEASIBLE, REMOVED = "INFEASIBLE", "REMOVED"
+NOT_FREE = "the nodes that could hold its bundles are busy or leaving"
+HELD_BY_GROUPS = "placement groups hold the resources that its bundles need"
+GAVE_UP = "the search for a way to fit its bundles on the nodes gave up; use fewer bundle sizes, or add a node"
 
 
 @dataclass(slots=True)
@@ -72,6 +79,7 @@ class Group:
     asked: dict[NodeID, bool] = field(default_factory=dict)  # {node: whether it has reserved}; {}: no attempt
     refused: dict[NodeID, bool] = field(default_factory=dict)  # {node that had no room when asked last: True}
     failures: int = 0
+    stuck_s: float | None = None  # since when its attempts have failed
     created: bool = False  # it had all its bundles once
     timer: int = 0  # until the next attempt, or until this one takes too long
     grace_timer: int = 0
@@ -125,11 +133,19 @@ class GroupCoordinator:
         self._naming: dict[bytes, list[Callable[[float], None]]] = {}
         self._heard: dict[NodeID, tuple[Shape, Shape]] = {}  # {other member: (available, held by bundles) as it said}
         self._epochs = 0
+        self.waiting_elsewhere: dict[NodeID, Any] = {}  # {other member: its `waiting()`, as gossip reports it}
+
+    def name_holder(self, group: bytes) -> bytes:
+        """Return the ID under which a group's name is registered, which must begin with that of a live node."""
+        return self._node + group[NODE_ID_BYTES:]
 
     # From clients.
 
     def create(self, peer: PeerID, m: CreateGroup, now: float) -> None:
         """Make a group, once it has its name; answered before it has its bundles."""
+        if m.nodes and m.group in self._ended:  # it returns to this node
+            self._ended.remove(m.group)
+            del self._groups[m.group]
         error = self._refusal(m)
         if m.name and not error:
             self._naming[m.group] = []
@@ -144,7 +160,8 @@ class GroupCoordinator:
     def _refusal(self, m: CreateGroup) -> str:
         if m.strategy not in packing.STRATEGIES:
             return f"strategy must be one of {', '.join(packing.STRATEGIES)}, not {m.strategy!r}"
-        if len(m.group) != GROUP_ID_BYTES or m.group[:NODE_ID_BYTES] != self._node or self._knows(m.group):
+        is_ours = m.group[:NODE_ID_BYTES] == self._node or (is_durable(m.group) and m.nodes)
+        if len(m.group) != GROUP_ID_BYTES or not is_ours or self._knows(m.group):
             return "the group's ID belongs to another node, or is already in use"
         if not m.bundles or not all(is_bundle(shape) for shape in m.bundles):
             return "each bundle must map names of resources to amounts above 0"
@@ -156,7 +173,7 @@ class GroupCoordinator:
     def _named(self, peer: PeerID, m: CreateGroup, holder: bytes, now: float) -> None:
         """The group `holder` has the name: only if that is the new one, it is made."""
         waiting = self._naming.pop(m.group)
-        if holder != m.group:
+        if holder != self.name_holder(m.group):
             error = f"there is a placement group named {m.name!r} already: remove it, or use another name"
             self._effects.append(Send(peer, GroupReply(m.request, error, holder)))
         else:
@@ -174,7 +191,13 @@ class GroupCoordinator:
             shapes = [dict(shape) for shape in m.bundles]
             group = Group(m.group, m.job, m.name, m.strategy, shapes, [b""] * count, [0] * count)
             self._groups[m.group] = self._incomplete[m.group] = group
-            self._try(group, now)
+            members = self._totals()
+            if any(m.nodes):
+                group.state, group.created = RESCHEDULING, True
+            if surviving := {index: node for index, node in enumerate(m.nodes[:count]) if node in members}:
+                self._reserve(group, surviving, now)
+            else:
+                self._try(group, now)
 
     def remove(self, peer: PeerID, m: RemoveGroup, now: float) -> None:
         """End a group; one that is not known is none already."""
@@ -184,13 +207,14 @@ class GroupCoordinator:
         self._effects.append(Send(peer, GroupReply(m.request)))
         group = self._groups.get(m.group)
         if group is not None:
-            self._end(group, "it was removed", now)
+            self._end(group, SUPERSEDED if m.superseded else "it was removed", now)
 
     def nameless(self, group: bytes, now: float) -> None:
         """A group has lost its name to another. A detached one could never be found again, so it ends."""
-        found = self._groups.get(group)
+        found = next((one for one in self._groups.values() if self.name_holder(one.id) == group), None)
         if found is not None and not found.job:
-            self._end(found, "another group took its name while this node was considered dead", now)
+            text = "another group took its name while this node was considered dead"
+            self._end(found, SUPERSEDED if is_durable(group) else text, now)
 
     def watch(self, peer: PeerID, m: WatchGroup) -> None:
         """Tell a client the state of a group, and of each change from now on."""
@@ -229,7 +253,7 @@ class GroupCoordinator:
         for index, one in group.plan.items():
             group.nodes[index], group.epochs[index] = one, group.epoch
         group.asked, group.plan = {}, {}
-        group.failures, group.refused = 0, {}
+        group.failures, group.refused, group.stuck_s = 0, {}, None
         group.created = group.created or all(group.nodes)
         if all(group.nodes):
             self._set(group, CREATED, "")
@@ -244,7 +268,21 @@ class GroupCoordinator:
         if group is not None and m.epoch == group.epoch and node in group.asked:
             del group.asked[node]
             group.refused[node] = True
+            if self._is_stuck(group, now) and not group.text.startswith(NOT_FREE):
+                self._set(group, group.state, NOT_FREE)
             self._give_up(group, now)
+
+    def released(self, node: NodeID, m: BundlesReleased, now: float) -> None:
+        """A node has released unused bundles, which must be placed again."""
+        group = self._groups.get(m.group)
+        if group is None or group.state == REMOVED:
+            return
+        for index, held in enumerate(zip(group.nodes, group.epochs, strict=True)):
+            if held == (node, m.epoch):
+                group.nodes[index], group.epochs[index] = b"", 0
+        if group.state == CREATED and not all(group.nodes):
+            self._set(group, RESCHEDULING, "")
+        self._try(group, now)
 
     def asked(self, node: NodeID, m: AskGroup, now: float) -> None:
         """A node holds a reservation for long: say what becomes of it, if that is known."""
@@ -277,6 +315,7 @@ class GroupCoordinator:
     def node_gone(self, node: NodeID, now: float) -> None:
         """A member is gone: its bundles go elsewhere. Its clients are told of by `client_gone`."""
         self._heard.pop(node, None)
+        self.waiting_elsewhere.pop(node, None)
         for group in list(self._groups.values()):
             lost = [index for index, one in enumerate(group.nodes) if one == node]
             for index in lost:
@@ -314,14 +353,37 @@ class GroupCoordinator:
             found = found or self._search(group, lost, view)[0]
         if found is None:
             self._judge(group, lost, now)
+            if self._is_stuck(group, now) and any(group.nodes) and self._others_wait(group):
+                for node in dict.fromkeys(filter(None, group.nodes)):
+                    self._tell(node, ReleaseUnused(group.id), now)
             self._again(group, RETRY_MAX_S / 2, now)
             return
+        self._reserve(group, found, now)
+
+    @staticmethod
+    def _is_stuck(group: Group, now: float) -> bool:
+        if group.stuck_s is None:
+            group.stuck_s = now
+        return now - group.stuck_s >= STUCK_S
+
+    def _others_wait(self, group: Group) -> bool:
+        """Return whether another group lacks resources of a kind that this one holds."""
+        held = {name: True for shape, node in zip(group.bundles, group.nodes, strict=True) if node for name in shape}
+        rows = [row for rows in (self.waiting(), *self.waiting_elsewhere.values()) for row in rows]
+        return any(name in held for row in rows if row[0] != group.id.hex() for shape, _ in row[2] for name in shape)
+
+    def _timed_out(self, group: Group, now: float) -> None:
+        """Prefer other nodes to those that did not reply. Earlier releases ignore a group that was taken over."""
+        group.refused |= {node: True for node, has_reserved in group.asked.items() if not has_reserved}
+        self._give_up(group, now)
+
+    def _reserve(self, group: Group, found: dict[int, NodeID], now: float) -> None:
         self._possible(group)
         self._timers.cancel(group.timer)
         self._epochs += 1
         group.epoch, group.plan, group.asked = self._epochs, found, dict.fromkeys(found.values(), False)
         patience_s = min(PATIENCE_S * 2**group.failures, PATIENCE_MAX_S)
-        group.timer = self._timers.set(now + patience_s + ANSWER_S, lambda then: self._give_up(group, then))
+        group.timer = self._timers.set(now + patience_s + ANSWER_S, lambda then: self._timed_out(group, then))
         for node in group.asked:
             bundles = [(index, group.bundles[index]) for index, one in found.items() if one == node]
             self._tell(node, Reserve(group.id, group.epoch, bundles, patience_s), now)
@@ -357,6 +419,9 @@ class GroupCoordinator:
         found, certain = self._search(group, lost, {node: dict(total) for node, total in self._totals().items()})
         if found is not None or not certain:
             self._possible(group)
+            text = HELD_BY_GROUPS if self._search(group, lost, self._views()[1])[1] and certain else GAVE_UP
+            if self._is_stuck(group, now) and text != group.text:
+                self._set(group, group.state, text)
         elif not group.grace_timer and group.state != INFEASIBLE:
             group.grace_timer = self._timers.set(now + GRACE_S, lambda then: self._condemn(group))
 
@@ -426,11 +491,10 @@ class GroupCoordinator:
             told.append([group.id.hex(), group.strategy, [[dict(shape), count] for shape, count in counts.items()]])
         return told
 
-    def detached(self) -> list[str]:
-        """Return the names, else the IDs, of the groups that outlive their programs."""
-        return [
-            group.name or group.id.hex() for group in self._groups.values() if not group.job and group.state != REMOVED
-        ]
+    def detached(self, *, durable: bool = True) -> list[str]:
+        """Return the names, else the IDs, of the detached groups, optionally without durable ones."""
+        groups = [group for group in self._groups.values() if not group.job and group.state != REMOVED]
+        return [group.name or group.id.hex() for group in groups if durable or not is_durable(group.id)]
 
     def describe(self) -> dict[str, Any]:
         """Return {ID: what the table tells}, in natural units."""

@@ -21,10 +21,12 @@ from zmesh._wire.messages import UNIT, Shape
 from zmesh._wire.messages.actors import GROUPS
 from zmesh._wire.messages.groups import (
     AskGroup,
+    BundlesReleased,
     Commit,
     CreateGroup,
     Refused,
     ReleaseBundles,
+    ReleaseUnused,
     RemoveGroup,
     Reserve,
     Reserved,
@@ -78,7 +80,7 @@ class NodeGroups:
             return {node: resources.total, **others}
 
         def take_name(m: CreateGroup, then: Callable[[bytes], None]) -> None:
-            take(GROUPS, m.name, m.group, m.description, lambda entry: then(entry[2]))
+            take(GROUPS, m.name, self.coordinator.name_holder(m.group), m.description, lambda entry: then(entry[2]))
 
         self.coordinator = GroupCoordinator(
             node,
@@ -90,7 +92,7 @@ class NodeGroups:
             tell=self._tell,
             alive=alive,
             take=take_name,
-            free=free,
+            free=lambda group: free(self.coordinator.name_holder(group)),
             pool_for=pool_for,
         )
         self.participant = GroupParticipant(
@@ -101,6 +103,7 @@ class NodeGroups:
             unwant=matchmaking.client_gone,
             evict=lambda bundles, now: self._evict(now),
             refuse=draining,
+            expired=matchmaking.match,
         )
         coordinator, bundles = self.coordinator, self.participant
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
@@ -115,6 +118,8 @@ class NodeGroups:
             Commit: self._commit,
             ReleaseBundles: self._release,
             AskGroup: coordinator.asked,
+            ReleaseUnused: self._release_unused,
+            BundlesReleased: coordinator.released,
         }
 
     def _tell(self, node: NodeID, message: Any, now: float) -> None:
@@ -132,6 +137,12 @@ class NodeGroups:
         self._matchmaking.match(now)
         self.coordinator.retry_waiting(now)
 
+    def _release_unused(self, node: NodeID, m: ReleaseUnused, now: float) -> None:
+        booked = [worker.booking.bundle for worker in self._matchmaking.workers.values() if worker.booking is not None]
+        used = [bundle.index for bundle in booked if bundle is not None and bundle.group == m.group]
+        self.participant.release_unused(node, m.group, used, now)
+        self._matchmaking.match(now)
+
     def client_gone(self, peer: PeerID, now: float) -> None:
         """A client has ended, here or on another host."""
         self.coordinator.client_gone(peer, now)
@@ -143,6 +154,7 @@ class NodeGroups:
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
         """Gossip says how busy a member is. Loads that are too large come without amounts."""
+        self.coordinator.waiting_elsewhere[node] = load.get("groups", ())
         if "available" in load:
             self.coordinator.load_changed(node, _units(load["available"]), _units(load.get("held", {})), now)
         for shape, _, _ in load.get("backlog", ()):

@@ -7,6 +7,8 @@
 A node commits its own resources only. If another group has the room, the node refuses at once: so no group keeps one
 reservation while it waits for another group's. If tasks have the room, the node waits until they end or make way.
 _core/groups/coordinator.py decides which node reserves what.
+
+The committed bundles of a detached group outlive its coordinator by ORPHAN_S, so that the next one can take them over.
 """
 
 from collections.abc import Callable
@@ -17,10 +19,11 @@ from zmesh._core.scheduling.resources import Resources
 from zmesh._core.shapes import is_bundle
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import is_constraint
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, is_durable
 from zmesh._wire.messages import Shape
-from zmesh._wire.messages.groups import AskGroup, Refused, ReleaseBundles, Reserve, Reserved
+from zmesh._wire.messages.groups import AskGroup, BundlesReleased, Refused, ReleaseBundles, Reserve, Reserved
 
+ORPHAN_S = 60.0
 ASK_S = 5.0  # a reservation that is not committed by then makes its node ask
 
 WAITING, HELD, COMMITTED = "waiting", "held", "committed"
@@ -33,6 +36,7 @@ class Reservation:
     group: bytes
     epoch: int
     shapes: dict[int, Shape]
+    coordinator: NodeID  # b"" once that is gone
     state: str = WAITING
     timer: int = 0  # patience while WAITING, then until the coordinator is asked
 
@@ -47,6 +51,7 @@ class GroupParticipant:
         unwant: forgets that: (group).
         evict: ends what runs in bundles that were dropped: (bundles, now).
         refuse: whether this node takes on nothing more.
+        expired: called when bundles without a coordinator were released.
     """
 
     def __init__(
@@ -59,6 +64,7 @@ class GroupParticipant:
         unwant: Callable[[bytes], object],
         evict: Callable[[list[Any], float], None],
         refuse: Callable[[], bool],
+        expired: Callable[[float], None] = lambda now: None,
     ) -> None:
         self._timers = timers
         self._resources = resources
@@ -67,6 +73,7 @@ class GroupParticipant:
         self._unwant = unwant
         self._evict = evict
         self._refuse = refuse
+        self._expired = expired
         self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: part}}
         self._waiting: dict[tuple[bytes, int], Reservation] = {}  # {(group, epoch): part} of those that are WAITING
 
@@ -76,16 +83,31 @@ class GroupParticipant:
         """Set these bundles aside, now or when tasks have made way; answered by Reserved or Refused."""
         shapes = _sane(m.bundles)
         whole = _sum(shapes)
-        if m.group[:NODE_ID_BYTES] != node or m.epoch in self._reservations.get(m.group, ()):
+        if m.group[:NODE_ID_BYTES] != node and not is_durable(m.group):
+            return
+        if self._take_over(node, m, shapes, now) or m.epoch in self._reservations.get(m.group, ()):
             return
         taken = any((m.group, index) in self._resources.bundles for index in shapes)
         if not shapes or taken or self._refuse() or not self._resources.room(whole):
             self._tell(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
             return
-        part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes)
+        part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes, node)
         self._reservations.setdefault(m.group, {})[m.epoch] = part
         part.timer = self._timers.set(now + m.patience_s, lambda then: self._give_up(part, then))
         self._want(m.group, whole, lambda then: self._granted(part, then), now)
+
+    def _take_over(self, node: NodeID, m: Reserve, shapes: dict[int, Shape], now: float) -> bool:
+        """Give a new coordinator what is reserved for its group if it asks for just that; otherwise release it."""
+        former = [part for part in self._reservations.get(m.group, {}).values() if part.coordinator != node]
+        held = {index: shape for part in former for index, shape in part.shapes.items()}
+        if not former or held != shapes or any(part.state != COMMITTED for part in former):
+            self._drop(former, now)
+            return False
+        for part in former:
+            self._forget(part)
+        self._reservations.setdefault(m.group, {})[m.epoch] = Reservation(m.group, m.epoch, shapes, node, COMMITTED)
+        self._tell(node, Reserved(m.group, m.epoch), now)
+        return True
 
     def _granted(self, part: Reservation, now: float) -> None:
         if not self._resources.hold(part.group, part.shapes):  # halves of two GPUs do not make a whole one
@@ -95,7 +117,7 @@ class GroupParticipant:
         part.state = HELD
         del self._waiting[part.group, part.epoch]
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._tell(part.group[:NODE_ID_BYTES], Reserved(part.group, part.epoch), now)
+        self._tell(part.coordinator, Reserved(part.group, part.epoch), now)
         for other in list(self._waiting.values()):
             if not self._resources.room(_sum(other.shapes)):
                 self._give_up(other, now)
@@ -104,7 +126,7 @@ class GroupParticipant:
         """Wait no longer for tasks to make way."""
         self._unwant(part.group)
         self._forget(part)
-        self._tell(part.group[:NODE_ID_BYTES], Refused(part.group, part.epoch, self._free()), now)
+        self._tell(part.coordinator, Refused(part.group, part.epoch, self._free()), now)
 
     def _forget(self, part: Reservation) -> None:
         self._timers.cancel(part.timer)
@@ -118,12 +140,12 @@ class GroupParticipant:
 
     def _ask(self, part: Reservation, now: float) -> None:
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._tell(part.group[:NODE_ID_BYTES], AskGroup(part.group, part.epoch), now)
+        self._tell(part.coordinator, AskGroup(part.group, part.epoch), now)
 
     def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
         """Let tasks run in what was reserved under that epoch. A second time it changes nothing."""
         part = self._reservations.get(group, {}).get(epoch)
-        if part is not None and part.state == HELD and group[:NODE_ID_BYTES] == node:
+        if part is not None and part.state == HELD and part.coordinator == node:
             self._timers.cancel(part.timer)
             part.state = COMMITTED
             for index in part.shapes:
@@ -131,13 +153,30 @@ class GroupParticipant:
 
     def release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
         """Give back what was reserved under an epoch, or, for epoch 0, all of a group. Again it changes nothing."""
-        if m.group[:NODE_ID_BYTES] == node:
-            parts = self._reservations.get(m.group, {}).values()
-            self._drop([part for part in parts if m.epoch in (0, part.epoch)], now)
+        parts = self._reservations.get(m.group, {}).values()
+        self._drop([part for part in parts if m.epoch in (0, part.epoch) and part.coordinator in (node, b"")], now)
+
+    def release_unused(self, node: NodeID, group: bytes, used: list[int], now: float) -> None:
+        """Release the committed reservations of a group that include none of the `used` bundles."""
+        for part in list(self._reservations.get(group, {}).values()):
+            if (part.coordinator, part.state) == (node, COMMITTED) and not any(index in part.shapes for index in used):
+                self._drop([part], now)
+                self._tell(node, BundlesReleased(group, part.epoch), now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A coordinator is gone, and its groups with it."""
-        self._drop([part for part in self._all() if part.group[:NODE_ID_BYTES] == node], now)
+        """A coordinator is gone, and its groups with it, unless they may get another."""
+        for part in self._all():
+            if part.coordinator == node and part.state == COMMITTED and is_durable(part.group):
+                self._orphan(part, now)
+        self._drop([part for part in self._all() if part.coordinator == node], now)
+
+    def _orphan(self, part: Reservation, now: float) -> None:
+        part.coordinator = b""
+        part.timer = self._timers.set(now + ORPHAN_S, lambda then: self._expire(part, then))
+
+    def _expire(self, part: Reservation, now: float) -> None:
+        self._drop([part], now)
+        self._expired(now)
 
     def _drop(self, parts: list[Reservation], now: float) -> None:
         dropped = []

@@ -293,7 +293,7 @@ class ClientCore:
         self.victim.know(message.totals)
         self.unschedulable.members_changed(before)
         self.spreading.members_changed(now)
-        self.actors.members_changed()
+        self.actors.members_changed(message.totals)
         self.victim.ask_anew(now)
         if self.victim.host_filter is not None:
             self.victim.serve(now)

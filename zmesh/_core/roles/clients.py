@@ -110,9 +110,9 @@ class Clients:
             return "this node did not start a worker with that ID"
         return ""
 
-    def become_owner(self, worker: Worker) -> None:
+    def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
         """An actor owns others that are to outlive its program: its process is a program itself from now on."""
-        self.here[worker.peer] = Client("owner", worker.pid, dict(self.config_of(worker.job)))
+        self.here[worker.peer] = Client("owner", worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
         self._effects.append(ReadOutput(worker.peer, 0))  # the program that was to show what it wrote may be gone
 

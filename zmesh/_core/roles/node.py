@@ -379,10 +379,10 @@ class NodeCore:
         )
 
     def _outlive(self, peer: PeerID, message: Outlive, now: float) -> None:
-        del message, now
+        del now
         worker = self.matchmaking.workers.get(peer)
         if worker is not None and worker.state == SERVING:
-            self.clients.become_owner(worker)
+            self.clients.become_owner(worker, message.config)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
         """Pass a cancellation on to the owner, with which the sender may have no link."""
@@ -624,7 +624,7 @@ class NodeCore:
         if namespace == GROUPS:
             self._timers.set(0.0, lambda now: self.groups.coordinator.nameless(what, now))
         elif self.clients.is_owner(what[:PEER_ID_BYTES]):
-            self.actors.directory.kill(KillActor(what, no_restart=True))
+            self.actors.directory.kill(KillActor(what, no_restart=True, superseded=True))
         text = f"{name!r} was assigned to another owner while this node was considered dead"
         self._effects.append(Warn(f"{text}: {what.hex()} loses the name, and is stopped if it is detached"))
 

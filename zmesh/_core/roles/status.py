@@ -28,8 +28,9 @@ from zmesh._core.shapes import (
 from zmesh._core.store.copies import Copies
 from zmesh._core.timers import Timers
 from zmesh._wire.constraints import LABEL, is_constraint
-from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID
+from zmesh._wire.ids import PEER_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import COUNT_MAX, UNIT, Shape, StatusReply, StatusRequest
+from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
@@ -231,16 +232,17 @@ class NodeStatus:
         told = []
         for namespace, name, actor, description in self._actors.names.of_actors():
             owner, class_name = actor[:PEER_ID_BYTES], description.partition(b"\0")[0].decode(errors="replace")
-            if self._clients.is_owner(owner):
+            if self._clients.is_owner(owner) and namespace != SUPERVISORS:
                 state, node = self._actors.directory.describe(actor)
                 row = {"name": name, "namespace": namespace, "class_name": class_name, "actor_id": actor.hex()}
                 told.append(row | {"state": state, "node": node.hex(), "owner": owner.hex()})
         return told
 
-    def ending(self) -> list[str]:
-        """Return sentences about what outlives its program and ends with this node."""
+    def ending(self, *, is_last: bool = True) -> list[str]:
+        """Return sentences about what outlives its program and ends with this node, maybe the last host."""
         actors = [one for one in self.detached() if not one["namespace"].startswith(REPLACED)]
-        return ending(actors, self._groups.coordinator.detached())
+        actors = [one for one in actors if is_last or not is_durable(bytes.fromhex(one["actor_id"]))]
+        return ending(actors, self._groups.coordinator.detached(durable=is_last))
 
     def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
         """Tasks of a client wait: say which others have what they need, and what else keeps them."""

@@ -10,7 +10,7 @@ from zmesh._core.records import Actor, Creation, Entry, Handle, Inputs, MethodCa
 from zmesh._core.tasks.lifecycle import OwnedTasks
 from zmesh._core.tasks.unschedulable import Unschedulable
 from zmesh._core.tasks.victim import Victim
-from zmesh._wire.ids import PeerID
+from zmesh._wire.ids import PeerID, detached_key
 from zmesh._wire.messages import ERROR
 
 
@@ -76,11 +76,11 @@ class Submission:
         self._tasks.resolve(task, *failure)
 
     def new_actor(
-        self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, *, name: str, ordered: bool
+        self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, *, name: str, ordered: bool, key: bytes = b""
     ) -> Handle:
-        """Prepare an actor for `start_actor`; returns the entry of its first handle."""
+        """Prepare an actor for `start_actor`; returns the entry of its first handle. `key`: see _wire/ids.py."""
         spec.alone = True
-        creation = Creation(next(self._seqs), spec, args, depth)
+        creation = Creation(int.from_bytes(key, "big") or next(self._seqs), spec, args, depth)
         creation.inputs = inputs
         creation.refs = 0  # handles are counted, and nothing reads what it yields
         return self._actors.create(creation, self._references.me, name, ordered=ordered)
@@ -89,7 +89,7 @@ class Submission:
         """Make the actor, unless it was killed already."""
         creation = handle.actor.creation
         assert creation is not None
-        self._times.note(creation.seq, now)
+        self._times.note(next(self._seqs) if detached_key(handle.actor.oid) else creation.seq, now)
         if handle.actor.failure is not None:
             self._actors.abandon(handle, "")
         elif self._refusal is not None:

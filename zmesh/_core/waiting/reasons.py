@@ -12,6 +12,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.client_side import ClientGroups
+from zmesh._core.groups.coordinator import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
@@ -182,18 +183,23 @@ class Reasons:
     def _explain_group(self, group: bytes, what: str, job: PeerID, then: Then, now: float) -> None:
         text = f"{what}{self._groups.describe(group)}"
         bundles = self._groups.bundles(group)
-        if not bundles:
+        if not bundles or text.endswith(GAVE_UP):
             then(Reason(text, STUCK, group), now)
         else:  # what it lacks is most likely what its largest bundle needs
-            _Survey(self, text, max(bundles, key=lambda shape: sum(shape.values())), job, then, now)
+
+            def surveyed(reason: Reason, at: float) -> None:
+                is_known = text.endswith(HELD_BY_GROUPS) or (text.endswith(NOT_FREE) and not reason.cause)
+                then(Reason(text, STUCK, group) if is_known and reason.how != STUCK else reason, at)
+
+            _Survey(self, text, max(bundles, key=lambda shape: sum(shape.values())), job, surveyed, now)
 
     # Actors.
 
     def _explain_call(self, call: MethodCall, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         actor, name = call.actor, call.spec.name
         creation = actor.creation
-        if actor.paused and call.state == QUEUED:
-            then(Reason(self.of(call), STUCK, actor.oid), now)
+        if actor.homeless or (actor.paused and call.state == QUEUED):
+            then(Reason(self._actors.outgoing.waits_for(call), STUCK, actor.oid), now)
         elif not actor.peer and creation is not None and creation.state == LEASED:
             text = f"{name} waits for its actor: {actor.name}.__init__ has not returned yet"
             then(Reason(text, STUCK, ("init", actor.name)), now)

@@ -373,7 +373,7 @@ class Node:
     def _leave(self) -> None:
         """Finish tasks of other hosts, have objects copied that exist only here, and leave."""
         self._timers.cancel(self._directory_timer)
-        ending = self._reasons + self.core.status.ending()
+        ending = self._reasons + self.core.status.ending(is_last=not self.core.remote_nodes.hosts)
         pools = self.core.pools
         if self._mesh is not None and self._mesh.guest:
             self._leave_as_guest(self._mesh)

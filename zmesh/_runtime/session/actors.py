@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 from zmesh._core.actors.outgoing import SENT_MAX
 from zmesh._core.records import Entry, Handle, Inputs, MethodCall, Spec
 from zmesh._runtime.reactor.reactor import LOOK_S
-from zmesh._runtime.session.detached import Detached
+from zmesh._runtime.session.detached import Detached, records_of
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
 from zmesh._runtime.session.tasks import with_captured
 from zmesh._runtime.session.values import INLINE_BYTES_MAX
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization
+from zmesh._wire.ids import actor_identity, is_durable
 from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.actors import NAME_FIND, NAME_TAKE
 from zmesh.exceptions import GetTimeoutError, MeshError, PendingCallsLimitExceededError
@@ -153,7 +154,7 @@ class Actors:
 
     def claim(self, oid: bytes) -> Entry | None:
         """Register a reference to an actor or object that is known by its ID only; None if it no longer exists."""
-        if oid in self._killed:
+        if actor_identity(oid) in self._killed:
             return None
         session, nested = self._session, self._session.core.nested
         with session.reactor.lock:
@@ -168,9 +169,13 @@ class Actors:
 
     def find(self, namespace: str, name: str) -> tuple[Entry, Any] | None:
         """Return (entry, description) of the actor with this name, with a reference counted; None if there is none."""
-        taken = self.ask_name(NAME_FIND, namespace, name)
-        found = self.claim(taken[2]) if taken else None
-        return None if found is None else (found, _unpacked(taken[3]))
+
+        def look() -> tuple[Entry, Any] | None:
+            taken = self.ask_name(NAME_FIND, namespace, name)
+            found = self.claim(taken[2]) if taken else None
+            return None if found is None else (found, _unpacked(taken[3]))
+
+        return look() or (look() if self.detached.await_move(namespace, name) else None)
 
     def await_name(self, name: str, tries: int) -> None:
         """Wait a moment for a name whose actor or group has died: the home node of the name will soon free it.
@@ -281,12 +286,16 @@ class Actors:
         return payload, with_captured(spec, inputs) if spec.held else inputs
 
     def kill(self, handle: Entry, name: str, *, ordered: bool, no_restart: bool) -> None:
-        """Kill an actor. Does not wait."""
-        core = self._session.core
+        """Kill an actor. Waits only for the record of a durable one, which would otherwise bring it back."""
+        core, oid = self._session.core, self._session.object_id(handle)
         if no_restart:
-            self._killed.append(self._session.object_id(handle))
+            self._killed.append(actor_identity(oid))
+        record = records_of(self._session).find(oid, stop=no_restart) if is_durable(oid) else None
         with self._session.reactor.turn() as now:
-            core.unresolved.kill(core.actors.find(handle, name, ordered=ordered), now, no_restart=no_restart)
+            actor = core.actors.find(handle, name, ordered=ordered)
+            if record is not None and record.output and not (actor.peer or actor.failure):
+                core.actors.found(record.output)
+            core.unresolved.kill(actor, now, no_restart=no_restart)
 
     def describe(self, handle: Entry, name: str, *, ordered: bool) -> str:
         """Return a few words on an actor: whether it lives, and how many calls of this process are unfinished."""

@@ -5,37 +5,85 @@
 
 So restarts, names and deaths of detached actors work as for all others. The owner runs no code of the user: it passes
 on the packed class and arguments. It ends when its program and the last of its actors have ended.
+
+An actor ends with its owner, so the owner is started on the node where the actor is expected to run. An actor that may
+restart on another node is also *durable*: zmesh/_detached/ replicates its order, and passes that to a new owner.
 """
 
+import os
 import threading
+import time
+import zlib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from zmesh import _system
+from zmesh._core.actors.last_state import MOVE
 from zmesh._core.effects import Send, Warn
-from zmesh._core.records import Entry, Handle, Inputs, Spec
+from zmesh._core.records import QUEUED, Actor, Entry, Handle, Inputs, Spec
+from zmesh._core.scheduling.labels import amount_of
+from zmesh._core.shapes import group_of, host_of, without_environment
 from zmesh._options.environments import packages_in
 from zmesh._options.limits import STREAMING
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
-from zmesh._wire.constraints import ENVIRONMENT, NODE
-from zmesh._wire.messages import PENDING
+from zmesh._wire.constraints import ENVIRONMENT, NODE, SPREAD, UNIT, is_constraint
+from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
+from zmesh._wire.messages import PENDING, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
 from zmesh.exceptions import MeshError, SerializationError
 
 if TYPE_CHECKING:
+    from zmesh._detached.records import Records
     from zmesh._runtime.session.session import Session
 
 NAME = "DetachedActors"  # name of the owner in errors and in the status
 ARGUMENTS_BYTES_MAX = 32 * 1024  # sum of the arguments of an actor; larger ones become objects of their own
+BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
+HOSTS_ASKED_MAX = 16  # for free resources
+
+
+def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
+    """Return a key for an actor or group: a mark, one byte of the hash of its (namespace, name), and random bytes."""
+    return (DURABLE_MARK if durable else DETACHED_MARK) + name_hash(called) + os.urandom(4)
+
+
+def name_hash(called: tuple[str, str]) -> bytes:
+    """Return the byte that decides which hosts hold the records for a (namespace, name)."""
+    return bytes([zlib.crc32("\0".join(called).encode()) & 0xFF])
+
+
+def records_of(session: "Session") -> "Records":
+    """Return a client for the records of durable actors and groups. Few programs need it, so it is imported late."""
+    from zmesh._detached.records import Records
+
+    return Records(session)
+
+
+def suitable_hosts(shapes: Sequence[Shape], totals: Sequence[Shape]) -> tuple[list[NodeID], dict[str, float]]:
+    """Return the hosts that could run the first feasible shape, and the resources that it needs."""
+    for shape in map(without_environment, shapes):
+        hosts = [host_of(one) for one in totals if one and all(amount_of(n, one) >= a for n, a in shape.items())]
+        if hosts:
+            return hosts, {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name)}
+    return [], {}
 
 
 class Owner:
     """Makes and owns detached actors, in a process of its own."""
 
     def __init__(self) -> None:
+        from zmesh._runtime.session.session import current
+
         # If memory runs out, the kernel kills workers first. Killing this one frees little and ends all its actors.
         _system.set_oom_score(0)
+        self._session = current()
+        self._session.environments.forget_program()
+
+    def keep_group(self, order: dict[str, Any]) -> None:
+        """Replicate a placement group of this node. Unlike a program, this process has no runtime_env to pass on."""
+        records_of(self._session).add(order["group"], order, [], [])
 
     def make(self, order: dict[str, Any], deps: list[ObjectRef[Any]], held: list[ObjectRef[Any]]) -> Any:
         """Make an actor, or find the one that has its name. Waits until the name is registered.
@@ -46,17 +94,18 @@ class Owner:
             held: the refs inside arguments, and those to which the class refers.
 
         Returns:
-            (handle of the actor that has the name, its packed description, whether it was made).
+            (handle of the actor that has the name, its packed description, whether it was made, *warnings).
         """
-        from zmesh._runtime.session.session import current
-
-        session = current()
+        session = self._session
         core, actors = session.core, session.actors
         if session.job != core.me:
             session.join(core.me, None)
             with session.reactor.turn():
-                core.effects.append(Send(core.node, Outlive()))
+                core.effects.append(Send(core.node, Outlive(order.get("config", {}))))
                 core.tasks.unseen.tell_at_once()
+        key, is_restart = order.get("key", b""), "config" in order
+        if is_restart:  # the only suitable host may be restarting
+            core.unschedulable.stays_pending = core.groups.stays_pending = lambda: True
         name = order["called"][1]
         there = [ref for ref, known in zip(deps, order["there"], strict=True) if known]
         self._bring(session, there, name)
@@ -66,7 +115,9 @@ class Owner:
         with session.reactor.lock:
             spec = core.new_spec(core.me, num_returns=STREAMING, **order["spec"])
             spec.modules = order["modules"]
-            handle = core.submission.new_actor(spec, order["args"], inputs, 0, name=spec.name, ordered=order["ordered"])
+            handle = core.submission.new_actor(
+                spec, order["args"], inputs, 0, name=spec.name, ordered=order["ordered"], key=key
+            )
         entry, description, made = actors.start_named(handle, order["called"], order["description"])
         if made:
             with session.reactor.turn():
@@ -74,7 +125,18 @@ class Owner:
         if made and len(there) < len(deps):
             late = [ref for ref in deps if ref not in there]
             threading.Thread(target=self._bring_late, args=(session, late, name), daemon=True).start()
-        return ObjectRef(entry, session), description, made
+        ref: ObjectRef[Any] = ObjectRef(entry, session)
+        warnings = []
+        if made and key.startswith(DURABLE_MARK) and not is_restart:
+            try:
+                records_of(session).add(ref.binary(), order | {"config": session.environments.job_config}, deps, held)
+            except MeshError as error:
+                warnings.append(f"the detached actor {name!r} cannot move to another node if its own stops: {error}")
+        if made and order.get("fits_now"):  # the program's next actor must not count on the same resources
+            creation, deadline = handle.actor.creation, time.monotonic() + BOOKING_TIMEOUT_S
+            while creation is not None and creation.state == QUEUED and time.monotonic() < deadline:
+                time.sleep(0.01)
+        return ref, description, made, *warnings
 
     @staticmethod
     def _bring(session: "Session", refs: list[ObjectRef[Any]], name: str) -> None:
@@ -106,7 +168,25 @@ class Detached:
     def __init__(self, session: "Session") -> None:
         self._session = session
         self._lock = threading.Lock()
-        self._owner: Handle | None = None
+        self._owners: dict[NodeID, Handle] = {}
+        self.sought: set[Actor | bytes] = set()  # the actors and groups that threads look for; under the reactor's lock
+        session.core.actors.relocate = session.core.groups.relocate = self._relocate
+
+    def _relocate(self, lost: Actor | bytes) -> None:
+        if lost not in self.sought:
+            self.sought.add(lost)
+            threading.Thread(target=lambda: records_of(self._session).relocate(lost), daemon=True).start()
+
+    @property
+    def is_in_mesh(self) -> bool:
+        """Whether there are, or may be, other hosts."""
+        information = self._session.information
+        return bool(information.get("relay") or not information.get("private", True))
+
+    def await_move(self, namespace: str, name: str) -> bool:
+        """If the actor or group with this name is moving to another node, wait until it has, and return True."""
+        is_internal = namespace.startswith("_") or namespace == "serve"  # libraries poll for their per-host actors
+        return self.is_in_mesh and not is_internal and records_of(self._session).await_name((namespace, name))
 
     def create(
         self,
@@ -123,20 +203,30 @@ class Detached:
         session = self._session
         session.groups.warn_if_private()
         tries = 0
-        while taken := session.actors.ask_name(NAME_FIND, *called):
-            found = session.actors.claim(taken[2])
+        while (taken := session.actors.ask_name(NAME_FIND, *called)) or self.await_move(*called):
+            found = session.actors.claim(taken[2]) if taken else None
             if found is not None:
                 return found, taken[3], False
             session.actors.await_name(called[1], tries)
             tries += 1
         payload, inputs = session.actors.pack(spec, *self._lighten(args, kwargs))
         inputs = inputs or Inputs()
-        shape, fallbacks = spec.shape, spec.fallbacks
-        if here:  # so that only the death of this node ends it; other nodes are fallbacks if this one lacks resources
-            shape, fallbacks = shape | self._here, [shape, *fallbacks]
+        shapes = [spec.shape, *spec.fallbacks]
+        drain = spec.options["actor"].get("drain") if self.is_in_mesh else None  # None for the actors of libraries
+        home = session.groups.lasting_node()
+        node = home
+        if drain:
+            node = self._expected_host(shapes, home)
+        elif called[0].startswith("_"):
+            node = host_of(spec.shape) or home
+        # So that only the death of this node ends it; other nodes are fallbacks if this one lacks resources.
+        shape, *fallbacks = [shapes[0] | _on(node), *shapes] if here and node == home else shapes
         told = {name: getattr(spec, name) for name in ("name", "options", "digest", "blob", "max_retries", "priority")}
         order = {
             "spec": told | {"shape": shape, "fallbacks": fallbacks},
+            "shapes": shapes,
+            "key": new_key(called, durable=drain == MOVE) if drain else b"",
+            "fits_now": node != home and not (host_of(shape) or group_of(shape)),
             "modules": spec.modules,
             "args": payload,
             "called": called,
@@ -144,30 +234,55 @@ class Detached:
             "ordered": ordered,
             "there": [entry.status != PENDING for entry in inputs.deps],
         }
-        call = (order, session.tasks.refs_of(inputs.deps), session.tasks.refs_of(inputs.held))
-        options = {"options": {"method": "make"}, "max_retries": -1, "retry_classes": ()}
-        method, _ = session.tasks.register(None, f"{NAME}.make", {}, 1, options, "make")
-        answer = session.actors.call(self._found(), NAME, method, call, {}, ordered=True, pending_max=0)
-        ref, known, made = session.get([answer._entry], None)[0]
+        refs_of = session.tasks.refs_of
+        ref, known, made, *warnings = self.call(
+            self.owner_on(node), "make", order, refs_of(inputs.deps), refs_of(inputs.held)
+        )
         with session.reactor.turn():
+            session.core.effects.extend(map(Warn, warnings))
             ref._entry.refs += 1
             session.core.actors.found(session.object_id(ref._entry))
         return ref._entry, known, made
 
-    @property
-    def _here(self) -> dict[str, int]:
-        return {f"{NODE}{self._session.groups.lasting_node().hex()}": 1}
+    def _expected_host(self, shapes: list[Shape], default: NodeID) -> NodeID:
+        """Return the node on which an actor will run if its owner is there, or `default` if that is not known yet."""
+        session = self._session
+        if group_of(shapes[0]):
+            return session.groups.only_host(shapes[0]) or default
+        hosts, needs = suitable_hosts(shapes, session.core.victim.totals)
+        if default in hosts or SPREAD in shapes[0]:
+            return default
+        for host in hosts[:HOSTS_ASKED_MAX]:
+            try:
+                free = session.status(2.0, host.hex(), brief=True)["resources"]["available"]
+            except MeshError:
+                continue
+            if host == host_of(shapes[0]) or all(free.get(name, 0) >= amount for name, amount in needs.items()):
+                return host
+        return default
 
-    def _found(self) -> Handle:
-        """Return the owner. It is made for the first actor, and again if it died."""
+    def call(self, owner: Handle, method: str, *args: Any) -> Any:
+        """Call a method of an owner, and return its result."""
+        session = self._session
+        options = {"options": {"method": method}, "max_retries": -1, "retry_classes": ()}
+        spec, _ = session.tasks.register(None, f"{NAME}.{method}", {}, 1, options, method)
+        reply = session.actors.call(owner, NAME, spec, args, {}, ordered=True, pending_max=0)
+        return session.get([reply._entry], None)[0]
+
+    def owner_on(self, node: NodeID) -> Handle:
+        """Return this process's owner on a node. It is made for the first actor, and again if it died."""
         with self._lock:
-            if self._owner is None or self._owner.actor.failure is not None:
-                shape = self._here | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
-                plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
-                options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
-                spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, NAME)
-                self._owner = self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
-            return self._owner
+            if node not in self._owners or self._owners[node].actor.failure is not None:
+                self._owners[node] = self.new_owner(node)
+            return self._owners[node]
+
+    def new_owner(self, node: NodeID) -> Handle:
+        """Start an owner, and return its handle with one reference counted."""
+        shape = _on(node) | {f"{ENVIRONMENT}{NAME}": 1}  # a new process that has run no task of the program
+        plan = {"places": {"": 1}, "async": False, "lent": {}, "name": ""}
+        options = {"options": {"max_calls": 1, "actor": plan}, "max_retries": -1, "retry_classes": ()}
+        spec, _ = self._session.tasks.register((Owner, None, None), NAME, shape, STREAMING, options, (NAME, node))
+        return self._session.actors.create(spec, (), {}, name=NAME, ordered=True)
 
     def _lighten(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Replace large arguments by refs, so that all of them fit into a message."""
@@ -181,3 +296,7 @@ class Detached:
             return value if small else self._session.values.put(value)
 
         return tuple(map(light, args)), {name: light(value) for name, value in kwargs.items()}
+
+
+def _on(node: NodeID) -> Shape:
+    return {f"{NODE}{node.hex()}": 1}

@@ -37,6 +37,7 @@ class Environments:
         self._session = session
         self.began = began
         self._far_workers = far_workers
+        self.job_config: dict[str, Any] = {}  # in a worker: the settings that it took over from its program
         self.here: Mapping[str, Any] = {}  # the runtime_env of this process, as users see it; replaced, never changed
         self._told: Any = None  # the same in the form for workers: see _options/environments.py, `describe`
         self._program: dict[str, Any] = {}  # in a worker: what `program_package` returned in its program
@@ -64,6 +65,10 @@ class Environments:
             self._program = program
         if told is not None:
             self._told, self.here = told, here
+
+    def forget_program(self) -> None:
+        """In a worker: submit tasks without the files of the program, because they may outlive it."""
+        self._program = None
 
     def of_task(self, given: Mapping[str, Any] | None) -> Any:
         """Return the environment of a task in the form for workers: that of this process, with `given` laid over it.

@@ -4,13 +4,14 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from zmesh._base.log import Log
-from zmesh._core.shapes import GROUP_ID_BYTES
+from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
+from zmesh._runtime.session.detached import new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
-from zmesh._wire.ids import NODE_ID_BYTES, NodeID
-from zmesh._wire.messages import PENDING, UNIT
+from zmesh._wire.ids import NODE_ID_BYTES, NodeID, is_durable
+from zmesh._wire.messages import PENDING, UNIT, Shape
 from zmesh._wire.messages.actors import GROUPS, NAME_FIND
-from zmesh.exceptions import ConfigError
+from zmesh.exceptions import ConfigError, MeshError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -46,37 +47,78 @@ class Groups:
         if detached:
             self.warn_if_private()
         home = self.lasting_node() if detached else core.node[:NODE_ID_BYTES]
+        durable = detached and session.actors.detached.is_in_mesh
+        if durable and name:
+            session.actors.detached.await_move(GROUPS, name)
         tries = 0
         while True:
+            key = new_key((GROUPS, name), durable=True) if durable else os.urandom(GROUP_ID_BYTES - NODE_ID_BYTES)
+            group: bytes = home + key
             with reactor.lock:
-                group: bytes = home + os.urandom(GROUP_ID_BYTES - NODE_ID_BYTES)
                 ticket = core.groups.create(group, job, name, strategy, bundles, told)
             try:
                 session.redeem(ticket)
-                return group
+                break
             except ConfigError as error:
                 holder = getattr(error, "holder", b"")
-                if not holder or self._lives(holder):
+                if not holder or self._living(holder) is not None:
                     raise
             session.actors.await_name(name, tries)
             tries += 1
+        if durable:
+            order = {"group": group, "called": (GROUPS, name), "creation": (name, strategy, bundles, told)}
+            try:
+                session.actors.detached.call(session.actors.detached.owner_on(home), "keep_group", order)
+            except (MeshError, AttributeError) as error:  # the owner of an earlier release lacks this method
+                why = "it runs an earlier release" if isinstance(error, AttributeError) else error
+                _log.warning("the detached placement group %s will stop with its node: %s", name or group.hex(), why)
+        return group
 
-    def _lives(self, group: bytes) -> bool:
-        """Ask the coordinator of a group whether it still exists."""
+    def _living(self, holder: bytes) -> dict[str, Any] | None:
+        """Return a group's row of the table, or None if it has ended. `holder` is its coordinator's ID and its key."""
         told = self._session.status()
-        node = group[:NODE_ID_BYTES].hex()
+        node, key = holder[:NODE_ID_BYTES].hex(), holder[NODE_ID_BYTES:].hex()
         if node != told["node"]:
             living = [one["node"] for one in told["members"] if one["state"] in ("alive", "suspect")]
             told = self._session.status(node=node) if node in living else {}
-        table = told.get("placement_groups", {}).get(group.hex(), {"state": "REMOVED"})
-        return bool(table["state"] != "REMOVED")
+        rows = told.get("placement_groups", {}).items()
+        return next((row for group, row in rows if group.endswith(key) and row["state"] != "REMOVED"), None)
 
     def find(self, name: str) -> tuple[bytes, list[dict[str, float]]] | None:
         """Return (ID, resources of each bundle) of the group with this name; None if the mesh has none."""
+        return self._find(name) or (
+            self._find(name) if self._session.actors.detached.await_move(GROUPS, name) else None
+        )
+
+    def _find(self, name: str) -> tuple[bytes, list[dict[str, float]]] | None:
         found = self._session.actors.ask_name(NAME_FIND, GROUPS, name)
-        if not found or not self._lives(found[2]):
+        row = self._living(found[2]) if found else None
+        if row is None:
             return None
-        return found[2], serialization.unpack_inline(found[3])
+        group = bytes.fromhex(row["placement_group_id"])
+        if is_durable(group):
+            with self._reactor.turn():
+                self._core.groups.relocated(group, found[2][:NODE_ID_BYTES])
+        return group, serialization.unpack_inline(found[3])
+
+    def coordinator(self, group: bytes) -> NodeID:
+        """Return the node that coordinates a group, or did last. Waits while a detached group is being taken over."""
+        node = self._core.groups.coordinator(group)
+        is_missing = is_durable(group) and self._living(node + group[NODE_ID_BYTES:]) is None
+        if is_missing and (found := records_of(self._session).locate_group(group)):
+            with self._reactor.turn():
+                self._core.groups.relocated(group, found)
+            return found
+        return node
+
+    def only_host(self, shape: Shape) -> NodeID:
+        """Return the node of the bundles in which a shape may run, or b"" unless there is exactly one."""
+        group = group_of(shape)
+        row = self._living(self.coordinator(group) + group[NODE_ID_BYTES:])
+        nodes = row["bundles_to_node_id"] if row is not None else {}
+        named = {node for index, node in nodes.items() if bundle_names(group, index, BUNDLE)[0] in shape}
+        hosts = named or set(nodes.values())
+        return bytes.fromhex(hosts.pop()) if len(hosts) == 1 else b""
 
     def lasting_node(self) -> NodeID:
         """Return the node for detached actors and groups: that of this program, or if it is a guest, another member."""
@@ -100,6 +142,9 @@ class Groups:
     def remove(self, group: bytes) -> None:
         """Remove a placement group. Waits until its coordinator has done so, or has died."""
         self._reactor.check_usable()
+        if is_durable(group):
+            self.coordinator(group)
+            records_of(self._session).find(group, stop=True)
         with self._reactor.lock:
             ticket = self._core.groups.remove(group)
         self._session.redeem(ticket)

@@ -18,7 +18,7 @@ from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
 from zmesh._wire.ids import PeerID
-from zmesh._wire.messages import FAILED, INLINE, PENDING, STORED
+from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
 from zmesh.exceptions import ArgumentError, GetTimeoutError, SerializationError
 
 if TYPE_CHECKING:
@@ -175,6 +175,30 @@ class Values:
             self._store.recycle(slab.segment)
             raise
         return (slab.segment, nbytes, self._core.me)
+
+    def export(self, entry: Entry) -> tuple[int, bytes]:
+        """Return (status, serialized value) of a resolved entry, without deserializing it.
+
+        Raises:
+            MeshError: the value is lost, or does not fit into this host's store.
+        """
+        self.localize([entry])
+        with self._reactor.lock:
+            status, value = self._core.places.location(entry)
+        if status == ERROR:
+            raise build_error(value)
+        return status, bytes(self._store.view(value[0], value[1], lambda: None)) if status == STORED else value
+
+    def restore(self, status: int, data: bytes) -> ObjectRef[Any]:
+        """Return the ref of a new object with the value that `export` returned."""
+        value: Any = data
+        if status == STORED:
+            slab = self._store.allocate(len(data))
+            slab.view[: len(data)] = data
+            self._store.commit(slab, len(data))
+            value = (slab.segment, len(data), self._core.me)
+        with self._reactor.lock:
+            return ObjectRef(self._core.references.put(status, value, []), self._session)
 
     def note(self, ref: ObjectRef[Any]) -> bytes:
         """Note a ref that is pickled as part of a value, and return its ObjectID."""

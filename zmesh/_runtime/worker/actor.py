@@ -96,7 +96,7 @@ class ActorProcess:
         self.id = actor_id(creation.victim, creation.seq)
         self.called: str = plan["name"]
         self.groups: list[str] = [name for name in plan["places"] if name]
-        self.restarts = creation.attempt
+        self.restarts = creation.attempt + plan.get("earlier_attempts", 0)
         self.instance: Any = None
         self.description: Any = None  # what handles know of it
         self._next: Running | None = None

@@ -460,6 +460,7 @@ class Worker:
         config = message.config
         if config:
             self.environment.join(config, message.job)
+            self.session.environments.job_config = config
             self._numpy_of_program = config.get("numpy", "")
         self.session.join(message.job, config.get("namespace"))
         self.recorder.belongs(message.job)

@@ -1,5 +1,6 @@
 """Actors. The creation task stays leased for the actor's lifetime, and calls go directly from caller to actor."""
 
+from dataclasses import field
 from typing import Annotated, Any
 
 from zmesh._wire.ids import ObjectID, PeerID
@@ -8,6 +9,8 @@ from zmesh._wire.schema import Empty, Nothing, Resolved, Shape, message
 ACTOR_DEAD = 1 << 62  # the version of an actor that will not come back
 NAME_TAKE, NAME_FIND, NAME_DROP, NAME_KEEP = range(4)
 GROUPS = ""  # the namespace of placement groups: no actor's is empty
+SUPERVISORS = "_supervisors"  # the namespace of the actors of zmesh/_detached/, which no list of names shows
+SUPERSEDED = "another one took its place while its node was considered dead"  # why an actor or group ended
 
 NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupID, description for handles)
 
@@ -88,10 +91,14 @@ class NoHandles:
 
 @message(75)
 class KillActor:
-    """Caller to an actor's home, which forwards it to the owner: kill the actor, with `no_restart` permanently."""
+    """Caller to an actor's home, which forwards it to the owner: kill the actor, with `no_restart` permanently.
+
+    `superseded` means that a partition has left two instances of a detached actor, and callers should find the other.
+    """
 
     actor: ObjectID
     no_restart: bool
+    superseded: bool = False
 
 
 @message(102)
@@ -151,5 +158,7 @@ class NameReply:
 class Outlive:
     """Worker to its node: this actor owns detached actors, which must outlive its program.
 
-    From now on the worker counts as a program of its own, with the settings of the one that created it.
+    From now on the worker counts as a program of its own, with the settings of the one that created it, or `config`.
     """
+
+    config: dict[str, Any] = field(default_factory=dict)

@@ -1,10 +1,12 @@
 """Placement groups: resources reserved together.
 
 A group's ID is the NodeID of its *coordinator*, the node of the client that made it, and 8 random bytes. A
-*participant* is a node that holds bundles of it.
+*participant* is a node that holds bundles of it. A detached group keeps its ID when it gets another coordinator.
 """
 
-from zmesh._wire.ids import PeerID
+from dataclasses import field
+
+from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
 GroupID = PeerID  # as long
@@ -15,7 +17,7 @@ class CreateGroup:
     """Client to its own node, the coordinator: reserve these bundles with this `strategy`. The reply is GroupReply.
 
     The group is removed when the driver `job` exits; that is empty for a detached group. `description` is returned to
-    clients that look the group up by name.
+    clients that look the group up by name. If the node takes over a detached group, `nodes` locates its bundles.
     """
 
     request: int
@@ -25,14 +27,19 @@ class CreateGroup:
     strategy: str
     bundles: list[Shape]
     description: bytes = b""
+    nodes: list[NodeID | Empty] = field(default_factory=list)
 
 
 @message(54)
 class RemoveGroup:
-    """Client to coordinator: remove the group, and stop its tasks and actors. The reply is GroupReply."""
+    """Client to coordinator: remove the group, and stop its tasks and actors. The reply is GroupReply.
+
+    `superseded` means that the group continues under another coordinator.
+    """
 
     request: int
     group: GroupID
+    superseded: bool = False
 
 
 @message(55)
@@ -113,6 +120,21 @@ class AskGroup:
 
     Commit or ReleaseBundles follows, possibly later.
     """
+
+    group: GroupID
+    epoch: int
+
+
+@message(142)
+class ReleaseUnused:
+    """Coordinator to participant: release the reservations of this incomplete group in which nothing runs."""
+
+    group: GroupID
+
+
+@message(143)
+class BundlesReleased:
+    """Participant to coordinator: it has released the bundles of that epoch, in reply to ReleaseUnused."""
 
     group: GroupID
     epoch: int

@@ -1,0 +1,137 @@
+"""Detached actors and placement groups outlive the node that created them, and their handles keep working."""
+
+import os
+import signal
+
+import pytest
+
+import zmesh
+from tests.mesh.test_detached import programs  # noqa: F401
+from tests.mesh.test_hosts import nodes  # noqa: F401
+from tests.until import until
+from zmesh import lifecycle
+from zmesh.exceptions import ActorDiedError, ActorNotFoundError
+from zmesh.util import get_placement_group, placement_group_table, remove_placement_group
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.slow
+
+SAVED = """
+from zmesh.util.checkpoint import Store
+@zmesh.remote(checkpoint=Store(os.path.abspath("states")), lifetime="detached", max_restarts=1)
+class Saved(Counter.__wrapped__):
+    def __init__(self, large=(), inside=None):
+        super().__init__(len(large), inside)
+    def file(self):
+        return open("data").read()
+    def __zmesh_save__(self):
+        return self.count
+    def __zmesh_restore__(self, count):
+        self.count = count
+"""
+
+
+def get(ref):
+    return zmesh.get(ref, timeout=90)
+
+
+def kill(nodes, node, left):
+    os.kill(node.pid, signal.SIGKILL)
+    nodes.await_members(nodes.all[0], left)
+
+
+def test_an_actor_moves_with_its_arguments_and_files_and_only_a_death_uses_a_restart(nodes, programs, tmp_path):
+    client, first = nodes.start(num_cpus=0), nodes.start()
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files/data").write_text("text")
+    options = "name='kept', runtime_env={'working_dir': 'files'}"
+    programs.run(first, f"{SAVED}Saved.options({options}).remote(bytes(200_000), [zmesh.put(numpy.ones(50_000))])")
+    zmesh.init(client.name)
+    kept = zmesh.get_actor("kept")
+    assert get(kept.add.remote()) == 200_001
+    second = nodes.start()
+    assert lifecycle.stop(first.name).notes == []
+    assert get([kept.add.remote(), kept.where.remote()]) == [200_002, second.id]
+    third = nodes.start()
+    kill(nodes, second, 2)
+    assert zmesh.get_actor("kept") == kept
+    assert get([kept.where.remote(), kept.read.remote(), kept.file.remote()]) == [third.id, 50_000.0, "text"]
+    kill(nodes, third, 1)
+    with pytest.raises(ActorDiedError, match="no restarts left"):
+        get(kept.add.remote())
+    with pytest.raises(ActorNotFoundError):
+        zmesh.get_actor("kept")
+
+
+def test_a_drain_of_the_creating_node_loses_no_state_and_revives_nothing(nodes, programs):
+    server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
+    code = """
+Counter.options(name="plain", lifetime="detached").remote()
+Saved.options(name="owned by the desk", scheduling_strategy="SPREAD").remote()
+zmesh.kill(Saved.options(name="killed", num_cpus=0).remote())
+zmesh.wait([Saved.options(name="exited", num_cpus=0).remote().end.remote()])
+"""
+    programs.run(desk, SAVED + code)
+    zmesh.init(server.name)
+    actors = [zmesh.get_actor(name) for name in ("plain", "owned by the desk")]
+    assert get([actor.add.remote() for actor in actors]) == [1, 1]
+    lifecycle.stop(desk.name)
+    assert get([actor.add.remote() for actor in actors]) == [2, 2]
+    zmesh.kill(actors[1])
+    for name in "killed", "exited", "owned by the desk":
+        with pytest.raises(ActorNotFoundError):
+            zmesh.get_actor(name)
+
+
+def test_a_group_keeps_its_id_and_its_surviving_bundles(nodes, programs):
+    server, creator = nodes.start(resources={"disk": 1}), nodes.start()
+    code = """
+group = zmesh.util.placement_group([{"CPU": 1, "disk": 1}, {"CPU": 1}], name="places", lifetime="detached")
+assert group.wait(60)
+Counter.options(name="inside", lifetime="detached", placement_group=group, placement_group_bundle_index=0).remote()
+"""
+    programs.run(creator, code)
+    zmesh.init(server.name)
+    group, inside = get_placement_group("places"), zmesh.get_actor("inside")
+    assert get([group.ready(), inside.add.remote()]) == [group, 1]
+    spare = nodes.start()
+    kill(nodes, creator, 2)
+    where = zmesh.remote(lambda: zmesh.get_runtime_context().get_node_id())
+    assert get(where.options(placement_group=group, placement_group_bundle_index=1).remote()) == spare.id
+    assert get(inside.add.remote()) == 2
+    assert get_placement_group("places") == group
+    assert placement_group_table(group)["bundles_to_node_id"] == {0: server.id, 1: spare.id}
+    remove_placement_group(group)
+    until(lambda: zmesh.available_resources().get("CPU") == 2)
+
+
+def test_handles_work_after_the_callers_node_was_considered_dead(nodes, programs):
+    server, laptop = nodes.start(), nodes.start(num_cpus=0)
+    code = "for n in 0, 1: Counter.options(name=str(n), lifetime='detached', max_restarts=n).remote()"
+    programs.run(server, code)
+    zmesh.init(laptop.name)
+    actors = [zmesh.get_actor(name) for name in "01"]
+    assert get([actor.add.remote() for actor in actors]) == [1, 1]
+    os.kill(laptop.pid, signal.SIGSTOP)
+    try:
+        nodes.await_members(server, 1)
+    finally:
+        os.kill(laptop.pid, signal.SIGCONT)
+    get([actor.where.options(max_task_retries=-1).remote() for actor in actors])
+    assert get([actor.add.remote() for actor in actors]) == [2, 2]
+
+
+def test_killing_the_supervisor_or_the_owner_does_not_end_an_actor(nodes, programs):
+    first, _ = nodes.start(), nodes.start(num_cpus=0)
+    programs.run(first, f"{SAVED}Saved.options(name='kept', max_task_retries=-1).remote()")
+    zmesh.init(first.name)
+    kept, supervisor = zmesh.get_actor("kept"), zmesh.get_actor(f"supervisor on {first.id}", "_supervisors")
+    pid = get(kept.pid.remote())
+    os.kill(get(supervisor.__zmesh_call__.remote(lambda self: os.getpid())), signal.SIGKILL)
+    until(lambda: get(supervisor.__zmesh_call__.remote(lambda self: len(self._instances))))
+    assert get(kept.pid.remote()) == pid
+    status = zmesh.status()
+    [owner] = [row["owner"] for row in status["detached"] if row["name"] == "kept"]
+    os.kill(next(client["pid"] for client in status["clients"] if client["peer"] == owner), signal.SIGKILL)
+    until(lambda: get(kept.pid.remote()) != pid)

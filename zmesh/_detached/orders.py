@@ -1,0 +1,50 @@
+"""Packs the order for a detached actor together with the objects that it needs, without deserializing user code."""
+
+import pickle
+from typing import Any
+
+from zmesh._options.environments import packages_in
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh._runtime.session.session import Session
+from zmesh._wire.messages import INLINE, STORED
+from zmesh.exceptions import ConfigError
+
+BYTES_MAX = 256 << 20  # three hosts hold this in memory as long as the actor lives
+NESTED_TIMEOUT_S = 1.0  # nested refs that have no value by then are not copied
+
+Refs = list[ObjectRef[Any]]
+
+
+def pack(session: Session, order: dict[str, Any], deps: Refs, held: Refs) -> tuple[bytes, list[bytes]]:
+    """Return a package with the arguments of `Owner.make`, and the IDs of the nested refs that it does not contain.
+
+    Raises:
+        MeshError: The arguments and files are too large, or lost.
+    """
+    files = [package[1] for package in packages_in(order["spec"]["options"])]
+    required = {ref.binary(): ref._entry for ref in (*deps, *(ref for ref in held if ref.binary() in files))}
+    nested = {ref.binary(): ref._entry for ref in held if ref.binary() not in required}
+    for entries, timeout in (required, None), (nested, NESTED_TIMEOUT_S):
+        if entries:
+            session.wait(list(entries.values()), len(entries), timeout)
+    values, room = {}, BYTES_MAX
+    for oid, entry in (required | nested).items():
+        size = entry.value[1] if entry.status == STORED else len(entry.value) if entry.status == INLINE else 0
+        if oid in required and size > room:
+            raise ConfigError(f"its arguments and files are larger than {BYTES_MAX >> 20} MiB")
+        if oid in required or 0 < size <= room:  # an actor handle has no value
+            values[oid] = session.values.export(entry)
+            room -= size
+    package = pickle.dumps((pickle.dumps(order), [ref.binary() for ref in deps], values))
+    return package, [oid for oid in nested if oid not in values]
+
+
+def unpack(session: Session, package: bytes) -> tuple[dict[str, Any], Refs, Refs]:
+    """Store the objects of a package on this host, and return the arguments for `Owner.make`."""
+    order, deps, values = pickle.loads(package)
+    refs = {oid: session.values.restore(*value) for oid, value in values.items()}
+    # A pickled ref contains its ID literally. IDs are random and of one length, so they can be replaced in place, even
+    # within the pickles of the class and its arguments.
+    for oid, ref in refs.items():
+        order = order.replace(oid, ref.binary())
+    return pickle.loads(order), [refs[oid] for oid in deps], list(refs.values())

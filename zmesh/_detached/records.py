@@ -1,0 +1,163 @@
+"""The client of the supervisors: adds records, and finds where a durable actor or placement group is now."""
+
+import contextlib
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from zmesh._core.actors.caller import KILLED
+from zmesh._core.actors.directory import may_continue
+from zmesh._core.records import Actor
+from zmesh._core.shapes import host_of
+from zmesh._jobs.record import COPIES, RUNNING, Record, merged, ranked
+from zmesh._runtime.session.detached import name_hash
+from zmesh._runtime.session.session import Session
+from zmesh._wire.ids import DURABLE_MARK, NODE_ID_BYTES, NodeID, detached_key, is_durable
+from zmesh._wire.messages.actors import NAME_FIND, SUPERSEDED, SUPERVISORS
+from zmesh._wire.messages.groups import GroupState
+from zmesh.actor import ActorHandle
+from zmesh.exceptions import GetTimeoutError, MeshError
+
+HOSTS_ASKED_MAX = 2 * COPIES  # for a name; new hosts may rank before its holders
+CALL_TIMEOUT_S = 10.0
+HOME_TIMEOUT_S = 5.0  # how long to wait for the home of an actor without a record to return
+RECORD_TIMEOUT_S = 20.0  # how long to look for a record that no host seems to have
+MOVE_TIMEOUT_S = 60.0  # how long a lookup waits for a move
+
+
+def supervisor_name(node: str) -> str:
+    """Return the actor name of a host's supervisor."""
+    return f"supervisor on {node}"
+
+
+def record_id(one: bytes) -> str:
+    """Return the record ID for the ID of an actor or group. The hash of its name selects the holders."""
+    key = detached_key(one).removeprefix(DURABLE_MARK)
+    return f"{key[:1].hex()}/{key[1:].hex()}"
+
+
+def record_name(called: tuple[str, str]) -> str:
+    """Return the record name for a (namespace, name). It has the same holders as the record ID."""
+    return f"{name_hash(called).hex()}/{called[0]}\0{called[1]}"
+
+
+class Records:
+    """The records of a mesh. Any thread. It never connects anew, because its threads may outlive the session."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def add(self, one: bytes, order: dict[str, Any], deps: list[Any], held: list[Any]) -> None:
+        """Replicate an actor or group of this node.
+
+        Raises:
+            MeshError: It cannot be replicated.
+        """
+        from zmesh._detached.supervisor import ensure_supervisor
+
+        reply = ensure_supervisor(one[:NODE_ID_BYTES].hex()).add.remote(one, order, deps, held)
+        if error := self._session.get([reply._entry], None)[0]:
+            raise MeshError(error)
+
+    def find(self, one: bytes, *, stop: bool = False) -> Record | None:
+        """Return the record of an actor or group, optionally marking it as killed. None if no host has it."""
+        key = record_id(one)
+        return next(iter(self._ask(ranked(key, self._hosts()), key, stop=stop)), None)
+
+    def await_name(self, called: tuple[str, str]) -> bool:
+        """If a live record has this (namespace, name), wait until the name is registered, and return True.
+
+        Raises:
+            GetTimeoutError: No host has taken it over in time.
+        """
+        name = record_name(called)
+        for waited_s in _attempts():
+            if all(record.stop for record in self._ask(ranked(name, self._hosts())[:HOSTS_ASKED_MAX], name)):
+                return False
+            if self._session.actors.ask_name(NAME_FIND, *called):
+                return True
+            if waited_s > MOVE_TIMEOUT_S:
+                break
+        raise GetTimeoutError(f"the node of {called[1]!r} is gone, and no other has taken it over yet; try again later")
+
+    def relocate(self, lost: Actor | bytes) -> None:
+        """Look for an actor or group whose node is gone, and tell the core the outcome."""
+        session = self._session
+        with contextlib.suppress(MeshError):  # the session has ended
+            if isinstance(lost, Actor):
+                self._relocate_actor(lost)
+                return
+            node = self.locate_group(lost)
+            with session.reactor.turn() as now:
+                session.actors.detached.sought.discard(lost)
+                if node:
+                    session.core.groups.relocated(lost, node)
+                else:
+                    text = "it was removed, or its node is gone and no other has taken it over"
+                    session.core.groups.state_changed(GroupState(lost, "REMOVED", text, []), now)
+
+    def _relocate_actor(self, actor: Actor) -> None:
+        session, durable, seen_s = self._session, is_durable(actor.oid), 0.0
+        time.sleep(0.1)  # the list of members lags behind the notice that a node is gone
+        for waited_s in _attempts():
+            record, hosts = self.find(actor.oid) if durable else None, self._hosts()
+            oid, seen_s = (actor.oid, seen_s) if record is None else (record.output, waited_s)
+            timeout_s = HOME_TIMEOUT_S if hosts and not durable else RECORD_TIMEOUT_S
+            with session.reactor.turn() as now:
+                if not (actor.homeless and actor.open):
+                    pass
+                elif record is not None and (record.over or record.stop):
+                    why = f"{record.why}, and it has no restarts left" if record.over == "lost" else record.why
+                    session.core.actors.give_up(actor, KILLED if record.stop else why, now)
+                elif oid[:NODE_ID_BYTES].hex() in hosts and (oid != actor.oid or not may_continue(actor.homeless)):
+                    session.core.actors.relocated(actor, oid)
+                elif waited_s - seen_s > timeout_s:
+                    session.core.actors.give_up(actor, "", now)
+                else:
+                    continue
+                session.actors.detached.sought.discard(actor)
+                return
+
+    def locate_group(self, group: bytes) -> NodeID:
+        """Wait until a group has a coordinator, and return that; b"" if it has ended or does not get one."""
+        for waited_s in _attempts():
+            record = self.find(group)
+            if record is not None and (record.over or record.stop):
+                break
+            # An owner whose program has ended cannot call supervisors, so without a record all nodes are asked.
+            for node in self._hosts():
+                if record is None or (record.node, record.state) == (node, RUNNING):
+                    with contextlib.suppress(GetTimeoutError):
+                        row = self._session.status(2.0, node)["placement_groups"].get(group.hex())
+                        if row is not None and row["why"] != SUPERSEDED:
+                            return bytes.fromhex(node)
+            if waited_s > (RECORD_TIMEOUT_S if record is None else MOVE_TIMEOUT_S):
+                break
+        return b""
+
+    def _hosts(self) -> list[str]:
+        self._session.check_open()
+        return [host_of(total).hex() for total in self._session.core.victim.totals if total]
+
+    def _ask(self, hosts: list[str], wanted: str, *, stop: bool = False) -> list[Record]:
+        """Return the merged replies of the first COPIES hosts that have such records; see `DetachedTable.request`."""
+        session, holders = self._session, 0
+        found: dict[str, Record] = {}
+        for node in hosts:
+            with contextlib.suppress(MeshError):  # the host has just died
+                if supervisor := session.actors.find(SUPERVISORS, supervisor_name(node)):
+                    reply = ActorHandle(supervisor[0], session, supervisor[1]).request.remote(wanted, stop=stop)
+                    records = session.get([reply._entry], CALL_TIMEOUT_S)[0]
+                    found |= {one.job_id: merged(found.get(one.job_id, one), one) for one in records}
+                    holders += bool(records)
+            if holders == COPIES:
+                break
+        return list(found.values())
+
+
+def _attempts() -> Iterator[float]:
+    """Yield the seconds since the first attempt, with growing pauses."""
+    started = time.monotonic()
+    while True:
+        yield (waited_s := time.monotonic() - started)
+        time.sleep(min(1.0, 0.1 + waited_s / 10))

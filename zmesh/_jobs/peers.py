@@ -1,0 +1,123 @@
+"""Exchanges the records of a job table with the actors that hold the tables of other hosts."""
+
+import logging
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh._jobs.job_table import JobTable, Member
+from zmesh._jobs.record import Record
+from zmesh.runtime_context import get_runtime_context
+
+PROBE_INTERVAL_S = 5.0  # between probes of peers; a manager that was killed may leave a job unfinished
+NOT_READY = object()
+
+_log = logging.getLogger("zmesh.jobs")
+
+
+class Peers:
+    """The peers of one table. Call `send` and `receive` with the lock held.
+
+    Args:
+        me: The node ID of this host.
+        lock: Guards the table.
+        connect: Returns a host's actor, which has the method `merge`, or None. It may block.
+        wake: Requests a step of the table.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        table: JobTable,
+        lock: threading.Condition,
+        connect: Callable[[str], Any],
+        wake: Callable[[], None],
+    ) -> None:
+        self._me = me
+        self._table = table
+        self._lock = lock
+        self._connect = connect
+        self._wake = wake
+        self.other_pythons: set[str] = set()  # minor Python versions of incompatible members
+        self._handles: dict[str, Any] = {}  # {node: its actor}
+        self._starting: set[str] = set()  # nodes whose actors are being looked up or created
+        self._in_flight: dict[str, tuple[Any, list[Record]]] = {}  # {node: (ref of its reply, the records sent)}
+        self._probed_s = 0.0
+        self._probes: dict[str, list[Record]] = {}  # {node: its probe}, until the node's actor is found
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a reply is pending."""
+        return bool(self._starting or self._in_flight)
+
+    def members(self) -> dict[str, Member]:
+        """Return the live hosts that can run jobs. Also record which are leaving, and other Python versions."""
+        status = internal.node_status()
+        alone = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
+        known = [one for one in status.get("members") or [alone] if one["total"]]
+        living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
+        with self._lock:
+            self._table.mark_leaving(one["node"] for one in known if one["state"] in ("leaving", "left"))
+            if get_runtime_context().leaving_in() is not None:
+                self._table.mark_leaving([self._me])
+            self.other_pythons = {cluster.other_python(one) for one in living} - {""}
+        members = {
+            one["node"]: Member(
+                {"CPU": 0.0, **one["available"]} if one["state"] != "leaving" else {"CPU": -1.0}, one["total"]
+            )
+            for one in living
+            if not cluster.other_python(one)
+        }
+        return {self._me: Member({"CPU": -1.0}, {})} | members
+
+    def receive(self) -> None:
+        """Process the replies that have arrived."""
+        for node, (ref, records) in list(self._in_flight.items()):
+            reply = poll(ref, lambda error: None)
+            if reply is not NOT_READY:
+                del self._in_flight[node]
+                if reply is None:  # that actor has died, and will be restarted
+                    self._handles.pop(node, None)
+                    self._table.reset_peer(node)
+                else:
+                    self._table.on_reply(node, records, reply)
+
+    def send(self, news: dict[str, list[Record]], members: Mapping[str, Member], now: float) -> None:
+        """Send {node: records} and due probes, except to hosts whose last reply is still pending."""
+        self._handles = {node: handle for node, handle in self._handles.items() if node in members}
+        if now >= self._probed_s + PROBE_INTERVAL_S:
+            self._probed_s = now
+            self._probes = self._table.probes(members)
+        for node, records in (self._probes | news).items():
+            peer = self._handles.get(node)
+            if peer is None and node not in self._starting:
+                self._starting.add(node)
+                threading.Thread(target=self._find, args=(node,), daemon=True).start()
+            elif peer is not None and node not in self._in_flight:
+                self._in_flight[node] = peer.merge.remote(records, self._me), records
+        self._probes = {node: records for node, records in self._probes.items() if node in self._starting}
+
+    def _find(self, node: str) -> None:
+        """Get a handle of a host's actor. It runs in a thread of its own, because a silent host may delay it."""
+        try:
+            peer = self._connect(node)
+        except Exception as error:  # a later step tries again
+            _log.debug("%s", error)
+            peer = None
+        with self._lock:
+            self._starting.remove(node)
+            if peer is not None:
+                self._handles[node] = peer
+                self._wake()
+
+
+def poll(ref: Any, failed: Callable[[Exception], Any]) -> Any:
+    """Return the value of a ref, `failed(error)` if it failed, or NOT_READY."""
+    if not api.wait([ref], timeout=0)[0]:
+        return NOT_READY
+    try:
+        return api.get(ref)
+    except Exception as error:
+        return failed(error)
