@@ -194,7 +194,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     zmesh run --num-cpus 4 --restarts 3 -- python train.py
     """
     from zmesh._jobs.client import JobNotFoundError, new_id
-    from zmesh._jobs.record import SEPARATE_STDERR
+    from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR
 
     jobs = _jobs(name)
     if detach:
@@ -207,7 +207,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     # If both streams go to one place, such as a terminal, a single descriptor keeps their exact order.
     separate = not os.path.sameopenfile(1, 2)
     try:
-        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR: "1"} if separate else {}, **options)
+        _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if separate else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
         _print(jobs, job_id, follow=True, separate=separate)
         code = _exit_code(jobs.wait(job_id))

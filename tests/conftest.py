@@ -90,6 +90,7 @@ def places_of_their_own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
     with tempfile.TemporaryDirectory(prefix="zt-") as runtime, pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_RUNTIME_DIR", runtime)  # pytest's own directories leave no room for names of sockets
         patch.setenv("XDG_CONFIG_HOME", str(tmp_path_factory.mktemp("config")))
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.setenv("ZMESH_CACHE_DIR", str(tmp_path_factory.mktemp("cache")))
         patch.setenv("ZMESH_RESULTS_DIR", str(tmp_path_factory.mktemp("results")))
         yield

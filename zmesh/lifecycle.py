@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, field
@@ -89,7 +90,9 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
     record = rundir.find(name)
     if record is None or record["private"]:
         try:
-            return _described(name, processes.start_node(settings, private=False, name=name).record, new=True)
+            record = processes.start_node(settings, private=False, name=name).record
+            warning = ". ".join(filter(None, (record.get("warning"), _resume_jobs(record))))
+            return _described(name, record | {"warning": warning}, new=True)
         except AlreadyRunningError:  # another process is starting this node, and it may not be ready yet
             deadline = time.monotonic() + processes.START_TIMEOUT_S
             while (record := rundir.find(name)) is None:
@@ -117,6 +120,33 @@ def start(name: str, settings: dict[str, Any]) -> RunningNode:
             raise
         return start(name, settings)  # it was killed a moment ago
     return _described(name, record, new=False)
+
+
+def _job_folders(run_dir: str) -> list[str]:
+    """Return where a node's job records may be: in its state directory, if it has one, and the runtime directory."""
+    from zmesh._runtime.host import rundir
+
+    top, name = os.path.split(run_dir)
+    state = (rundir.running(run_dir) or {}).get("state_directory")
+    return [*([state] if state else []), os.path.join(top, JOBS_FOLDER, name)]
+
+
+def _resume_jobs(record: dict[str, Any]) -> str:
+    """Start the job manager of a new node if an earlier one has left records. Return a warning, or ""."""
+    import glob
+    import subprocess
+    import tempfile
+
+    if not any(glob.glob("*/states/*", root_dir=folder) for folder in _job_folders(record["path"])):
+        return ""
+    command = [sys.executable, "-P", "-m", "zmesh._jobs.resume", record["name"]]  # this process may have a session
+    try:
+        # In a directory without files, because a program's files are sent to other hosts.
+        with tempfile.TemporaryDirectory(dir=record["path"]) as empty:
+            subprocess.run(command, cwd=empty, capture_output=True, timeout=60, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return "its saved jobs were not resumed: run `zmesh job list` to try again and see why"
+    return ""
 
 
 def _described(name: str, record: dict[str, Any], *, new: bool) -> RunningNode:
@@ -183,10 +213,9 @@ def stop(
 
 def _record_stop(record: dict[str, Any]) -> None:
     """Record that a node is stopped deliberately, so that its jobs do not use up a restart when they resume."""
-    top, name = os.path.split(record["path"])
-    path = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
-    with contextlib.suppress(OSError), open(path, "ab") as file:  # without jobs there is no folder
-        file.write(f"{record['node']}\n".encode())
+    for folder in _job_folders(record["path"]):  # without jobs there is no folder
+        with contextlib.suppress(OSError), open(os.path.join(folder, STOPPED_FILE), "ab") as file:
+            file.write(f"{record['node']}\n".encode())
 
 
 def stop_all(**how: Any) -> list[StoppedNode]:

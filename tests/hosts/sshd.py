@@ -20,7 +20,8 @@ AuthorizedKeysFile {folder}/key.pub
 PidFile {home}/pid
 StrictModes no
 UsePAM no
-SetEnv XDG_RUNTIME_DIR={home}/run XDG_CONFIG_HOME={home}/config XDG_CACHE_HOME={home}/cache PATH={path}
+SetEnv XDG_RUNTIME_DIR={home}/run XDG_CONFIG_HOME={home}/config XDG_CACHE_HOME={home}/cache \
+XDG_STATE_HOME={home}/state PATH={path}
 """
 _CLIENT = """
 Host {name}

@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 import zmesh
 from tests.mesh.test_hosts import ZMESH, Nodes, nodes  # noqa: F401  # a fixture
+from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ConfigError
@@ -146,3 +148,33 @@ def test_run_keeps_the_order_of_streams_that_go_to_one_place(nodes: Nodes) -> No
     command = [*ZMESH, "run", "--node", nodes.start().name, "echo 1 >&2; echo 2; echo 3 >&2; echo 4"]
     output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True, timeout=120)
     assert output.splitlines()[1:] == ["1", "2", "3", "4"]
+
+
+def test_a_job_resumes_by_itself_after_a_reboot_and_its_old_files_are_removed(nodes, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    node, starts, files = nodes.start(), tmp_path / "starts", tmp_path / "files"
+    files.mkdir()
+    (files / "job.sh").write_text(f"pwd >> {starts}; sleep 600")
+    told("job", "submit", "--node", "n0", "--restarts", "1", "--working-dir", str(files), "--", "sh job.sh")
+    until(lambda: starts.exists() and starts.read_text())
+    processes = [node.pid, *(worker["pid"] for worker in lifecycle.status("n0")["workers"] if worker["pid"])]
+    os.kill(node.pid, signal.SIGKILL)
+    until(lambda: all(map(gone, processes)))
+    shutil.rmtree(pathlib.Path(os.environ["XDG_RUNTIME_DIR"], "zmesh"))
+    lifecycle.start("n0", {"num_cpus": 1})
+    until(lambda: len(starts.read_text().split()) == 2)
+    assert [os.path.exists(path) for path in starts.read_text().split()] == [False, True]
+
+
+def test_logs_are_rotated_and_their_directory_is_recreated(nodes, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    nodes.start()
+    size, command = 70 << 20, f"head -c {70 << 20} /dev/zero"
+    assert len(told("run", "--node", "n0", "--", command)) == size
+    (logs,) = tmp_path.glob("zmesh-job-logs-*")
+    shutil.rmtree(logs)
+    job = told("job", "submit", "--node", "n0", "--", command).split()[-1]
+    told("job", "wait", job, "--node", "n0")
+    notice, _, rest = told("job", "logs", job, "--node", "n0").partition("\n")
+    assert notice[:100] == f"[zmesh: {size - len(rest):,} bytes of output are lost]"
+    assert 32 << 20 <= len(rest) == sum(file.stat().st_size for file in logs.iterdir())

@@ -2,12 +2,15 @@
 
 import os
 import pathlib
+import random
+import shutil
 import tempfile
 
 import pytest
 
-from zmesh._jobs.job_table import JobTable, Member
-from zmesh._jobs.log_directory import create_log_directory
+from zmesh._jobs import record_files, streams
+from zmesh._jobs.job_table import JobTable, Member, SyncReply
+from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.record import Order, Record
 from zmesh._jobs.record_files import RecordFiles
 
@@ -39,3 +42,64 @@ def test_the_next_manager_of_a_host_goes_on_with_the_jobs_of_one_that_was_killed
     assert second.records["job"].attempt == 1
     files.save({})
     assert RecordFiles(str(tmp_path / "node")).names() == []
+
+
+def test_an_outdated_saved_record_does_not_fail_a_job_that_has_moved():
+    members = dict.fromkeys("ab", Member({"CPU": 1.0}, {"CPU": 1.0}))
+    saved = Record(Order("job", "", "true"), node="gone", started_s=1.0)
+    for me, other in "ab", "ba":
+        table = JobTable(me)
+        table.restore([saved], 0.0)
+        sent = table.step(members, [], 100.0).send[other]
+        table.on_reply(other, sent, SyncReply([saved.changed(attempt=1, moved=1, node=other)]))
+        table.step(members, [], 101.0)
+        assert (table.records["job"].over, table.records["job"].node) == ("", other)
+
+
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_records_move_from_the_runtime_directory_to_the_state_directory(tmp_path, monkeypatch, is_writable):
+    record, state, runtime = Record(Order("job", "", "true")), tmp_path / "state", tmp_path / ".jobs/node"
+    RecordFiles(str(tmp_path / "node")).save({"job": record})
+    monkeypatch.setattr(record_files, "_job_folders", lambda run_dir: [str(state), str(runtime)])
+    if not is_writable:
+        state.touch()
+    assert list(RecordFiles("").load()) == [record]
+    if is_writable:
+        shutil.rmtree(runtime)
+        assert state.stat().st_mode & 0o777 == 0o700
+    assert list(RecordFiles("").load()) == [record]
+
+
+def test_a_log_directory_that_was_replaced_by_a_link_is_not_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    folder, lock = create_log_directory()
+    os.rmdir(folder)
+    os.symlink(tmp_path, folder)
+    other, lock = restore_log_directory(folder, lock)
+    os.close(lock)
+    assert other != folder
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_log_keeps_its_end_through_rotation_and_deletion(tmp_path, monkeypatch, seed):
+    rng, log, written = random.Random(seed), str(tmp_path / "logs/job.0"), []
+
+    def chunks(pipes, ended):
+        for _ in range(200):
+            if rng.random() < 0.03:
+                shutil.rmtree(tmp_path / "logs", ignore_errors=True)
+            stream, data = rng.randrange(2), rng.randbytes(rng.randint(1, 30))
+            written.extend((stream, byte) for byte in data)
+            yield stream, data
+            start, kept = streams.offsets(log)[0], []
+            while parts := streams.read(log, start + len(kept), 50):
+                kept += [(number, byte) for number, part in parts for byte in part]
+            assert kept == written[start:]
+            assert len(data) <= len(kept) < 260
+            assert not start or streams.read(log, start - 1, 50) is None
+            assert streams.tail(log, 40) == (bytes(byte for _, byte in kept[-40:]), len(written))
+
+    monkeypatch.setattr(streams, "SEGMENT_BYTES", 100)
+    monkeypatch.setattr(streams, "_chunks", chunks)
+    streams.copy_to_log([], log, -1, rotates=True)
+    assert written

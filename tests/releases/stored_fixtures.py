@@ -42,6 +42,8 @@ def run_case(mode, name, folder, release=None):
             assert done.returncode == (-signal.SIGKILL if is_killed else 0), log.read()
         if mode == "write" and records.exists():
             shutil.copytree(records, folder / JOBS)
+        for state in Path(home).glob(".local/state/zmesh/*/default-*") if mode == "write" else ():
+            shutil.copytree(state, folder / JOBS / "default", dirs_exist_ok=True)  # its own path names the host
 
 
 def anonymous(member):

@@ -11,8 +11,9 @@ import zmesh
 from zmesh import keys, stored, train, tune
 from zmesh._jobs.client import Jobs
 from zmesh._jobs.record import Order, Record
-from zmesh._jobs.record_files import JOBS_FOLDER, RecordFiles
+from zmesh._jobs.record_files import RecordFiles
 from zmesh.exceptions import ConfigError
+from zmesh.lifecycle import JOBS_FOLDER
 from zmesh.util.checkpoint import Store
 
 

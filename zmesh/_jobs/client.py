@@ -129,7 +129,7 @@ class Jobs:
         Raises:
             JobNotFoundError: No live host has the job.
         """
-        self._wake()
+        self.resume()
         for _ in range(TRIES):  # a host may die during the query
             silent = False
             versions = cluster.python_versions()
@@ -145,7 +145,7 @@ class Jobs:
 
     def all(self) -> list[Record]:
         """Return the records of all jobs, oldest first."""
-        self._wake()
+        self.resume()
         found: dict[str, Record] = {}
         for node in self._living():
             reported = self._call_manager(node, "all")
@@ -178,7 +178,7 @@ class Jobs:
     def _parts(
         self,
         job_id: str,
-        read: Callable[[Record, int], list[tuple[int, bytes]] | None],
+        read: Callable[[Record, int], list[tuple[int, bytes]] | int | None],
         follow: bool,
         tell: Callable[[str], None],
     ) -> Iterator[tuple[int, bytes]]:
@@ -201,6 +201,10 @@ class Jobs:
                 attempt, offset = record.attempt, 0
             while record.state != PENDING:
                 parts = read(record, offset)
+                if isinstance(parts, int):
+                    yield STDOUT, _rest(b"", parts, offset)
+                    offset = parts
+                    continue
                 if parts is None and record.written > offset:
                     yield STDOUT, _rest(record.output, record.written, offset)
                     offset = record.written
@@ -221,11 +225,11 @@ class Jobs:
                 return record
             time.sleep(POLL_INTERVAL_S)
 
-    def _read(self, record: Record, offset: int) -> list[tuple[int, bytes]] | None:
-        """Return a chunk of output from an offset, all as stdout, or None if its host no longer has the log."""
+    def _read(self, record: Record, offset: int) -> list[tuple[int, bytes]] | int | None:
+        """Return a chunk of output from an offset, all as stdout; otherwise see `JobManager.read`."""
         found = self._ask_for_log(record, "read", offset)
         if not isinstance(found, bytes):
-            return None
+            return found if isinstance(found, int) else None
         return [(STDOUT, found)] if found else []
 
     def _read_streams(self, record: Record, offset: int) -> list[tuple[int, bytes]]:
@@ -234,8 +238,8 @@ class Jobs:
             return found
         if record.over and record.written > offset:  # the record's copy does not separate the streams
             raise MeshError(
-                f"the output of job {record.job_id} is incomplete because its host is not responding; run `zmesh job "
-                f"logs {record.job_id}` to see the last part"
+                f"the output of job {record.job_id} is incomplete because its host is not responding or has lost the "
+                f"log; run `zmesh job logs {record.job_id}` to see the last part"
             )
         return []
 
@@ -244,7 +248,7 @@ class Jobs:
         return self._call_manager(record.node, method, run, offset) if record.node in self._living() else None
 
     @staticmethod
-    def _wake() -> None:
+    def resume() -> None:
         """Start this host's job manager if a previous node left job records behind."""
         own = internal.node_info()
         files = RecordFiles(own.run_dir)

@@ -14,6 +14,7 @@ from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEE
 
 KEPT_MAX = 1000  # jobs
 KEPT_S = 7 * 86400.0  # after they finish
+RESTORE_S = 3.0  # the time for a restarted host to learn of the members, before it acts on its saved records
 IDLE_PROBES = 2  # at a time, of the peers that share only finished jobs with this host
 
 _NAMES = {"CPU": "CPUs", "GPU": "GPUs", "memory": "bytes of memory"}
@@ -70,6 +71,7 @@ class JobTable:
         self._seen: dict[str, dict[str, tuple[object, ...]]] = {}  # {job: {other node: the version it has}}
         self._begins: dict[Run, bool] = {}  # runs to start once all holders have acknowledged that
         self._leavers: set[str] = set()  # nodes that are leaving or have left gracefully
+        self._restored_s: dict[str, float] = {}  # {job whose saved record may be outdated: when it was loaded}
         self._last_probed = ""  # of the peers with which this host shares only finished jobs
 
     # Replication.
@@ -88,6 +90,11 @@ class JobTable:
             if _version_of(now) != _version_of(record):
                 reply.newer.append(brief(now))
         return reply
+
+    def restore(self, records: Iterable[Record], now: float) -> None:
+        """Merge saved records. Jobs may have moved or finished since, so they are led only once their holders agree."""
+        self.merge(records)
+        self._restored_s = {job_id: now for job_id, record in self.records.items() if not record.over}
 
     def on_reply(self, node: str, records: Iterable[Record], reply: SyncReply) -> None:
         """Process another host's reply to the records that were sent to it."""
@@ -233,6 +240,10 @@ class JobTable:
     def _lead(self, job_id: str, members: Mapping[str, Member], free: dict[str, dict[str, float]], now: float) -> None:
         """If this host is the job's leader, assign the job to a host, or handle the loss of its host."""
         record = self.records[job_id]
+        if job_id in self._restored_s:
+            if abs(now - self._restored_s[job_id]) < RESTORE_S or not self._agreed(record, members):
+                return
+            del self._restored_s[job_id]
         if record.over or _holders(job_id, members)[0] != self._me:
             return
         if record.node in self._leavers and record.node not in members:

@@ -1,4 +1,4 @@
-"""Creates the temporary directory for the job logs of a host, and removes abandoned ones."""
+"""Creates the temporary directory for the job logs and unpacked files of a host, and removes abandoned ones."""
 
 import contextlib
 import fcntl
@@ -6,10 +6,11 @@ import glob
 import os
 import shutil
 import socket
+import stat
 import tempfile
 import time
 
-NEW_S = 60.0  # a younger log directory may not be locked yet
+NEW_S = 60.0  # a younger log directory that is empty may not be locked yet
 _LOGS = "zmesh-job-logs-"
 
 
@@ -21,15 +22,44 @@ def create_log_directory() -> tuple[str, int]:
     prefix = f"{_LOGS}{socket.gethostname()}+"  # NFS does not show the lock of a directory to other hosts
     for old in glob.glob(glob.escape(os.path.join(tempfile.gettempdir(), prefix)) + "*"):
         with contextlib.suppress(OSError):  # it is in use, belongs to another user, or has just been removed
-            if time.time() - os.stat(old).st_mtime > NEW_S:
+            if os.listdir(old) or time.time() - os.stat(old).st_mtime > NEW_S:
                 lock = _locked(old)
                 shutil.rmtree(old, ignore_errors=True)
                 os.close(lock)
     folder = tempfile.mkdtemp(prefix=prefix)
+    return folder, _opened(folder)
+
+
+def recreate(folder: str) -> None:
+    """Create a log directory again if a cleaner of temporary files has removed it.
+
+    Raises:
+        OSError: That is impossible, or another user has taken its name.
+    """
+    os.makedirs(folder, 0o700, exist_ok=True)
+    found = os.lstat(folder)
+    if found.st_uid != os.getuid() or not stat.S_ISDIR(found.st_mode):
+        raise PermissionError(f"the directory for job logs, {folder}, has been replaced by another user")
+
+
+def restore_log_directory(folder: str, lock: int) -> tuple[str, int]:
+    """Return a log directory and its lock, after recreating or replacing them if necessary."""
     try:
-        return folder, _locked(folder)
+        recreate(folder)
+        if os.path.samestat(os.stat(folder), os.fstat(lock)):
+            return folder, lock
+        restored = folder, _opened(folder)
+    except OSError:
+        restored = create_log_directory()
+    os.close(lock)
+    return restored
+
+
+def _opened(folder: str) -> int:
+    try:
+        return _locked(folder)
     except OSError:  # the disk has no locks, so no other manager can lock and remove it either
-        return folder, os.open(folder, os.O_RDONLY)
+        return os.open(folder, os.O_RDONLY)
 
 
 def _locked(folder: str) -> int:

@@ -7,6 +7,7 @@ and is restarted if it is killed.
 import contextlib
 import logging
 import os
+import shutil
 import threading
 import time
 from dataclasses import dataclass
@@ -18,11 +19,11 @@ from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
-from zmesh._jobs.log_directory import create_log_directory
+from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
 from zmesh._jobs.peers import NOT_READY, Peers, poll
 from zmesh._jobs.record import COPIES, OUTPUT_BYTES_MAX, Record, monitoring_row
 from zmesh._jobs.record_files import RecordFiles
-from zmesh._jobs.runner import TERM_S, JobRunner, NoStore
+from zmesh._jobs.runner import FILES_SUFFIX, TERM_S, JobRunner, NoStore
 from zmesh.exceptions import ActorNotFoundError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -63,7 +64,7 @@ class JobManager:
         self._name = ""  # of the node
         self._table = JobTable(self._me)
         self._files = RecordFiles(internal.node_info().run_dir)
-        self._table.merge(self._files.load())
+        self._table.restore(self._files.load(), time.time())
         self._table.mark_leaving(self._files.stopped() - {self._me})
         self._has_news_for_others = False
         self._has_handed_over = False
@@ -106,19 +107,20 @@ class JobManager:
         with self._changed:
             return list(self._table.records.values())
 
-    def read(self, run: Run, start: int) -> bytes | None:
-        """Return a chunk of a local run's output from offset `start`, or None if its log is not on this host."""
-        try:
-            with open(self._log(run), "rb") as file:
-                file.seek(start)
-                return file.read(READ_BYTES_MAX)
-        except FileNotFoundError:
-            return None
+    def read(self, run: Run, start: int) -> bytes | int | None:
+        """Return a chunk of a local run's output from offset `start`, or None if its log is not on this host.
+
+        If that part has been removed, return the offset at which the log continues.
+        """
+        parts = self.read_streams(run, start)
+        if parts is None:
+            return next((offset for offset in streams.offsets(self._log(run)) if offset > start), None)
+        return b"".join(data for _, data in parts)
 
     def read_streams(self, run: Run, start: int) -> list[tuple[int, bytes]] | None:
-        """Like `read`, but return a list of (stream, bytes)."""
-        data = self.read(run, start)
-        return None if data is None else streams.split(self._log(run), start, data)
+        """Return a chunk as a list of (stream, bytes), or None. The caller no longer needs what precedes it."""
+        streams.rotate(self._log(run), start)
+        return streams.read(self._log(run), start, READ_BYTES_MAX)
 
     def __zmesh_save__(self) -> None:
         """If this host is leaving, delay it until its runs have exited and the other hosts know."""
@@ -165,6 +167,8 @@ class JobManager:
         self._lend()
         with self._changed:
             now = time.time()
+            with contextlib.suppress(OSError):  # a job that needs the directory reports the error
+                self._clean_logs()
             self._process_events(now)
             actions = self._table.step(members, self._runs, now, self._peers.other_pythons)
             self._has_news_for_others = bool(actions.send)
@@ -179,7 +183,6 @@ class JobManager:
             for run in actions.kill:
                 actor.kill(self._runs.pop(run).runner)
             self._peers.send(actions.send, members, now)
-            self._remove_old_logs()
             records = [record for record in self._table.records.values() if not record.deleted]
             if records != self._published:
                 self._published = records
@@ -197,12 +200,16 @@ class JobManager:
                 one.lends = True
                 one.runner.lend.remote([one.ended])
 
-    def _remove_old_logs(self) -> None:
-        """Remove the logs of deleted and expired jobs."""
+    def _clean_logs(self) -> None:
+        """Make sure of the log directory. Remove the logs of deleted and expired jobs, and the files of past runs."""
+        self._logs, self._lock = restore_log_directory(self._logs, self._lock)
         for name in os.listdir(self._logs):
-            record = self._table.records.get(name.rpartition(".")[0])
-            if record is None or record.deleted:
-                os.unlink(os.path.join(self._logs, name))
+            path, record = os.path.join(self._logs, name), self._table.records.get(name.rpartition(".")[0])
+            if name.endswith(FILES_SUFFIX):
+                if all(path != one.log + FILES_SUFFIX for one in self._runs.values()):
+                    shutil.rmtree(path, ignore_errors=True)
+            elif record is None or record.deleted:
+                os.unlink(path)
 
     def _process_events(self, now: float) -> None:
         """Process the replies from peers, and the progress of local runs."""
@@ -228,12 +235,10 @@ class JobManager:
             one.ended = one.runner.wait.remote()
             self._table.on_started(run, now)
         code = poll(one.ended, lambda error: None)
-        with contextlib.suppress(FileNotFoundError), open(one.log, "rb") as file:  # a cleaner of /tmp may remove it
-            size = os.fstat(file.fileno()).st_size
-            if size != one.written:
-                one.written = size
-                file.seek(max(0, size - OUTPUT_BYTES_MAX))
-                self._table.on_output(run, file.read(OUTPUT_BYTES_MAX), size)
+        output, size = streams.tail(one.log, OUTPUT_BYTES_MAX)
+        if size > one.written:
+            one.written = size
+            self._table.on_output(run, output, size)
         if code is not NOT_READY:
             if code != 0 and get_runtime_context().leaving_in() is not None:
                 self._table.on_host_leaving(run, code, now)

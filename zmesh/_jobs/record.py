@@ -14,6 +14,7 @@ PENDING, RUNNING, SUCCEEDED, FAILED, STOPPED = "PENDING", "RUNNING", "SUCCEEDED"
 COPIES = 3  # hosts that hold each record
 TAIL_BYTES = 2000  # of recent output, for monitoring
 SEPARATE_STDERR = "zmesh.separate_stderr"  # metadata key: record which parts of the log came from stderr
+FOLLOWED = "zmesh.followed"  # metadata key: a client prints the whole log, so keep what it has not read
 OUTPUT_BYTES_MAX = 64 * 1024  # of recent output, replicated with the record
 
 # Precedence of the outcomes in a merge. An observed exit is certain, whereas a host's death is only suspected.

@@ -1,18 +1,21 @@
 """Stores a host's job records in files, so that a restarted job manager can resume its jobs.
 
-The files are next to the node's directory, accessible only to its user, and disappear at the last logout or a reboot.
+The files are accessible only to the node's user. They are in its state directory, which survives a reboot. Earlier
+releases, private nodes and nodes that cannot write there keep them next to the node's runtime directory.
 """
 
 import contextlib
+import fcntl
 import logging
 import os
+import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
 from typing import Any
 from urllib.parse import unquote
 
 from zmesh._jobs.record import Attempt, Order, Record
-from zmesh.lifecycle import JOBS_FOLDER, STOPPED_FILE
+from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
 
 _FORMAT_1 = "0.1.0.dev0"  # that format's directory, whose files hold pickled objects rather than dicts
@@ -28,26 +31,30 @@ class RecordFiles:
     """
 
     def __init__(self, run_dir: str) -> None:
-        top, name = os.path.split(run_dir)
-        self._folder = os.path.join(top, JOBS_FOLDER, name, "records")
-        self._former = os.path.join(top, JOBS_FOLDER, name, _FORMAT_1)
-        self._stopped = os.path.join(top, JOBS_FOLDER, name, STOPPED_FILE)
-        self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
-        self._states = Store(os.path.join(self._folder, "states"), keep=1)
+        self._places = _job_folders(run_dir)
+        self._former = os.path.join(self._places[-1], _FORMAT_1)
+        self._transient = os.path.join(self._places[-1], "records")
         self._saved: dict[str, Record] = {}
         self._works = True
+        self._use(os.path.join(self._places[0], "records"))
+
+    def _use(self, folder: str) -> None:
+        self._folder = folder
+        self._orders = Store(os.path.join(self._folder, "orders"), keep=1)
+        self._states = Store(os.path.join(self._folder, "states"), keep=1)
 
     def names(self) -> list[str]:
         """Return the IDs of the stored jobs."""
-        return sorted(map(unquote, {*_listed(self._folder, "states"), *_listed(self._former, "states")}))
+        folders = self._folder, self._transient, self._former
+        return sorted({unquote(name) for folder in folders for name in _listed(folder, "states")})
 
     def stopped(self) -> set[str]:
         """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
-        try:
-            with open(self._stopped, "rb") as file:
-                return set(file.read().decode().split())
-        except OSError:
-            return set()
+        found: set[str] = set()
+        for place in self._places:
+            with contextlib.suppress(OSError), open(os.path.join(place, STOPPED_FILE), "rb") as file:
+                found.update(file.read().decode().split())
+        return found
 
     def load(self) -> Iterable[Record]:
         """Yield the most recently saved records.
@@ -56,6 +63,7 @@ class RecordFiles:
             ConfigError: A newer release of zmesh saved one of them.
         """
         self._move_former()
+        self._move_transient()
         for name in self.names():
             order, record = self._orders.load(name), self._states.load(name)
             if order is not None and record is not None:
@@ -69,7 +77,24 @@ class RecordFiles:
         for kind in ("orders", "states"):
             for name in _listed(self._former, kind):
                 with contextlib.suppress(OSError):  # the job is in both folders, and the later one counts
-                    os.renames(os.path.join(self._former, kind, name), os.path.join(self._folder, kind, name))
+                    os.renames(os.path.join(self._former, kind, name), os.path.join(self._transient, kind, name))
+
+    def _move_transient(self) -> None:
+        """Move the files from the runtime directory to the state directory, or keep using the former if that fails."""
+        if self._folder == self._transient:
+            return
+        try:
+            os.makedirs(self._places[0], 0o700, exist_ok=True)
+            os.makedirs(self._folder, exist_ok=True)
+            with open(os.path.join(self._places[0], STOPPED_FILE), "ab") as lock:
+                with contextlib.suppress(OSError):  # a client may be moving them too; not every disk has locks
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                if os.path.isdir(self._transient):
+                    shutil.copytree(self._transient, self._folder, dirs_exist_ok=True)
+                    shutil.rmtree(self._transient, ignore_errors=True)
+        except OSError as error:
+            _log.warning("job records will not survive a reboot; set XDG_STATE_HOME to a writable directory: %s", error)
+            self._use(self._transient)
 
     def save(self, records: Mapping[str, Record]) -> None:
         """Save the records that have changed. If that fails, as on a full disk, warn once and let jobs continue."""

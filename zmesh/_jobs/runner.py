@@ -8,18 +8,19 @@ import select
 import shutil
 import signal
 import sys
-import tempfile
 import zipfile
 
 from zmesh import _system
 from zmesh._api import functions as api
 from zmesh._api.internal import python_path_here
 from zmesh._jobs import streams
-from zmesh._jobs.record import SEPARATE_STDERR, Order
+from zmesh._jobs.log_directory import recreate
+from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.runtime_context import get_runtime_context
 
 TERM_S = 10.0  # from SIGTERM to SIGKILL
+FILES_SUFFIX = "-files"  # of the unpacked working directory, which is next to the log
 _OF_A_HOST = ("HOME", "LD_LIBRARY_PATH", "PATH", "TMPDIR")  # host-specific paths, like XDG_*
 _GPUS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
@@ -45,14 +46,15 @@ class JobRunner:
         self._pid = 0
         self._ended = -1  # a pidfd, readable once the command has exited
         self._log = ""
-        self._pipes: list[int] = []  # its stdout and stderr, if they are kept separate
+        self._rotates = True
+        self._pipes: list[int] = []  # its stdout, and its stderr if that is kept separate
 
     def start(self, order: Order, node: str, name: str, log: str) -> int:
         """Start the command, and return its process ID.
 
         Args:
             node, name: ID and name of this host's node.
-            log: The file that receives its output.
+            log: The path of its log; see streams.py.
 
         Raises:
             OSError: Its working directory does not exist.
@@ -72,7 +74,9 @@ class JobRunner:
             environment |= {key: os.environ[key] for key in _GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
         if order.package:
-            directory = tempfile.mkdtemp(prefix=f"{order.job_id}-")
+            directory = log + FILES_SUFFIX
+            recreate(os.path.dirname(log))
+            os.mkdir(directory, 0o700)
             atexit.register(shutil.rmtree, directory, ignore_errors=True)
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
@@ -81,13 +85,11 @@ class JobRunner:
             directory = order.directory
         os.chdir(directory)
         environment["PWD"] = directory
-        out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        err = os.dup(out)
-        if SEPARATE_STDERR in order.metadata:
-            os.close(out)
-            os.close(err)
-            (from_out, out), (from_err, err) = os.pipe(), os.pipe()
-            self._log, self._pipes = log, [from_out, from_err]
+        pipes = [os.pipe() for _ in range(2 if SEPARATE_STDERR in order.metadata else 1)]
+        self._log, self._pipes = log, [reader for reader, _ in pipes]
+        # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
+        self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
+        out, err = pipes[0][1], pipes[-1][1]
         self._pid = os.posix_spawn(
             "/bin/sh",
             ["sh", "-c", order.command],
@@ -101,20 +103,19 @@ class JobRunner:
             setsigmask=[],
             setsigdef=[signal.SIGPIPE, signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGXFSZ, signal.SIGUSR1],
         )
-        os.close(out)
-        os.close(err)
+        for _, writer in pipes:
+            os.close(writer)
         self._ended = _system.watch_process(self._pid)
         return self._pid
 
     def wait(self) -> int:
         """Wait for the command to exit, and return its exit code, or 128 plus the signal that killed it."""
         lost_output = False
-        if self._pipes:
-            try:
-                streams.copy_to_log(self._pipes, self._log, self._ended)
-            except OSError:  # the disk is full
-                lost_output = True
-                self.stop()
+        try:
+            streams.copy_to_log(self._pipes, self._log, self._ended, rotates=self._rotates)
+        except OSError:  # the disk is full
+            lost_output = True
+            self.stop()
         select.select([self._ended], [], [])
         if not _system.IS_LINUX:  # where the node cannot find what a worker leaves behind
             with contextlib.suppress(ProcessLookupError):

@@ -1,52 +1,97 @@
-"""Keeps stdout and stderr of a job apart, although they share one log.
+"""Writes and reads the log of a job, rotates it, and keeps its stdout and stderr apart.
 
-An index beside the log lists the offsets at which it switches from one stream to the other. It starts with stdout.
+A log consists of segments, whose file names end with their offset in the whole output. An index beside each lists the
+positions at which it switches from one stream to the other. Each segment starts with stdout.
 """
 
 import bisect
+import contextlib
+import glob
 import os
 import select
 from array import array
+from collections.abc import Iterator
 from itertools import pairwise
 
+from zmesh._jobs.log_directory import recreate
+
 STDOUT, STDERR = 0, 1
+SEGMENT_BYTES = 32 << 20  # a rotated log has one full segment, and the current one
 _PIPE_BYTES_MAX = 1 << 20  # Source: pipe(7), the default of pipe-max-size
 
 
-def _index_of(log: str) -> str:
-    return f"{log}-streams"
+def offsets(log: str) -> list[int]:
+    """Return the offsets of the existing segments of a log, in ascending order."""
+    return sorted(int(path.rpartition("@")[2]) for path in glob.glob(f"{glob.escape(log)}@*[0-9]"))
 
 
-def copy_to_log(pipes: list[int], log: str, ended: int) -> None:
-    """Copy the pipes [stdout, stderr] of a command to its log, until the descriptor `ended` is readable.
+def rotate(log: str, before: int) -> None:
+    """Remove the segments that end at least SEGMENT_BYTES before an offset."""
+    for start, end in pairwise(offsets(log)):
+        for path in (f"{log}@{start}", f"{log}@{start}-streams") if end + SEGMENT_BYTES <= before else ():
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(path)
+
+
+def copy_to_log(pipes: list[int], log: str, ended: int, *, rotates: bool) -> None:
+    """Copy the pipes [stdout] or [stdout, stderr] of a command to its log, until the descriptor `ended` is readable.
 
     Raises:
         OSError: the log cannot be written.
     """
-    streams, current = {pipe: stream for stream, pipe in enumerate(pipes)}, STDOUT
-    with open(log, "ab") as file, open(_index_of(log), "ab") as index:
-        is_over = False
-        while not is_over:
-            is_over = ended in select.select([ended, *streams], [], [])[0]
-            for pipe in select.select(list(streams), [], [], 0)[0]:
-                data = os.read(pipe, _PIPE_BYTES_MAX)
-                if not data:
-                    del streams[pipe]
-                    continue
-                if streams[pipe] != current:  # the index comes first, so that it covers all that a reader finds
-                    current = streams[pipe]
+    chunks, offset = _chunks(pipes, ended), 0
+    chunk = next(chunks, None)
+    while chunk is not None:
+        recreate(os.path.dirname(log))
+        with open(f"{log}@{offset}-streams", "ab") as index, open(f"{log}@{offset}", "ab") as file:
+            if rotates:
+                rotate(log, offset)
+            current = STDOUT
+            while chunk is not None and file.tell() < SEGMENT_BYTES and os.path.exists(file.name):
+                stream, data = chunk
+                if stream != current:  # the index comes first, so that it covers all that a reader finds
+                    current = stream
                     array("Q", [file.tell()]).tofile(index)
                     index.flush()
-                file.write(data)
+                offset += file.write(data)
                 file.flush()
+                chunk = next(chunks, None)
 
 
-def split(log: str, start: int, data: bytes) -> list[tuple[int, bytes]]:
-    """Return `data`, which was read from a log at offset `start`, as a list of (stream, bytes)."""
+def _chunks(pipes: list[int], ended: int) -> Iterator[tuple[int, bytes]]:
+    streams, is_over = {pipe: stream for stream, pipe in enumerate(pipes)}, False
+    while not is_over:
+        is_over = ended in select.select([ended, *streams], [], [])[0]
+        for pipe in select.select(list(streams), [], [], 0)[0]:
+            if data := os.read(pipe, _PIPE_BYTES_MAX):
+                yield streams[pipe], data
+            else:
+                del streams[pipe]
+
+
+def read(log: str, start: int, size: int) -> list[tuple[int, bytes]] | None:
+    """Return up to `size` bytes from offset `start` as a list of (stream, bytes), or None if that part is gone."""
+    offset = max((offset for offset in offsets(log) if offset <= start), default=0)
+    start -= offset
     switches = array("Q")
-    if data and os.path.exists(_index_of(log)):
-        with open(_index_of(log), "rb") as index:
-            switches.fromfile(index, os.fstat(index.fileno()).st_size // switches.itemsize)
+    try:
+        with open(f"{log}@{offset}", "rb") as file:
+            data = os.pread(file.fileno(), size, start)
+    except FileNotFoundError:
+        return None
+    with contextlib.suppress(FileNotFoundError), open(f"{log}@{offset}-streams", "rb") as index:
+        switches.fromfile(index, os.fstat(index.fileno()).st_size // switches.itemsize)
     first, last = bisect.bisect_right(switches, start), bisect.bisect_left(switches, start + len(data))
-    cuts = [0, *(offset - start for offset in switches[first:last]), len(data)]
+    cuts = [0, *(position - start for position in switches[first:last]), len(data)]
     return [(number % 2, data[begin:end]) for number, (begin, end) in enumerate(pairwise(cuts), first) if begin < end]
+
+
+def tail(log: str, size: int) -> tuple[bytes, int]:
+    """Return the last `size` bytes of a log and the offset of its end, which is 0 if there is no log."""
+    data, end = b"", 0
+    for offset in offsets(log)[-2:]:
+        with contextlib.suppress(FileNotFoundError), open(f"{log}@{offset}", "rb") as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - size))
+            data = (data if end == offset else b"") + file.read(size)
+            end = offset + file.tell()
+    return data[-size:], end

@@ -30,7 +30,7 @@ SILENT_S = 10.0  # a node that gives no reason is just saying goodbye, unless it
 LOOK_AGAIN_S = 1.5  # a node that other hosts do not need has ended within this time
 # Settings and variables with paths. They are made absolute, as the node runs in another directory.
 _PATH_SETTINGS = ("key_file", "spill_directory")
-PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "ZMESH_CACHE_DIR")
+PATH_VARIABLES = ("TMPDIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_RUNTIME_DIR", "XDG_STATE_HOME", "ZMESH_CACHE_DIR")
 # Modules make no garbage worth a tenth of the time that their import takes. The node collects again once it runs.
 _BOOT = (
     "import gc, sys; gc.disable(); sys.path[:] = {path!r}; from zmesh._runtime.node.start import main; main({ready})"

@@ -317,6 +317,18 @@ def is_address(text: str) -> bool:
         return False
 
 
+def state_directory(name: str, keyring: str) -> str:
+    """Return the directory for what a node keeps across reboots, without creating it; "" if the user has no home.
+
+    Hosts may share a home directory, and a node name may be used for several meshes, each with its own key file.
+    """
+    import zlib
+
+    top = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    node = f"{name}-{zlib.crc32(os.fsencode(keyring)):08x}"
+    return os.path.join(top, "zmesh", os.uname().nodename, node) if os.path.isabs(top) else ""
+
+
 def find(name: str) -> dict[str, Any] | None:
     """Return the record of the running node of this name (pid, node, path, name, private, version, ...), or None."""
     with contextlib.suppress(ConfigError):  # without a base directory no node runs

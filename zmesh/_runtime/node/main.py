@@ -27,7 +27,7 @@ from zmesh._runtime.autoscaling.termination_notice import TerminationNotice
 from zmesh._runtime.host import addresses, descriptors, machine, trace
 from zmesh._runtime.host.poller import Poller
 from zmesh._runtime.host.processes import JOIN_BUSY_S, JOIN_TIMEOUT_S, WallClock, open_pidfd
-from zmesh._runtime.host.rundir import RunDir
+from zmesh._runtime.host.rundir import RunDir, state_directory
 from zmesh._runtime.node.history import History
 from zmesh._runtime.node.job_logs import JobLogs
 from zmesh._runtime.node.log import say
@@ -271,6 +271,8 @@ class Node:
         )
         self._handlers |= self._mesh.handlers
         self.record |= {"host": self._mesh.address[0], "port": self._mesh.address[1], "keyring": path}
+        if not settings.get("guest"):
+            self.record["state_directory"] = state_directory(str(self.record["name"]), path)
         self._mesh.start(monotonic())
 
     def _warn_alone(self) -> None:
