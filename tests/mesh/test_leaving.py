@@ -135,3 +135,15 @@ def test_refs_that_tasks_returned_survive_one_drain_after_another(nodes):
     assert lifecycle.stop(first.name).lost == 0
     sizes = zmesh.remote(lambda refs: [*map(len, zmesh.get(refs))]).remote(refs)
     assert zmesh.get(sizes, timeout=60) == [*map(len, zmesh.get(refs, timeout=60))] == [3, 500_000, 200_000]
+
+
+@pytest.mark.slow
+def test_a_returned_ref_survives_if_its_data_is_on_the_readers_host(nodes):
+    first, second = nodes.start(), nodes.start()
+    nodes.await_members(first, 2)
+    zmesh.init(first.name)
+    inner = zmesh.remote(lambda: bytes(200_000)).options(**on(first))
+    refs = zmesh.get(zmesh.remote(lambda: [inner.remote()]).options(**on(second)).remote(), timeout=60)
+    zmesh.wait(refs, timeout=60)
+    assert lifecycle.stop(second.name).lost == 0
+    assert zmesh.get(refs, timeout=60) == [bytes(200_000)]

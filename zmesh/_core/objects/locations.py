@@ -100,6 +100,17 @@ class Locations:
             entry.share.copy.value = failure  # it is what `location` tells
         then()
 
+    def recover(self, entry: Entry, why: str) -> Entry:
+        """Find another place for an entry whose segment on this host is gone; the ticket resolves when it has one."""
+        ticket = self._tickets.ask()
+
+        def found(failure: Any, now: float) -> None:
+            del now
+            self._tickets.answered(ticket.seq, INLINE if failure is None else ERROR, failure)
+
+        self._remake(entry, entry.value, why, found)
+        return ticket
+
     @staticmethod
     def stay(entry: Entry) -> Any:
         """Make the copy on this host the place of an entry; returns the failure if there is no copy."""

@@ -83,6 +83,7 @@ class Replicas:
         self._kept: dict[ObjectID, NodeID] = {}  # {replica here: the node that asked for it, or b"" if that is gone}
         self._small: dict[ObjectID, tuple[int, Any]] = {}  # {object without a home: (status, value)}, oldest first
         self._small_bytes = 0
+        self._fetching: dict[ObjectID, bool] = {}  # {own object that is copied here in order to be passed on: True}
         self._crowded_s: dict[ObjectID, float] = {}  # {replica without a home: when its room was first needed}
         self._searches: dict[ObjectID, Search] = {}
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
@@ -115,18 +116,22 @@ class Replicas:
             if (value := self._directory.small_value(oid)) is not None:
                 small[oid] = value
             else:
-                places[oid] = self._directory.place_of(oid)
+                places[oid] = self._copies.place_of(oid) or self._directory.place_of(oid)
         for oid, value in small.items():
             self._effects += [Send(node_peer(node), SmallReplica(oid, value)) for node in _best(oid, self._members, 2)]
         for oid, place in places.items():
             replicated = self._replicated.setdefault(oid, ReplicatedObject(place, 1))
             replicated.wanted = max(1, replicated.wanted)
-            self._fill(oid, replicated)
+            if place is None or oid in self._kept or place[2][:NODE_ID_BYTES] not in self._members:
+                self._fill(oid, replicated)
+            else:  # the host that stores it cannot copy it from itself, and drops the original with its home
+                self._fetching[oid] = True
+                self._copies.keep(oid, *place)
 
     @property
     def complete(self) -> bool:
         """Whether all replicas that were asked for are there."""
-        return all(all(replicated.nodes.values()) for replicated in self._replicated.values())
+        return not self._fetching and all(all(replicated.nodes.values()) for replicated in self._replicated.values())
 
     def count_copied(self) -> tuple[int, int]:
         """After `leave`, return how many large or unfinished objects another host keeps, and how many none does."""
@@ -184,6 +189,11 @@ class Replicas:
 
     def copied(self, oid: ObjectID, error: str) -> bool:
         """A copy that this node asked for is here, or `error` says why not; False if it is no replica."""
+        if self._fetching.pop(oid, False):
+            if (replicated := self._replicated.get(oid)) is not None:
+                replicated.place = self._copies.place_of(oid) or replicated.place
+                self._fill(oid, replicated)
+            return True
         if oid not in self._kept:
             return False
         self._effects.append(Send(node_peer(self._kept[oid] or oid[:NODE_ID_BYTES]), Replicated(oid, error)))

@@ -19,7 +19,7 @@ from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
-from zmesh.exceptions import ArgumentError, GetTimeoutError, SerializationError
+from zmesh.exceptions import ArgumentError, GetTimeoutError, ObjectLostError, SerializationError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -232,7 +232,7 @@ class Values:
             return self._open(entry, read_only=True)
         return self._borrowed(entry, lambda: self._open(entry, read_only=True))
 
-    def _open(self, entry: Entry, *, read_only: bool = False) -> Any:
+    def _open(self, entry: Entry, *, read_only: bool = False, may_recover: bool = True) -> Any:
         if entry.status == INLINE:
             return serialization.unpack_inline(entry.value, read_only=read_only)
         references, unpinned, nudge = self._core.references, self._reactor.unpinned, self._reactor.nudge
@@ -257,6 +257,14 @@ class Values:
                     pinned = True
             if status == STORED:
                 view = self._store.view(place[0], place[1], on_unpin)
+        except ObjectLostError as error:
+            on_unpin()
+            if not may_recover or entry.share is None or entry.share.oid is None:
+                raise
+            with self._reactor.lock:  # its home may have left, and handed it over
+                ticket = self._core.places.recover(entry, str(error))
+            self._session.redeem(ticket)
+            return self._open(entry, read_only=read_only, may_recover=False)
         except BaseException:
             on_unpin()
             raise
