@@ -10,15 +10,15 @@ import pytest
 from zmesh._core.actors.names import SURE_S
 from zmesh._core.effects import Effect, KillProcess, Send, Spawn
 from zmesh._core.groups import bin_packing
-from zmesh._core.groups.coordinator import ANSWER_S, ENDED_MAX
-from zmesh._core.groups.participant import GroupParticipant
+from zmesh._core.groups.coordinator import ANSWER_S, ENDED_MAX, GAVE_UP, HELD_BY_GROUPS
+from zmesh._core.groups.participant import ORPHAN_S, GroupParticipant
 from zmesh._core.host_calls import HostCalls
 from zmesh._core.records import Executing, Limits
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.scheduling.resources import Resources
 from zmesh._core.timers import Timers
 from zmesh._wire import messages as m
-from zmesh._wire.ids import node_peer
+from zmesh._wire.ids import DURABLE_MARK, node_peer
 from zmesh._wire.messages import actors as a
 from zmesh._wire.messages import groups as g
 
@@ -627,3 +627,50 @@ def test_a_group_that_waits_does_not_repeat_its_search(monkeypatch):
     net.run(30.0)
     assert net.state() == "PENDING"
     assert 0 < len(searches) <= 5
+
+
+def run_with_gossip(net, seconds):
+    for _ in range(seconds):
+        for node, core in net.cores.items():
+            for other in net.cores.values():
+                other.foreign_work.load_changed(node, core.status.load(), net.now)
+        net.run(1.0)
+
+
+@pytest.mark.parametrize("creator", [DRIVER, OTHER])
+def test_of_two_groups_that_each_lose_a_bundle_one_is_completed(creator):
+    net, second = Net(4, cpus=1), creator[:8] + b"second.."
+    for group, peer, nodes in (GROUP, DRIVER, NODES[::2]), (second, creator, NODES[1::2]):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(bin_packing, "plan", lambda *args, nodes=nodes: (dict(enumerate(nodes)), True))
+            net.say(peer, g.CreateGroup(1, group, peer, "", "PACK", [CPU, CPU]))
+            run_with_gossip(net, 2)
+    assert net.held == [1] * 4
+    net.lose(NODES[2])
+    net.lose(NODES[3])
+    run_with_gossip(net, 25)
+    rows = [net.cores[one[:8]].groups.coordinator.describe()[one.hex()] for one in (GROUP, second)]
+    assert sorted((row["state"], row["why"]) for row in rows) == [("CREATED", ""), ("RESCHEDULING", HELD_BY_GROUPS)]
+
+
+def test_watchers_learn_that_the_search_gave_up(monkeypatch):
+    monkeypatch.setattr(bin_packing, "STEPS_MAX", 1)
+    net = Net(3, cpus=10)
+    net.create(*({"CPU": cpus * m.UNIT} for cpus in (6, 7, 8, 9)))
+    net.say(DRIVER, g.WatchGroup(GROUP))
+    net.run(10.0)
+    assert [one.text for _, one in net.said if isinstance(one, g.GroupState)] == ["", GAVE_UP]
+
+
+@pytest.mark.parametrize("is_taken_over", [True, False])
+def test_the_bundles_of_a_detached_group_wait_for_another_coordinator(is_taken_over):
+    net, group = Net(3), NODES[0] + DURABLE_MARK + b"group"
+    net.create(CPU, CPU, CPU, strategy="SPREAD", group=group, job=b"")
+    net.run(1.0)
+    nodes = [name.encode() * 8 for name in net.nodes(group)]
+    net.lose(NODES[0])
+    assert net.held == [1, 1]
+    if is_taken_over:
+        net.say(OTHER, g.CreateGroup(1, group, b"", "", "SPREAD", [CPU] * 3, b"", nodes))
+    net.run(ORPHAN_S + 1)
+    assert sum(net.held) == 3 * is_taken_over
