@@ -181,6 +181,32 @@ def test_a_mesh_is_upgraded_one_host_at_a_time_while_work_runs(host, commit, ver
     assert "unknown" not in errors
 
 
+DETACHED = """
+import sys, zmesh
+zmesh.init(sys.argv[1])
+options = dict(name=sys.argv[2], lifetime="detached", max_restarts=1, get_if_exists=True)
+print(zmesh.get(zmesh.remote(list).options(**options).remote(sys.argv[3:]).copy.remote(), timeout=60))
+assert zmesh.util.placement_group([{"CPU": 0.01}], lifetime="detached").wait(60)
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_detached_actors_work_and_move_in_a_mixed_mesh(host, commit, tmp_path):
+    def run(release, *arguments):
+        done = host.python(release, "-c", DETACHED, *arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    released = extract_release(commit, tmp_path)
+    host.up(released, "old", "--num-cpus", "2")
+    for name in "ab":
+        host.up(CURRENT, name, "--join", "old", "--num-cpus", "2")
+    for release, node in (CURRENT, "old"), (CURRENT, "a"), (released, "b"):
+        assert run(release, node, f"of {node}", "first") == "['first']"
+    assert host.zmesh(CURRENT, "down", "--node", "a").returncode == 0
+    assert run(CURRENT, "old", "of a", "second") == run(released, "old", "of a", "second") == "['first']"
+
+
 NEWER_NUMPY = """
 import sys, zmesh
 

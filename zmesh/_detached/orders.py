@@ -4,12 +4,12 @@ import pickle
 from typing import Any
 
 from zmesh._options.environments import packages_in
+from zmesh._runtime.session.detached import ORDER_BYTES_MAX
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import Session
 from zmesh._wire.messages import INLINE, STORED
 from zmesh.exceptions import ConfigError
 
-BYTES_MAX = 256 << 20  # three hosts hold this in memory as long as the actor lives
 NESTED_TIMEOUT_S = 1.0  # nested refs that have no value by then are not copied
 
 Refs = list[ObjectRef[Any]]
@@ -27,11 +27,11 @@ def pack(session: Session, order: dict[str, Any], deps: Refs, held: Refs) -> tup
     for entries, timeout in (required, None), (nested, NESTED_TIMEOUT_S):
         if entries:
             session.wait(list(entries.values()), len(entries), timeout)
-    values, room = {}, BYTES_MAX
+    values, room = {}, ORDER_BYTES_MAX
     for oid, entry in (required | nested).items():
         size = entry.value[1] if entry.status == STORED else len(entry.value) if entry.status == INLINE else 0
         if oid in required and size > room:
-            raise ConfigError(f"its arguments and files are larger than {BYTES_MAX >> 20} MiB")
+            raise ConfigError(f"its arguments and files are larger than {ORDER_BYTES_MAX >> 20} MiB")
         if oid in required or 0 < size <= room:  # an actor handle has no value
             values[oid] = session.values.export(entry)
             room -= size

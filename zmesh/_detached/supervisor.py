@@ -4,7 +4,6 @@ It is to them what the job manager is to jobs. It is a separate actor because th
 run its records as commands.
 """
 
-import importlib.util
 import json
 import logging
 import pickle
@@ -14,7 +13,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from zmesh import _system
-from zmesh._api import functions as api
 from zmesh._base.validation import INT32_MAX
 from zmesh._core.actors.directory import OWNER_EXITED
 from zmesh._core.effects import Send
@@ -27,12 +25,12 @@ from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVA
 from zmesh._jobs.peers import Peers
 from zmesh._jobs.record import COPIES, RUNNING, Order, Record
 from zmesh._jobs.runner import NoStore
-from zmesh._runtime.session.detached import suitable_hosts
+from zmesh._runtime.session.detached import can_supervise, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import current
 from zmesh._wire.ids import detached_key, home_of
 from zmesh._wire.messages import ERROR
-from zmesh._wire.messages.actors import NAME_FIND, SUPERSEDED, SUPERVISORS, KillActor
+from zmesh._wire.messages.actors import SUPERSEDED, SUPERVISORS, KillActor
 from zmesh.exceptions import ConfigError, MeshError
 from zmesh.remote_function import remote
 from zmesh.runtime_context import get_runtime_context
@@ -64,9 +62,8 @@ class Supervisor:
         self._me: str = get_runtime_context().get_node_id()
         self._table = DetachedTable(self._me, self._suitable)
         self._changed = threading.Condition()
-        self._peers = Peers(self._me, self._table, self._changed, self._connect, self._wake)
+        self._peers = Peers(self._me, self._table, self._changed, ensure_supervisor, self._wake)
         self._members: dict[str, Member] = {}
-        self._outdated: set[str] = set()  # nodes whose release has no supervisors
         self._instances: dict[Run, _Instance] = {}
         self._nested: dict[str, list[ObjectRef[Any]]] = {}  # {record: the nested refs that its package lacks}
         self._news = self._has_news_for_others = self._has_handed_over = False
@@ -155,16 +152,6 @@ class Supervisor:
         hosts, needs = suitable_hosts(json.loads(record.order.metadata.get("shapes", "[]")), self._core.victim.totals)
         return [host.hex() for host in hosts], needs
 
-    def _connect(self, node: str) -> Any:
-        if self._session.actors.ask_name(NAME_FIND, SUPERVISORS, supervisor_name(node)):
-            return ensure_supervisor(node)
-        there = NodeAffinitySchedulingStrategy(node)
-        probe = remote(lambda: importlib.util.find_spec("zmesh._detached") is not None)
-        if api.get(probe.options(num_cpus=0, scheduling_strategy=there, name="check the release").remote()):
-            return ensure_supervisor(node)
-        self._outdated.add(node)
-        return None
-
     # The background thread.
 
     def _wake(self) -> None:
@@ -188,7 +175,7 @@ class Supervisor:
                     pause_s = MIN_INTERVAL_S
 
     def _step(self) -> None:
-        self._members = {node: one for node, one in self._peers.members().items() if node not in self._outdated}
+        self._members = self._peers.members(can_supervise)
         self._peers.receive()
         self._resume()
         has_groups = any(instance.group for instance in self._instances.values())

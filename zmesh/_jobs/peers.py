@@ -52,11 +52,11 @@ class Peers:
         """Whether a reply is pending."""
         return bool(self._starting or self._in_flight)
 
-    def members(self) -> dict[str, Member]:
+    def members(self, is_eligible: Callable[[dict[str, Any]], bool] = lambda member: True) -> dict[str, Member]:
         """Return the live hosts that can run jobs. Also record which are leaving, and other Python versions."""
         status = internal.node_status()
         alone = {"node": status["node"], "state": "alive", "name": "", **status["resources"]}
-        known = [one for one in status.get("members") or [alone] if one["total"]]
+        known = [one for one in status.get("members") or [alone] if one["total"] and is_eligible(one)]
         living = [one for one in known if one["state"] in ("alive", "suspect", "leaving")]
         with self._lock:
             self._table.mark_leaving(one["node"] for one in known if one["state"] in ("leaving", "left"))

@@ -30,7 +30,7 @@ from zmesh._runtime.values import serialization
 from zmesh._runtime.values.errors import build_error
 from zmesh._wire.constraints import ENVIRONMENT, NODE, SPREAD, UNIT, is_constraint
 from zmesh._wire.ids import DETACHED_MARK, DURABLE_MARK, NodeID
-from zmesh._wire.messages import PENDING, Shape
+from zmesh._wire.messages import PENDING, STORED, Shape
 from zmesh._wire.messages.actors import NAME_FIND, Outlive
 from zmesh.exceptions import MeshError, SerializationError
 
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 NAME = "DetachedActors"  # name of the owner in errors and in the status
 ARGUMENTS_BYTES_MAX = 32 * 1024  # sum of the arguments of an actor; larger ones become objects of their own
+ORDER_BYTES_MAX = 256 << 20  # of a durable actor's arguments and files, which three hosts hold in memory
 BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
 HOSTS_ASKED_MAX = 16  # for free resources
 
@@ -52,6 +53,11 @@ def new_key(called: tuple[str, str], *, durable: bool) -> bytes:
 def name_hash(called: tuple[str, str]) -> bytes:
     """Return the byte that decides which hosts hold the records for a (namespace, name)."""
     return bytes([zlib.crc32("\0".join(called).encode()) & 0xFF])
+
+
+def can_supervise(member: dict[str, Any]) -> bool:
+    """Return whether a member runs a release that has durable actors and groups."""
+    return not member.get("version", "").startswith("0.2.")
 
 
 def records_of(session: "Session") -> "Records":
@@ -217,6 +223,8 @@ class Detached:
         node = home
         if drain:
             node = self._expected_host(shapes, home)
+            if node != home and drain == MOVE and not self._can_record(node, inputs):
+                node = home  # from where it can at least be restarted if its host dies
         elif called[0].startswith("_"):
             node = host_of(spec.shape) or home
         # So that only the death of this node ends it; other nodes are fallbacks if this one lacks resources.
@@ -243,6 +251,15 @@ class Detached:
             ref._entry.refs += 1
             session.core.actors.found(session.object_id(ref._entry))
         return ref._entry, known, made
+
+    def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
+        """Return whether an owner on this node is sure to get a record for an actor with these arguments."""
+        if any(entry.status == PENDING for entry in inputs.deps):
+            return False
+        if sum(entry.value[1] for entry in inputs.deps if entry.status == STORED) > ORDER_BYTES_MAX // 2:
+            return False  # the other half is for its files
+        members = self._session.status(brief=True)["members"]
+        return any(one["node"] == node.hex() and can_supervise(one) for one in members)
 
     def _expected_host(self, shapes: list[Shape], default: NodeID) -> NodeID:
         """Return the node on which an actor will run if its owner is there, or `default` if that is not known yet."""
