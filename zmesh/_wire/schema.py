@@ -54,7 +54,7 @@ def check_of(kind: Any) -> Check:
         return _annotated(*args)
     if origin is list:
         one = check_of(args[0])
-        return lambda value: type(value) is tuple and all(map(one, value))
+        return lambda value: type(value) in (tuple, list) and all(map(one, value))  # a default is a list
     if origin is tuple:
         return _row([check_of(arg) for arg in args])
     if origin is Union or origin is UnionType:
