@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.mesh.test_detached import programs  # noqa: F401
 from tests.mesh.test_hosts import nodes  # noqa: F401
+from tests.processes import gone
 from tests.until import until
 from zmesh import lifecycle
 from zmesh.exceptions import ActorDiedError, ActorNotFoundError
@@ -135,3 +136,39 @@ def test_killing_the_supervisor_or_the_owner_does_not_end_an_actor(nodes, progra
     [owner] = [row["owner"] for row in status["detached"] if row["name"] == "kept"]
     os.kill(next(client["pid"] for client in status["clients"] if client["peer"] == owner), signal.SIGKILL)
     until(lambda: get(kept.pid.remote()) != pid)
+
+
+def test_an_actor_and_its_group_wait_for_the_only_suitable_host(nodes, programs):
+    client, first = nodes.start(num_cpus=0), nodes.start()
+    code = """
+group = zmesh.util.placement_group([{"CPU": 1}], name="places", lifetime="detached")
+Saved.options(name="kept", placement_group=group).remote()
+"""
+    programs.run(first, SAVED + code)
+    zmesh.init(client.name)
+    kept = zmesh.get_actor("kept")
+    assert get(kept.add.remote()) == 1
+    lifecycle.stop(first.name)
+    call = kept.add.remote()
+    until(lambda: placement_group_table(get_placement_group("places"))["state"] == "INFEASIBLE")
+    nodes.start()
+    assert get(call) == 2
+    assert get(zmesh.remote(lambda handle: zmesh.get(handle.add.remote())).options(num_cpus=0).remote(kept)) == 3
+
+
+def test_handles_of_a_remote_client_work_after_it_slept(nodes, programs):
+    server = nodes.start()
+    code = "for n in 0, 1: Counter.options(name=str(n), lifetime='detached', max_restarts=n).remote()"
+    programs.run(server, code)
+    zmesh.init(server.address)
+    actors, guest = [zmesh.get_actor(name) for name in "01"], zmesh.status()["pid"]
+    assert get([actor.add.remote() for actor in actors]) == [1, 1]
+    own = zmesh.remote(dict).remote()  # it is killed when the server considers the client dead
+    pid = get(own.__zmesh_call__.remote(lambda self: os.getpid()))
+    os.kill(guest, signal.SIGSTOP)
+    try:
+        until(lambda: gone(pid))
+    finally:
+        os.kill(guest, signal.SIGCONT)
+    get([actor.where.options(max_task_retries=-1).remote() for actor in actors])
+    assert get([actor.add.remote() for actor in actors]) == [2, 2]

@@ -57,6 +57,11 @@ class DetachedTable(JobTable):
             for table in self._sizes, self._missed_s, self._wanted_s:
                 table.pop(job_id, None)
             return
+        # The record says so too, because a node that is restarted at once replaces its predecessor among the members.
+        if record.node == self._me != record.leaver and self._me in self._leavers:
+            self._note((job_id, record.attempt), leaver=self._me)
+        elif record.node and record.node == record.leaver:
+            self.mark_leaving([record.node])
         size, since_s = self._sizes.get(job_id, (0, now))
         if not record.node or record.node in members:
             self._missed_s.pop(job_id, None)

@@ -1,0 +1,46 @@
+"""When the holder of a detached actor's record starts another attempt."""
+
+import pytest
+
+from zmesh._detached.table import ACTOR, DetachedTable, restarts_left
+from zmesh._jobs.job_table import Member
+from zmesh._jobs.record import RUNNING, Order, Record, ranked
+
+LEADER, SECOND, HOME = ranked("00/key", "abc")
+RECORD = Record(Order("00/key", "00/name", ACTOR, 3, 0), node=HOME, state=RUNNING, started_s=1.0, written=1)
+
+
+def table_of(node, record=RECORD):
+    table = DetachedTable(node, lambda record: ([], {}))
+    table.merge([record])
+    return table
+
+
+def step(table, now, *nodes):
+    table.step(dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0})), [("00/key", 0)], now)
+    return table.records["00/key"]
+
+
+@pytest.mark.parametrize("lost_last", [SECOND, HOME])
+def test_an_isolated_holder_waits_for_a_request(lost_last):
+    table = table_of(LEADER)
+    step(table, 0.0, LEADER, SECOND, HOME)
+    step(table, 1.0, LEADER, lost_last)
+    assert [step(table, now, LEADER).attempt for now in (2.0, 10.0, 1000.0)] == [0, 0, 0]
+    assert table.request("00/name", 1000.0)
+    assert step(table, 1001.0, LEADER).attempt == 1
+
+
+def test_a_majority_restarts_it_and_counts_the_restarts_of_its_last_owner():
+    table = table_of(LEADER)
+    step(table, 0.0, LEADER, SECOND, HOME)
+    step(table, 1.0, LEADER, SECOND)
+    record = step(table, 10.0, LEADER, SECOND)
+    assert (record.attempt, restarts_left(record)) == (1, 1)
+
+
+def test_a_drain_is_free_even_if_the_leader_did_not_see_it():
+    home = table_of(HOME)
+    home.mark_leaving([HOME])
+    record = step(table_of(LEADER, step(home, 0.0, LEADER, HOME)), 1.0, LEADER)
+    assert (record.attempt, restarts_left(record)) == (1, 2)
