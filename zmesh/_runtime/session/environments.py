@@ -68,7 +68,7 @@ class Environments:
 
     def forget_program(self) -> None:
         """In a worker: submit tasks without the files of the program, because they may outlive it."""
-        self._program = None
+        self._program = {}
 
     def of_task(self, given: Mapping[str, Any] | None) -> Any:
         """Return the environment of a task in the form for workers: that of this process, with `given` laid over it.
