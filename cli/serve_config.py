@@ -2,6 +2,9 @@
 
 import io
 import json
+import logging
+import re
+from collections import Counter
 from typing import Any
 
 from zmesh._base.extras import missing_package
@@ -11,6 +14,9 @@ from zmesh.exceptions import ConfigError
 DEPTH_MAX = 100
 ALIASED_CHARS_MAX = 1_000_000  # by which aliases may enlarge a file
 _NODE_CHARS = 10  # what a value counts in addition to its text
+_UNIQUE_KEYS = ("applications", "http_options", "token")  # losing one deletes applications or disables authentication
+
+_log = logging.getLogger("zmesh.serve")
 
 
 def parse_file(path: str) -> Any:
@@ -42,8 +48,12 @@ def import_yaml() -> Any:
 
 
 def _parse_json(path: str, text: str) -> Any:
+    def as_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        _check_duplicates(path, [key for key, _ in pairs])
+        return dict(pairs)
+
     try:
-        return json.loads(text)
+        return json.loads(text, object_pairs_hook=as_dict)
     except ValueError as error:
         raise ConfigError(f"{path} is not valid JSON: {error}") from None
 
@@ -58,10 +68,31 @@ def _parse_yaml(path: str, text: str) -> Any:
         if root is None:
             return None
         if not _has_excessive_aliases(root):  # first, because construction expands `<<` keys
+            _check_mappings(path, root)
             return loader.construct_document(root)
     except (yaml.YAMLError, ValueError) as error:
-        raise ConfigError(f"{path} is not valid YAML: {error}") from None
+        # an unquoted secret that starts with * or ! is parsed as a name, which PyYAML quotes
+        reason = re.sub(r"""(alias|tag|tag handle) ['"].*""", r"\1; quote values that start with * or !", str(error))
+        raise ConfigError(f"{path} is not valid YAML: {reason}") from None
     raise ConfigError(f"the aliases in {path} expand to more than {ALIASED_CHARS_MAX:,} characters")
+
+
+def _check_duplicates(path: str, keys: list[str]) -> None:
+    for key, count in Counter(keys).items():
+        if count > 1 and key in _UNIQUE_KEYS:
+            raise ValueError(f"duplicate key {key!r}; merge its entries into one")
+        if count > 1 and key != "<<":
+            _log.warning("%s has a duplicate key %r; only its last value is used", path, key)
+
+
+def _check_mappings(path: str, node: Any) -> None:
+    if node.id == "mapping":
+        _check_duplicates(path, [key.value for key, _ in node.value if key.id == "scalar"])
+        for _, value in node.value:
+            _check_mappings(path, value)
+    elif node.id == "sequence":
+        for item in node.value:
+            _check_mappings(path, item)
 
 
 def _has_excessive_aliases(root: Any) -> bool:

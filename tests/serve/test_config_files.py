@@ -68,3 +68,39 @@ def test_nesting_is_limited(tmp_path, name):
         path.write_text("[" * depth + "]" * depth)
         with pytest.raises(ConfigError, match="nested more than 100 levels"):
             parse_file(str(path))
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("serve.yaml", "http_options: {token: a}\nhttp_options: {port: 1}"),
+        ("serve.yaml", "applications: [a]\napplications: [b]"),
+        ("serve.json", '{"http_options": {"token": "a"}, "http_options": {}}'),
+    ],
+)
+def test_a_duplicate_key_cannot_drop_a_token_or_applications(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ConfigError, match="duplicate key"):
+        parse_file(str(tmp_path / name))
+
+
+def test_other_duplicate_keys_warn_unless_they_override_a_merge(tmp_path, caplog):
+    path = tmp_path / "serve.yaml"
+    path.write_text("[&base {token: a}, {<<: *base, token: b}, {port: 1, port: 2}]")
+    assert parse_file(str(path)) == [{"token": "a"}, {"token": "b"}, {"port": 2}]
+    assert caplog.messages == [f"{path} has a duplicate key 'port'; only its last value is used"]
+
+
+@pytest.mark.parametrize("rest", [": *hunter2", ": !hunter2", ": !hunter2!x", ":hunter2", "=hunter2"])
+def test_a_mistyped_token_is_not_shown(tmp_path, rest):
+    path = tmp_path / "serve.yaml"
+    path.write_text(f"http_options: {{token{rest} }}")
+    with pytest.raises(ConfigError, match=r"quote values|no option 'token.\*\*\*'") as caught:
+        serve.start(http_options=parse_file(str(path))["http_options"])
+    assert "hunter2" not in str(caught.value).replace(str(path), "")
+
+
+def test_a_token_loses_its_line_ending():
+    assert serve.HTTPOptions(token="secret\r\n").token == "secret"
+    with pytest.raises(ConfigError, match="non-empty"):
+        serve.HTTPOptions(token="\n")

@@ -152,6 +152,8 @@ class HTTPOptions:
 
     def __post_init__(self) -> None:
         check_integer("port", self.port, 0, PORT_MAX)
+        if isinstance(self.token, str):
+            self.token = self.token.rstrip("\r\n")  # as read from a file; no header can contain a line ending
         if self.token is not None and not (isinstance(self.token, str) and self.token):
             shown = type(self.token).__name__ if self.token else repr(self.token)
             raise ConfigError(f"token must be a non-empty string, or None to disable authentication; got {shown}")
@@ -392,7 +394,8 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
         if name in known:
             continue
         if name not in _IGNORED and name not in _UNSUPPORTED:
-            raise ConfigError(f"{what} has no option {name!r}; valid options: {', '.join(known)}")
+            shown = re.sub(r"([:= ]).+", r"\1***", str(name))  # in YAML, `{token:SECRET}` has only a key
+            raise ConfigError(f"{what} has no option {shown!r}; valid options: {', '.join(known)}")
         if values.pop(name) is None:
             continue
         if name in _UNSUPPORTED:
