@@ -8,7 +8,8 @@ import pytest
 
 import zmesh
 from tests.until import until
-from zmesh.exceptions import ConfigError
+from zmesh._runtime.worker import checkpoints
+from zmesh.exceptions import ActorDiedError, ConfigError
 from zmesh.util.checkpoint import Store
 
 
@@ -67,3 +68,44 @@ def test_a_class_that_does_not_tell_its_state_is_refused(tmp_path: pathlib.Path)
         zmesh.remote(checkpoint=Store(tmp_path))(dict).remote()
     with pytest.raises(ConfigError, match="checkpoint must be a"):
         zmesh.remote(checkpoint=str(tmp_path))(Counter)
+
+
+class UnreliableStore(Store):
+    """Fails one load each time that the file `outage` is created."""
+
+    def __init__(self, path):
+        super().__init__(path)
+        self.outage = path / "outage"
+
+    def load(self, name, default=None):
+        if self.outage.exists():
+            self.outage.unlink()
+            raise OSError("unreachable")
+        return super().load(name, default)
+
+
+@pytest.mark.slow
+def test_only_a_restart_waits_for_the_storage(tmp_path):
+    store = UnreliableStore(tmp_path)
+    remote = zmesh.remote(checkpoint=store, checkpoint_s=0.05, max_restarts=1, max_task_retries=-1)(Counter)
+    with zmesh.init("local", num_cpus=1):
+        counter = remote.options(name="counter").remote()
+        assert zmesh.get(counter.add.remote()) == 1
+        assert until(lambda: store.load("default/counter") == 1)
+        store.outage.touch()
+        os.kill(zmesh.get(counter.pid.remote()), signal.SIGKILL)
+        assert zmesh.get(counter.add.remote()) == 2
+        store.outage.touch()
+        with pytest.raises(ActorDiedError, match="unreachable"):
+            zmesh.get(remote.remote().add.remote())
+
+
+def test_a_restart_gives_up_on_storage_that_stays_down(tmp_path, monkeypatch, capsys):
+    store, waits = UnreliableStore(tmp_path), []
+    store.outage.touch()
+    monkeypatch.setattr(checkpoints, "sleep", lambda seconds: (waits.append(seconds), store.outage.touch()))
+    monkeypatch.setattr(checkpoints, "monotonic", lambda: sum(waits))
+    with pytest.raises(OSError, match="unreachable"):
+        checkpoints.Checkpoints(Counter(), store, "counter", 1.0, lasts=True, quiet=True).restore(is_restart=True)
+    assert sum(waits) == checkpoints.RESTORE_TIMEOUT_S
+    assert capsys.readouterr().err.count("retrying") == 1

@@ -153,7 +153,7 @@ class ActorProcess:
                 self.instance = cls(*args, **kwargs)
             if saved is not None:
                 self.checkpoints = self._checkpoints(*saved)
-                self.checkpoints.restore()
+                self.checkpoints.restore(is_restart=self.restarts > 0)
             if saved is not None or (self.loop is not None and hasattr(self.instance, LEAVE)):
                 self._core.last_state.can_save()
         except ActorExit:

@@ -5,11 +5,12 @@ The class says what the state is: `__zmesh_save__()` returns it, `__zmesh_restor
 
 import sys
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any
 
 LEAVING_S = 1.0  # from one state to the next while the host leaves, if calls run side by side
 RETRY_S = 1.0  # minimum delay before an idle actor tries again to write its state
+RESTORE_TIMEOUT_S = 300.0  # how long a restarted actor waits for its storage
 
 _MISSING = object()
 
@@ -39,11 +40,26 @@ class Checkpoints:
         self._saved = monotonic()
         self.due = inf if quiet else self._saved + every_s
 
-    def restore(self) -> None:
+    def restore(self, *, is_restart: bool = False) -> None:
         """Give the instance the last state, if there is one. Raises what the class raises."""
-        state = self._store.load(self._name, _MISSING)
+        state = self._load(RESTORE_TIMEOUT_S if is_restart else 0.0)
         if state is not _MISSING:
             self._instance.__zmesh_restore__(state)
+
+    def _load(self, timeout_s: float) -> Any:
+        """Load the state, waiting out a storage outage, because an actor that fails to start is never restarted."""
+        deadline, has_warned = monotonic() + timeout_s, False
+        while True:
+            try:
+                return self._store.load(self._name, _MISSING)
+            except OSError as error:
+                if monotonic() >= deadline:
+                    raise
+                if not has_warned:
+                    problem = f"cannot load the state of {self._name}; retrying for {timeout_s:g} s"
+                    print(f"zmesh worker: {problem}: {error!r}", file=sys.stderr)
+                    has_warned = True
+            sleep(RETRY_S)
 
     def called(self) -> None:
         """Note that a call has ended, and save the state if that is due."""
