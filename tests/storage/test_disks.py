@@ -24,6 +24,9 @@ from zmesh import tune
 def trial(config): ...
 print(len(tune.ExperimentAnalysis(sys.argv[1]).trials), len(tune.Tuner.restore(sys.argv[1], trial).get_results()))
 """
+SEARCH = """
+print(len(tune.minimize(lambda config: 1, {}, num_samples=2, storage_path=sys.argv[1] + "/..", verbose=0)))
+"""
 
 
 def failing(code):
@@ -122,3 +125,13 @@ def test_a_broken_link_in_a_dataset_is_reported(root, caplog, name):
         zmesh.data.read_csv(root).count()
     assert zmesh.data.read_csv(root, ignore_missing_paths=True).count() == 1
     assert f"{name} is a broken symbolic link" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="mounting needs root on Linux")
+def test_a_search_opens_and_another_runs_on_a_full_disk(root):
+    path, disk = tune.Tuner(trial).fit().experiment_path, root / "disk"
+    disk.mkdir()
+    script = 'mount -t tmpfs -o size=1m none "$0" && cp -r "$1" "$0/run" && shift && ! yes > "$0/fill" && exec "$@"'
+    command = ["unshare", "-m", "sh", "-c", script, disk, path, sys.executable, "-c", READ + SEARCH, disk / "run"]
+    assert subprocess.check_output(command, text=True).split() == ["1", "1", "2"]

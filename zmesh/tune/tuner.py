@@ -2,9 +2,10 @@
 
 import logging
 import os
+import sqlite3
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
 from enum import StrEnum
@@ -499,10 +500,19 @@ class Tuner:
 
 
 def _stored_settings(folder: str, storage: Storage | None) -> Any:
-    if StudyDB.exists_in(folder) and not os.access(folder, os.W_OK):  # it cannot resume, but its results can be read
+    def read_only() -> Any:  # it cannot resume, but its results can be read
         with closing(connect_to_read(folder)) as connection:
             return load_settings(connection)
-    db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
+
+    if StudyDB.exists_in(folder) and not os.access(folder, os.W_OK):
+        return read_only()
+    try:
+        db = StudyDB(folder, storage, is_shared=not StudyDB.exists_in(folder))
+    except ConfigError as error:
+        if storage is None and isinstance(error.__cause__, sqlite3.OperationalError):  # as on a full disk
+            with suppress(sqlite3.Error):
+                return read_only()
+        raise
     try:
         return db.settings()
     finally:

@@ -154,9 +154,9 @@ class StudyDB:
                 f"the experiment in {self.folder} is already running ({owner}). Use tune.ExperimentAnalysis to read "
                 "its results"
             ) from None
-        self._lock.truncate(0)
-        self._lock.write(f"process {os.getpid()} on {socket.gethostname()}")
-        self._lock.flush()
+        with contextlib.suppress(OSError):  # on a full disk, the lock works without the name of its owner
+            self._lock.truncate(0)
+            os.write(self._lock.fileno(), f"process {os.getpid()} on {socket.gethostname()}".encode())
 
     def _check_storage(self) -> None:
         """Reject a directory that belongs to a run with the same name but a different storage location."""
