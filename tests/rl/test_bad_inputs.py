@@ -167,3 +167,8 @@ def test_actors(tmp_path: pathlib.Path) -> None:
             rl.train(Deadly, workers=1, **SMALL)
         with pytest.raises(GetTimeoutError):
             rl.train(Stuck, workers=1, sample_timeout_s=0.5, **SMALL)
+
+
+def test_a_checkpoint_url_is_not_taken_for_a_local_path():
+    with pytest.raises(ConfigError, match=r"local directory; got s3://\*\*\*@bucket"):
+        rl.RLModule.from_checkpoint("s3://key:secret@bucket/run")

@@ -87,3 +87,8 @@ def test_urls_can_be_chained(root, scheme):
 )
 def test_a_url_without_credentials_names_the_same_location(url, expected):
     assert without_credentials(url) == expected
+
+
+def test_a_url_with_leading_whitespace_is_not_a_local_path():
+    with pytest.raises(ValueError, match=r"' s3://\*\*\*@bucket' is not a valid URL"):
+        Store(" s3://key:secret@bucket")

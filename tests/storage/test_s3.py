@@ -10,6 +10,7 @@ import pytest
 import zmesh
 from tests import s3
 from zmesh import train, tune
+from zmesh._base.files.locations import resolve_arrow, resolve_fsspec
 from zmesh._runs import storage
 from zmesh.util.checkpoint import Store
 
@@ -151,3 +152,21 @@ def test_a_search_that_is_restored_by_its_name_uses_the_credentials_of_its_url(s
     path = tune.Tuner(trial, run_config=tune.RunConfig("night", server.url(uuid.uuid4().hex))).fit().experiment_path
     assert s3.SECRET in path
     assert tune.Tuner.restore("night", trial, num_samples=2).fit().experiment_path == path
+
+
+@pytest.mark.parametrize("secret", ["a/b+c", "a@b", "a/b@c@d", "a#b?c", "a%2Fb"])
+def test_both_clients_accept_a_secret_with_reserved_characters(server, secret):
+    url = server.url("ann@host").replace(s3.SECRET, secret)
+    (files, path), (arrow, arrow_path) = resolve_fsspec(url), resolve_arrow(url)
+    assert path == arrow_path == f"{s3.BUCKET}/ann@host"
+    assert files.secret == arrow.__reduce__()[1][0]["secret_key"] == secret.replace("%2F", "/")
+
+
+def test_denied_access_names_the_location(server, monkeypatch):
+    def deny(*args, **kwargs):
+        raise PermissionError("Forbidden")
+
+    remote = storage.Storage(server.url("private"))
+    monkeypatch.setattr(remote._files, "cat_file", deny)
+    with pytest.raises(PermissionError, match=r"s3://\*\*\*@results/private.*Forbidden"):
+        remote.read("file")

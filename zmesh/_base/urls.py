@@ -73,9 +73,9 @@ class Url(NamedTuple):
 
 
 def split_url(url: str) -> Url:
-    """Split a storage URL. Unlike in `urllib.parse`, there is no fragment, and an S3 secret may contain a slash."""
+    """Split a storage URL. Unlike in `urllib.parse`, there is no fragment, and an S3 secret may contain / or @."""
     base, query = split_query(url)
-    user_info = r"[^/:@]+:.*?" if url.startswith(("s3://", "s3a://")) else "[^/]*"
+    user_info = r"[^/:@]+:[^@]*(?:@[^/]*)?" if url.startswith(("s3://", "s3a://")) else "[^/]*"
     parts = re.fullmatch(rf"(?s)(\w[\w+.-]+)://(?:({user_info})@)?([^/?#]*)(.*)", base)
     return Url(parts[1], parts[2] or "", parts[3], parts[4], query) if parts else Url("", "", "", url, "")
 

@@ -72,6 +72,10 @@ class Storage:
         with redacted_errors():
             try:
                 yield files
+            except PermissionError as error:
+                if error.errno is None:  # s3fs says only "Forbidden"
+                    error.args = (f"cannot use {self.url}: {error}",)
+                raise
             except (OSError, MemoryError):
                 raise
             except Exception as error:

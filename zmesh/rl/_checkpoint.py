@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from zmesh._base.files.local import exists, files_below
-from zmesh._base.files.locations import plain_path
+from zmesh._base.files.locations import is_url, plain_path
 from zmesh._base.formats import check_format
 from zmesh._base.urls import redacted_errors
 from zmesh._version import __version__
@@ -75,6 +75,8 @@ def read(path: Any) -> tuple[dict[str, Any], Arrays]:
         ConfigError: The checkpoint is missing, is corrupt, or has a newer format.
     """
     path = getattr(path, "path", path)  # a Checkpoint or a path
+    if is_url(path):
+        raise ConfigError(f"a zmesh.rl checkpoint must be a local directory; got {path}. Download it first")
     folder = Path(plain_path(path))
     try:
         facts = dict(json.loads(_current(folder, STATE).read_text()))

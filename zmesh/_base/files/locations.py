@@ -22,9 +22,11 @@ def is_url(path: str | os.PathLike[str]) -> bool:
 
 
 def check_url(path: str) -> None:
-    """Raise a ValueError if a URL has lost a slash, and would be taken for a local path."""
+    """Raise a ValueError if a URL has lost a slash or starts with whitespace, and would be taken for a local path."""
     if re.match(r"(s3a?|gc?s|abfss?|az|hdfs|https?|s?ftp):/(?!/)", path):
         raise ValueError(f"{redact(path)} is not a valid URL; pass it as a string, since pathlib turns '//' into '/'")
+    if re.match(r"\s+\w[\w+.-]+://", path):
+        raise ValueError(f"{redact(path)!r} is not a valid URL; remove the leading whitespace")
 
 
 def plain_path(path: str | os.PathLike[str]) -> str:
@@ -99,8 +101,9 @@ def resolve_arrow(location: str, filesystem: Any = None, *, for_reading: bool = 
     if url.scheme in ("file", "local"):
         filesystem, path = fs.LocalFileSystem(), plain_path(location.partition("://")[2])
     elif url.scheme not in ("", "hf") and not url.scheme.startswith("fsspec+"):  # Arrow passes these on to fsspec
+        user_info = re.sub("[/@#?]", lambda match: quote(match[0], safe=""), url.user_info)
         try:
-            filesystem, path = fs.FileSystem.from_uri(str(url._replace(path=quote(url.path))))
+            filesystem, path = fs.FileSystem.from_uri(str(url._replace(user_info=user_info, path=quote(url.path))))
         except ArrowInvalid:
             if url.scheme == "s3" and (url.user_info or url.query):
                 raise
