@@ -170,3 +170,15 @@ def test_denied_access_names_the_location(server, monkeypatch):
     monkeypatch.setattr(remote._files, "cat_file", deny)
     with pytest.raises(PermissionError, match=r"s3://\*\*\*@results/private.*Forbidden"):
         remote.read("file")
+
+
+def test_a_download_through_arrow_makes_one_request_per_block(server, tmp_path, monkeypatch):
+    from fsspec.implementations.arrow import ArrowFile
+
+    reads, content = [], os.urandom(2 << 20)
+    server.put("blocks/file", content)
+    monkeypatch.setattr(storage, "BLOCK_BYTES", 1 << 20)
+    monkeypatch.setattr(ArrowFile, "read", lambda self, size: reads.append(size) or self.stream.read(size))
+    storage.Storage(*locate(server, "arrow", "blocks")).fetch("", str(tmp_path))
+    assert (tmp_path / "file").read_bytes() == content
+    assert len(reads) == 3  # the last one finds the end

@@ -196,7 +196,7 @@ class Storage:
                     file.write(files.cat_file(path))
                     continue
                 with files.open(path, "rb", block_size=BLOCK_BYTES) as source:
-                    shutil.copyfileobj(source, file)
+                    shutil.copyfileobj(source, file, BLOCK_BYTES)  # Arrow makes a request for each read
 
     def rename(self, ending: str, index: str) -> None:
         """Append a suffix to the name of this directory.
