@@ -31,6 +31,14 @@ def test_an_isolated_holder_waits_for_a_request(lost_last):
     assert step(table, 1001.0, LEADER).attempt == 1
 
 
+def test_a_holder_that_rejoins_allows_time_to_meet_the_actors_host():
+    table = table_of(LEADER)
+    step(table, 0.0, LEADER, SECOND, HOME)
+    step(table, 1.0, LEADER)
+    step(table, 100.0, LEADER)
+    assert [step(table, now, LEADER, SECOND).attempt for now in (101.0, 120.0, 140.0)] == [0, 0, 1]
+
+
 def test_a_majority_restarts_it_and_counts_the_restarts_of_its_last_owner():
     table = table_of(LEADER)
     step(table, 0.0, LEADER, SECOND, HOME)

@@ -18,6 +18,7 @@ from zmesh._jobs.record import Record
 ACTOR, GROUP = "actor", "group"
 SIZE_WINDOW_S = 30.0  # hosts that disappear within this time count as one failure, which may be a partition
 SETTLE_S = 3.0  # by then the other hosts behind a partition are considered dead too
+REJOIN_S = 30.0  # a minority meets the other hosts one by one, and has met them all after this time
 WANTED_S = 5.0  # how long a request counts
 
 
@@ -32,7 +33,7 @@ class DetachedTable(JobTable):
         super().__init__(me)
         self._suitable = suitable
         self._sizes: dict[str, tuple[int, float]] = {}  # {record: (recent peak number of hosts, when)}
-        self._missed_s: dict[str, float] = {}  # {record: since when its host is gone}
+        self._due_s: dict[str, float] = {}  # {record: when to replace its missing host}
         self._wanted_s: dict[str, float] = {}  # {record: when a program last asked for it}
 
     def request(self, wanted: str, now: float, *, stop: bool = False) -> list[Record]:
@@ -54,7 +55,7 @@ class DetachedTable(JobTable):
         """Do not let an idle minority start a second instance, which would replace the first after the partition."""
         record = self.records[job_id]
         if record.over:
-            for table in self._sizes, self._missed_s, self._wanted_s:
+            for table in self._sizes, self._due_s, self._wanted_s:
                 table.pop(job_id, None)
             return
         # The record says so too, because a node that is restarted at once replaces its predecessor among the members.
@@ -64,13 +65,14 @@ class DetachedTable(JobTable):
             self.mark_leaving([record.node])
         size, since_s = self._sizes.get(job_id, (0, now))
         if not record.node or record.node in members:
-            self._missed_s.pop(job_id, None)
+            self._due_s.pop(job_id, None)
             if len(members) >= size or now - since_s > SIZE_WINDOW_S:
                 self._sizes[job_id] = len(members), now
         elif record.node not in self._leavers and now - self._wanted_s.get(job_id, -inf) > WANTED_S:
             # Half is enough for a group, because its surviving bundles expire.
-            is_majority = 2 * len(members) + (record.order.command == GROUP) > size
-            if now - self._missed_s.setdefault(job_id, now) < SETTLE_S or not is_majority:
+            if 2 * len(members) + (record.order.command == GROUP) <= size:
+                self._due_s[job_id] = now + REJOIN_S
+            if now < self._due_s.setdefault(job_id, now + SETTLE_S):
                 return
         super()._lead(job_id, members, free, now)
 
