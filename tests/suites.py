@@ -2,14 +2,12 @@
 
 Every test belongs to exactly one of `SUITES`. The samples in `SAMPLES` cut across them.
 
-    python -m tests.suites [COMMIT]      prints the libraries, or those that have changed since that commit
+    python -m tests.suites      prints the libraries
 """
 
 import inspect
 import linecache
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -26,8 +24,10 @@ LIBRARIES = {
     "tune": ("zmesh/tune/", "zmesh/_runs/", "docs/tune.md", "docs/examples/tune_", "tests/tune/"),
     "train": ("zmesh/train/", "zmesh/air/", "zmesh/_runs/", "docs/train.md", "docs/examples/train_", "tests/train/"),
     "rl": ("zmesh/rl/", "docs/rl.md", "docs/examples/rl_", "tests/rl/"),
-    "jobs": ("zmesh/_jobs/", "zmesh/job_submission.py", "tests/jobs/"),
+    "jobs": ("zmesh/_jobs/", "zmesh/_detached/", "zmesh/job_submission.py", "tests/jobs/"),
     "memo": ("zmesh/_memo/", "zmesh/util/checkpoint.py", "docs/caching.md", "tests/memo/"),
+    "storage": ("tests/storage/",),
+    "access": ("tests/access/",),
     "as_ray": ("zmesh/as_ray/", "cli/as_ray.py", "docs/as-ray.md", "tests/as_ray/"),
     "dashboard": ("zmesh/_dashboard/", "tests/web/"),
     "shell": (
@@ -73,6 +73,27 @@ SAMPLES = {
             f"{GUIDE}[docs/{page}.md]"
             for page in ("quickstart", "actors", "placement", "data", "serve", "tune", "caching")
         ),
+    ),
+    # What plain `.ci/run` runs of the libraries: their quick tests, their guides, and some slow tests of each.
+    "libraries": (
+        *(prefix for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.startswith("tests/")),
+        *(f"{GUIDE}[{prefix}]" for prefixes in LIBRARIES.values() for prefix in prefixes if prefix.endswith(".md")),
+        "tests/access/test_matrix.py::",
+        "tests/as_ray/test_core_names.py::",
+        "tests/cli/test_shell_guide.py::",
+        "tests/data/test_datasink.py::",
+        "tests/jobs/test_jobs.py::test_run_follows_its_command",
+        "tests/memo/test_calls.py::",
+        "tests/mesh/test_joblib.py::",
+        "tests/releases/test_memo_keys.py::test_the_results_of_a_release_are_found",
+        "tests/releases/test_upgrades.py::test_a_mesh_is_upgraded",
+        "tests/rl/test_bad_inputs.py::",
+        "tests/serve/test_handles.py::",
+        "tests/serve/test_responses.py::",
+        "tests/storage/test_disks.py::",
+        "tests/train/test_hosts.py::",
+        "tests/tune/test_s3.py::",
+        "tests/web/test_server.py::",
     ),
     # What depends on the version of a package in an extra, beyond the smoke tests.
     "extras": (
@@ -136,10 +157,6 @@ def suite_of_item(item):
                 if subject.startswith(prefixes):
                     return name
     return suite_of(path)
-
-
-def changed_libraries(paths):
-    return [name for name, prefixes in LIBRARIES.items() if any(path.startswith(prefixes) for path in paths)]
 
 
 def pytest_addoption(parser):
@@ -232,5 +249,4 @@ class SkipCheck:
 
 
 if __name__ == "__main__":
-    command = ["git", "diff", "--name-only", "--no-renames", *sys.argv[1:]]
-    print(*changed_libraries(subprocess.check_output(command, text=True).splitlines()) if sys.argv[1:] else LIBRARIES)
+    print(*LIBRARIES)

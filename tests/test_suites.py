@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.suites import LIBRARIES, ROOT, SAMPLES, SUITES, changed_libraries
+from tests.suites import LIBRARIES, ROOT, SAMPLES, SUITES, suite_of
 
 SKIPS = {
     "test_file.py": "import pytest\npytest.importorskip('no_such_package')\ndef test(): pass",
@@ -47,7 +47,6 @@ def test_suites_and_samples_name_files_and_tests_that_exist():
         assert not test or f"def {test.partition('[')[0]}" in (ROOT / path).read_text(), prefix
 
 
-def test_a_change_selects_the_libraries_that_own_the_file():
-    assert changed_libraries(["zmesh/_core/tasks/thief.py", "README.md"]) == []
-    assert changed_libraries(["zmesh/_runs/storage.py", "tests/data/test_flow.py"]) == ["data", "tune", "train"]
-    assert changed_libraries([prefixes[0] for prefixes in LIBRARIES.values()]) == list(LIBRARIES)
+def test_ci_names_tests_of_every_library():
+    named = [prefix for prefix in SAMPLES["libraries"] if "::" in prefix]
+    assert {suite_of(prefix) for prefix in named} >= set(LIBRARIES)

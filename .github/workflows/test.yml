@@ -8,6 +8,18 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m venv .venv && .venv/bin/python -m pip install -e '.[test,dev,libraries]'
+      - name: ruff, mypy and the logic suite
+        run: .ci/run static logic
+
   test:
     strategy:
       fail-fast: false
