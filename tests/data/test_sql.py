@@ -75,3 +75,8 @@ class Psycopg:
 def test_psycopg_streams_single_queries(query, is_streamed):
     (table,) = sql.read_query(query, None, Psycopg)
     assert table["name"][0].is_valid == is_streamed
+
+
+def test_a_url_in_place_of_the_factory_is_rejected():
+    with pytest.raises(TypeError, match=r"connection_factory must be a function .* got str$"):
+        data.read_sql("SELECT 1", "sqlite:///data.db")

@@ -761,6 +761,9 @@ def read_sql(
         sql_params: Values for the placeholders in the query.
         options: Options of the read task; see `read_parquet`.
     """
+    if not callable(connection_factory):
+        kind = type(connection_factory).__name__
+        raise TypeError(f"connection_factory must be a function that returns a connection; got {kind}")
     piece = Piece(partial(read_query, sql, sql_params, connection_factory), (), None, 0, sql, is_single_task=True)
     return _with_read_options(Read("read_sql", lambda *_: [piece], is_uneven=True), options)
 
