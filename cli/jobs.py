@@ -209,7 +209,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     try:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if separate else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
-        _print(jobs, job_id, follow=True, separate=separate)
+        _print(jobs, job_id, follow=True, separate=True)
         code = _exit_code(jobs.wait(job_id))
     except NodeDiedError:
         text = (

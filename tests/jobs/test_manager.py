@@ -5,12 +5,15 @@ import pathlib
 import random
 import shutil
 import tempfile
+import time
+from unittest import mock
 
 import pytest
 
-from zmesh._jobs import record_files, streams
+from zmesh._jobs import job_table, record_files, streams
 from zmesh._jobs.job_table import JobTable, Member, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
+from zmesh._jobs.manager import JobManager
 from zmesh._jobs.record import Order, Record
 from zmesh._jobs.record_files import RecordFiles
 
@@ -103,3 +106,60 @@ def test_a_log_keeps_its_end_through_rotation_and_deletion(tmp_path, monkeypatch
     monkeypatch.setattr(streams, "_chunks", chunks)
     streams.copy_to_log([], log, -1, rotates=True)
     assert written
+
+
+ALONE = {"a": Member({"CPU": 1.0}, {"CPU": 1.0})}
+STARTED = Record(Order("job", "", "true"), node="b", started_s=1.0)
+
+
+@pytest.mark.parametrize(
+    ("has_peers", "days", "expected"),
+    [(True, 1, [[""], ["lost"]]), (True, 8, [[], []]), (False, 8, [["lost"], ["lost"]])],
+)
+def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_peers, days, expected):
+    files, now = RecordFiles(str(tmp_path / "node")), time.time() + days * 86400
+    files.save({"job": STARTED})
+    files.note_peers(0.0, has_peers=True)
+    files.note_peers(0.0, has_peers=has_peers)
+    table = JobTable("a")
+    table.restore(files.load(), now, files.peers_seen_s())
+    for seconds, outcomes in zip((10, 310), expected, strict=True):
+        table.step(ALONE, [], now + seconds)
+        assert [record.over for record in table.records.values()] == outcomes
+
+
+def test_a_finished_job_is_not_revived_after_its_record_was_evicted(monkeypatch):
+    monkeypatch.setattr(job_table, "KEPT_MAX", 0)
+    table = JobTable("a")
+    table.merge([STARTED.changed(over="ended", ended_s=2.0)])
+    table.step(ALONE, [], 3.0)
+    assert table.records == {}
+    assert [record.over for record in table.merge([STARTED], "b").newer] == ["ended"]
+    table.step(ALONE, [], 3.0 + job_table.KEPT_S)
+    assert table.merge([STARTED], "b").newer == []
+
+
+def test_a_job_whose_end_cannot_be_saved_is_not_resumed(tmp_path):
+    files, ended = RecordFiles(str(tmp_path / "node")), STARTED.changed(over="ended")
+    files.save({"job": STARTED})
+    with mock.patch.object(record_files.Store, "save", side_effect=OSError("disk quota exceeded")):
+        files.save({"job": ended})
+    assert list(RecordFiles(str(tmp_path / "node")).load()) == []
+    files.save({"job": ended})
+    assert list(RecordFiles(str(tmp_path / "node")).load()) == [ended]
+
+
+def test_an_inaccessible_state_directory_has_no_records(tmp_path):
+    files = RecordFiles(str(tmp_path / "node"))
+    with mock.patch("os.listdir", side_effect=PermissionError):
+        assert files.names() == []
+
+
+def test_only_the_client_that_follows_a_job_discards_its_output(tmp_path, monkeypatch):
+    monkeypatch.setattr(streams, "SEGMENT_BYTES", 1)
+    manager = mock.Mock(_log=lambda run: str(tmp_path / "log"))
+    for offset in range(4):
+        (tmp_path / f"log@{offset}").write_text(str(offset))
+    assert [JobManager.read(manager, ("job", 0), offset) for offset in (3, 0)] == [b"3", b"0"]
+    JobManager.read_streams(manager, ("job", 0), 3)
+    assert JobManager.read(manager, ("job", 0), 0) == 2

@@ -14,7 +14,7 @@ from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.validation import INT32_MAX, check_integer
 from zmesh._jobs.manager import ensure_manager, find_manager
-from zmesh._jobs.record import COPIES, PENDING, Order, Record, merged, ranked
+from zmesh._jobs.record import COPIES, FOLLOWED, PENDING, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
@@ -168,7 +168,9 @@ class Jobs:
         return (data for _, data in self._parts(job_id, self._read, follow, tell))
 
     def streams(self, job_id: str, tell: Callable[[str], None]) -> Iterator[tuple[int, bytes]]:
-        """Yield (STDOUT or STDERR, bytes) until a job finishes. It must have SEPARATE_STDERR in its metadata.
+        """Yield (STDOUT or STDERR, bytes) until a job finishes. Its host may then discard that output.
+
+        The job must have SEPARATE_STDERR in its metadata, or FOLLOWED, with which all output counts as STDOUT.
 
         Raises:
             MeshError: The job has finished, and the rest of its output was lost with its host.
@@ -232,10 +234,12 @@ class Jobs:
             return found if isinstance(found, int) else None
         return [(STDOUT, found)] if found else []
 
-    def _read_streams(self, record: Record, offset: int) -> list[tuple[int, bytes]]:
+    def _read_streams(self, record: Record, offset: int) -> list[tuple[int, bytes]] | int | None:
         found = self._ask_for_log(record, "read_streams", offset)
         if isinstance(found, list):
             return found
+        if FOLLOWED in record.order.metadata:
+            return self._read(record, offset)
         if record.over and record.written > offset:  # the record's copy does not separate the streams
             raise MeshError(
                 f"the output of job {record.job_id} is incomplete because its host is not responding or has lost the "

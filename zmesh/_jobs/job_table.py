@@ -9,12 +9,14 @@ may be lost, delayed or duplicated.
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 
 from zmesh._jobs.record import COPIES, FAILED, PENDING, RUNNING, STOPPED, SUCCEEDED, Record, merged, ranked
 
 KEPT_MAX = 1000  # jobs
 KEPT_S = 7 * 86400.0  # after they finish
 RESTORE_S = 3.0  # the time for a restarted host to learn of the members, before it acts on its saved records
+RESTORE_ALONE_S = 300.0  # the same for a host that had peers and finds none, which may still run the jobs
 IDLE_PROBES = 2  # at a time, of the peers that share only finished jobs with this host
 
 _NAMES = {"CPU": "CPUs", "GPU": "GPUs", "memory": "bytes of memory"}
@@ -72,6 +74,8 @@ class JobTable:
         self._begins: dict[Run, bool] = {}  # runs to start once all holders have acknowledged that
         self._leavers: set[str] = set()  # nodes that are leaving or have left gracefully
         self._restored_s: dict[str, float] = {}  # {job whose saved record may be outdated: when it was loaded}
+        self._had_peers = False  # when the restored records were saved
+        self._evicted: dict[tuple[str, float], float] = {}  # {(job, submitted_s): ended_s} of jobs beyond KEPT_MAX
         self._last_probed = ""  # of the peers with which this host shares only finished jobs
 
     # Replication.
@@ -81,6 +85,9 @@ class JobTable:
         reply = SyncReply()
         for record in records:
             known = self.records.get(record.job_id)
+            ended_s = self._evicted.get((record.job_id, record.order.submitted_s))
+            if known is None and ended_s is not None and not record.over:  # the sender missed its end
+                known = record.changed(state=STOPPED, over="ended", ended_s=ended_s, deleted=True)
             if known is None and record.order.package is None:
                 reply.unknown.append(record.job_id)
                 continue
@@ -91,10 +98,22 @@ class JobTable:
                 reply.newer.append(brief(now))
         return reply
 
-    def restore(self, records: Iterable[Record], now: float) -> None:
-        """Merge saved records. Jobs may have moved or finished since, so they are led only once their holders agree."""
-        self.merge(records)
+    def restore(self, records: Iterable[Record], now: float, peers_seen_s: float | None = None) -> None:
+        """Merge saved records. Jobs may have moved or finished since, so they are led only once their holders agree.
+
+        Args:
+            peers_seen_s: When this host last saw other hosts, or None if it was alone. Its records expire KEPT_S later,
+                because by then those hosts may have finished a job and forgotten it.
+        """
+        self._had_peers = peers_seen_s is not None
+        if peers_seen_s is None or now - peers_seen_s < KEPT_S:
+            self.merge(records)
         self._restored_s = {job_id: now for job_id, record in self.records.items() if not record.over}
+
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a saved record may still be outdated."""
+        return any(job_id in self.records for job_id in self._restored_s)
 
     def on_reply(self, node: str, records: Iterable[Record], reply: SyncReply) -> None:
         """Process another host's reply to the records that were sent to it."""
@@ -241,7 +260,8 @@ class JobTable:
         """If this host is the job's leader, assign the job to a host, or handle the loss of its host."""
         record = self.records[job_id]
         if job_id in self._restored_s:
-            if abs(now - self._restored_s[job_id]) < RESTORE_S or not self._agreed(record, members):
+            wait_s = RESTORE_ALONE_S if self._had_peers and len(members) == 1 and not record.stop else RESTORE_S
+            if abs(now - self._restored_s[job_id]) < wait_s or not self._agreed(record, members):
                 return
             del self._restored_s[job_id]
         if record.over or _holders(job_id, members)[0] != self._me:
@@ -303,9 +323,12 @@ class JobTable:
         record, seen = self.records[job_id], self._seen.setdefault(job_id, {})
         for node in [node for node in seen if node not in members]:
             del seen[node]
-        for node in dict.fromkeys((*_holders(job_id, members), record.node)):
+        for node in dict.fromkeys(self._recipients(record, members)):
             if node in members and node != self._me and seen.get(node) != _version_of(record):
                 actions.send.setdefault(node, []).append(brief(record) if node in seen else record)
+
+    def _recipients(self, record: Record, members: Mapping[str, Member]) -> list[str]:
+        return [*_holders(record.job_id, members), record.node]
 
     def _forget(self, now: float) -> None:
         """Drop finished jobs that are too old or exceed the limit."""
@@ -317,6 +340,9 @@ class JobTable:
         for record in over[: max(late, min(len(over), len(self.records) - KEPT_MAX))]:
             del self.records[record.job_id]
             self._seen.pop(record.job_id, None)
+            self._evicted[record.job_id, record.order.submitted_s] = record.ended_s
+        for key in list(takewhile(lambda key: self._evicted[key] < now - KEPT_S, self._evicted)):
+            del self._evicted[key]
 
 
 def _may_run_again(record: Record, moved: int) -> bool:

@@ -64,7 +64,7 @@ class JobManager:
         self._name = ""  # of the node
         self._table = JobTable(self._me)
         self._files = RecordFiles(internal.node_info().run_dir)
-        self._table.restore(self._files.load(), time.time())
+        self._table.restore(list(self._files.load()), time.time(), self._files.peers_seen_s())
         self._table.mark_leaving(self._files.stopped() - {self._me})
         self._has_news_for_others = False
         self._has_handed_over = False
@@ -112,7 +112,7 @@ class JobManager:
 
         If that part has been removed, return the offset at which the log continues.
         """
-        parts = self.read_streams(run, start)
+        parts = streams.read(self._log(run), start, READ_BYTES_MAX)
         if parts is None:
             return next((offset for offset in streams.offsets(self._log(run)) if offset > start), None)
         return b"".join(data for _, data in parts)
@@ -173,6 +173,8 @@ class JobManager:
             actions = self._table.step(members, self._runs, now, self._peers.other_pythons)
             self._has_news_for_others = bool(actions.send)
             self._files.save(self._table.records)  # before anything starts
+            if len(members) > 1 or not self._table.is_restoring:
+                self._files.note_peers(now, has_peers=len(members) > 1)
             for record in actions.start:
                 self._start(record)
             for run in actions.stop:

@@ -11,6 +11,7 @@ import os
 import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, replace
+from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
@@ -19,6 +20,8 @@ from zmesh.lifecycle import STOPPED_FILE, _job_folders
 from zmesh.util.checkpoint import Store
 
 _FORMAT_1 = "0.1.0.dev0"  # that format's directory, whose files hold pickled objects rather than dicts
+_PEERS_FILE = "peers"  # empty; exists if the mesh had other hosts, and is modified while it has
+_PEERS_INTERVAL_S = 60.0
 
 _log = logging.getLogger("zmesh.jobs")
 
@@ -36,6 +39,7 @@ class RecordFiles:
         self._transient = os.path.join(self._places[-1], "records")
         self._saved: dict[str, Record] = {}
         self._works = True
+        self._noted: tuple[bool, float] | None = None
         self._use(os.path.join(self._places[0], "records"))
 
     def _use(self, folder: str) -> None:
@@ -47,6 +51,24 @@ class RecordFiles:
         """Return the IDs of the stored jobs."""
         folders = self._folder, self._transient, self._former
         return sorted({unquote(name) for folder in folders for name in _listed(folder, "states")})
+
+    def peers_seen_s(self) -> float | None:
+        """Return when the manager that saved the records last saw other hosts, or None if it was alone."""
+        try:
+            return os.path.getmtime(os.path.join(self._folder, _PEERS_FILE))
+        except OSError:
+            return None
+
+    def note_peers(self, now: float, *, has_peers: bool) -> None:
+        """Update what `peers_seen_s` returns."""
+        state, path = (has_peers, now // _PEERS_INTERVAL_S), Path(self._folder, _PEERS_FILE)
+        if state != self._noted:
+            with contextlib.suppress(OSError):  # `save` warns of the same cause
+                if has_peers:
+                    path.touch()
+                else:
+                    path.unlink(missing_ok=True)
+                self._noted = state
 
     def stopped(self) -> set[str]:
         """Return the IDs of the earlier nodes of this name that were stopped on purpose."""
@@ -115,6 +137,10 @@ class RecordFiles:
             if self._works:
                 _log.warning("cannot save job records, so jobs may be lost if the job manager is killed: %s", error)
             self._works = False
+            for name, saved in self._saved.items():
+                if not saved.over and (name not in records or records[name].over):  # it must not be resumed
+                    with contextlib.suppress(OSError):
+                        self._states.delete(name)
         else:
             self._works = True
 
@@ -122,7 +148,7 @@ class RecordFiles:
 def _listed(folder: str, kind: str) -> list[str]:
     try:
         return os.listdir(os.path.join(folder, kind))
-    except (FileNotFoundError, NotADirectoryError):
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # `load` warns of an inaccessible directory
         return []
 
 
