@@ -52,3 +52,10 @@ def test_a_drain_is_free_even_if_the_leader_did_not_see_it():
     home.mark_leaving([HOME])
     record = step(table_of(LEADER, step(home, 0.0, LEADER, HOME)), 1.0, LEADER)
     assert (record.attempt, restarts_left(record)) == (1, 2)
+
+
+def test_the_creators_node_gets_the_record_even_if_it_is_not_a_holder():
+    *holders, _, creator = nodes = ranked("00/key", "abcde")
+    record = Record(Order("00/key", "00/name", ACTOR, home=creator), node=holders[0], state=RUNNING)
+    members = dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0}))
+    assert list(table_of(holders[0], record).step(members, [("00/key", 0)], 0.0).send) == [*holders[1:], creator]

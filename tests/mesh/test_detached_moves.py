@@ -2,6 +2,8 @@
 
 import os
 import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -172,3 +174,40 @@ def test_handles_of_a_remote_client_work_after_it_slept(nodes, programs):
         os.kill(guest, signal.SIGCONT)
     get([actor.where.options(max_task_retries=-1).remote() for actor in actors])
     assert get([actor.add.remote() for actor in actors]) == [2, 2]
+
+
+def test_refs_inside_a_stored_argument_survive_the_actors_host(nodes, programs):
+    desk, first = nodes.start(num_cpus=0), nodes.start()
+    programs.run(desk, f"{SAVED}Saved.options(name='kept').remote((), zmesh.put([zmesh.put(numpy.ones(50_000))]))")
+    zmesh.init(desk.name)
+    kept = zmesh.get_actor("kept")
+    assert get(kept.read.remote()) == 50_000.0
+    kill(nodes, first, 1)
+    nodes.start()
+    assert get(kept.read.options(max_task_retries=-1).remote()) == 50_000.0
+
+
+def test_a_new_actor_is_not_tied_to_a_draining_host(nodes, programs, tmp_path):
+    desk, leaving = nodes.start(num_cpus=0), nodes.start(num_cpus=2)
+    zmesh.init(desk.name)
+    busy = tmp_path / "busy"
+
+    @zmesh.remote(max_retries=0)  # fails if the creation outlasts the drain
+    def block():
+        busy.touch()
+        while busy.exists():
+            time.sleep(0.05)
+
+    running = block.remote()
+    until(busy.exists)
+    with ThreadPoolExecutor() as pool:
+        notices = []
+        pool.submit(lifecycle.stop, leaving.name, tell=notices.append)
+        until(lambda: notices)
+        try:
+            programs.run(desk, "Counter.options(name='kept', lifetime='detached').remote()")
+        finally:
+            busy.unlink()
+    get(running)
+    spare = nodes.start()
+    assert get(zmesh.get_actor("kept").where.remote()) == spare.id

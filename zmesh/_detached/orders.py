@@ -16,7 +16,9 @@ Refs = list[ObjectRef[Any]]
 
 
 def pack(session: Session, order: dict[str, Any], deps: Refs, held: Refs) -> tuple[bytes, list[bytes]]:
-    """Return a package with the arguments of `Owner.make`, and the IDs of the nested refs that it does not contain.
+    """Return a package with the arguments of `Owner.make`, and the IDs of the refs that its holders must keep.
+
+    Those include the objects that it copies, because the refs inside them live only as long as the originals.
 
     Raises:
         MeshError: The arguments and files are too large, or lost.
@@ -36,7 +38,7 @@ def pack(session: Session, order: dict[str, Any], deps: Refs, held: Refs) -> tup
             values[oid] = session.values.export(entry)
             room -= size
     package = pickle.dumps((pickle.dumps(order), [ref.binary() for ref in deps], values))
-    return package, [oid for oid in nested if oid not in values]
+    return package, [oid for oid in required | nested if oid not in files]
 
 
 def unpack(session: Session, package: bytes) -> tuple[dict[str, Any], Refs, Refs]:

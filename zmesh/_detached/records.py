@@ -42,7 +42,7 @@ def record_name(called: tuple[str, str]) -> str:
 
 
 class Records:
-    """The records of a mesh. Any thread. It never connects anew, because its threads may outlive the session."""
+    """The records of a mesh. Any thread. It never reconnects, because its threads may outlive the session."""
 
     def __init__(self, session: Session) -> None:
         self._session = session

@@ -65,7 +65,7 @@ class Supervisor:
         self._peers = Peers(self._me, self._table, self._changed, ensure_supervisor, self._wake)
         self._members: dict[str, Member] = {}
         self._instances: dict[Run, _Instance] = {}
-        self._nested: dict[str, list[ObjectRef[Any]]] = {}  # {record: the nested refs that its package lacks}
+        self._nested: dict[str, list[ObjectRef[Any]]] = {}  # {record: the refs among its arguments}
         self._news = self._has_news_for_others = self._has_handed_over = False
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -129,7 +129,8 @@ class Supervisor:
             instance = self._watch(self._hold(one))
             restarts = order["spec"]["max_retries"] if order["spec"]["max_retries"] > 0 else INT32_MAX
             metadata = {"shapes": json.dumps(order["shapes"]), "nested": " ".join(oid.hex() for oid in nested)}
-            fixed = Order(key, name, ACTOR, restarts, 0, package=package, metadata=metadata, submitted_s=now)
+            home = order.get("home", "")
+            fixed = Order(key, name, ACTOR, restarts, 0, package=package, home=home, metadata=metadata, submitted_s=now)
         with self._changed:
             if key not in self._table.records:
                 output = b"" if instance.group else one

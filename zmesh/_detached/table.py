@@ -76,6 +76,10 @@ class DetachedTable(JobTable):
                 return
         super()._lead(job_id, members, free, now)
 
+    def _recipients(self, record: Record, members: Mapping[str, Member]) -> list[str]:
+        """Include the creator's node, because all other holders may be spot instances that are preempted together."""
+        return [*super()._recipients(record, members), record.order.home]
+
     def _choose(self, record: Record, hosts: list[str], free: dict[str, dict[str, float]]) -> str:
         """Prefer a host on which the actor itself can run. Any host can own it while it waits for resources."""
         suitable, needs = self._suitable(record)

@@ -122,11 +122,15 @@ class ForeignWork:
             self._announced = backlog
             self._host.announce(self._status.load(), now, True)
 
+    def accepts_work(self, now: float) -> bool:
+        """Return whether this node currently takes work from other hosts."""
+        return not (self.draining or self._memory_monitor.short or self._matchmaking.is_paused(now))
+
     def _offer(self, now: float) -> None:
-        if self.draining or self._memory_monitor.short or self._matchmaking.is_paused(now):
-            self._offers.withdraw()
-        else:
+        if self.accepts_work(now):
             self._offers.update(now)
+        else:
+            self._offers.withdraw()
 
     def drain(self, now: float) -> None:
         """Take no further work of other hosts, and give back what has not started."""

@@ -130,6 +130,7 @@ class NodeCore:
             groups=self.groups,
             directory=self.directory,
             copies=self.copies,
+            accepts_work=lambda now: self.foreign_work.accepts_work(now),
             has_pools=lambda: bool(self.pools.known),
         )
         self.foreign_work = ForeignWork(

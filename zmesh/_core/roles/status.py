@@ -63,6 +63,7 @@ class NodeStatus:
         directory: Directory,
         copies: Copies,
         has_pools: Callable[[], bool],
+        accepts_work: Callable[[float], bool],
     ) -> None:
         self._node = node
         self._host = host
@@ -76,6 +77,7 @@ class NodeStatus:
         self._directory = directory
         self._copies = copies
         self._has_pools = has_pools
+        self._accepts_work = accepts_work
         self._timers = timers
         self._avoided = ""  # why a program has lately avoided this node
         self._avoided_timer = 0
@@ -194,8 +196,8 @@ class NodeStatus:
         return spared
 
     def _ask_status(self, peer: PeerID, m: StatusRequest, now: float) -> None:
-        del now
-        self._effects.append(Send(peer, StatusReply(m.request, self.brief() if m.brief else self.all())))
+        status = self.brief() | {"accepts_work": self._accepts_work(now)} if m.brief else self.all()
+        self._effects.append(Send(peer, StatusReply(m.request, status)))
 
     def brief(self) -> dict[str, Any]:
         """Return the members and this node's resources. Programs poll these, and the rest takes milliseconds."""

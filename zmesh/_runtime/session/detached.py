@@ -233,6 +233,7 @@ class Detached:
         order = {
             "spec": told | {"shape": shape, "fallbacks": fallbacks},
             "shapes": shapes,
+            "home": home.hex(),
             "key": new_key(called, durable=drain == MOVE) if drain else b"",
             "fits_now": node != home and not (host_of(shape) or group_of(shape)),
             "modules": spec.modules,
@@ -271,9 +272,12 @@ class Detached:
             return default
         for host in hosts[:HOSTS_ASKED_MAX]:
             try:
-                free = session.status(2.0, host.hex(), brief=True)["resources"]["available"]
+                status = session.status(2.0, host.hex(), brief=True)
             except MeshError:
                 continue
+            if not status.get("accepts_work", True):
+                continue
+            free = status["resources"]["available"]
             if host == host_of(shapes[0]) or all(free.get(name, 0) >= amount for name, amount in needs.items()):
                 return host
         return default
