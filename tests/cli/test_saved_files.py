@@ -61,7 +61,7 @@ def test_serve_files(saved, encode, name, text, monkeypatch):
     pytest.importorskip("yaml")
     pytest.importorskip("uvicorn")
     found = []
-    monkeypatch.setattr(serve, "_load_config", lambda path, http: found.append(serve._parsed(path)) or [])
+    monkeypatch.setattr(serve, "_load_config", lambda path, http: found.append(serve.parse_file(path)) or [])
     monkeypatch.setattr("zmesh.serve.run_many", lambda described: None)
     serve._start(saved(encode(text), name), (), {}, name="default", prefix="/", replicas=None)
     assert found == [{"name": "Büro", "n": 1}]
@@ -69,7 +69,7 @@ def test_serve_files(saved, encode, name, text, monkeypatch):
 
 def test_a_broken_serve_file_is_named(saved):
     with pytest.raises(ConfigError, match=r"s\.json is not valid JSON"):
-        serve._parsed(saved(b"{", "s.json"))
+        serve.parse_file(saved(b"{", "s.json"))
 
 
 @saved_in_every_way

@@ -4,6 +4,7 @@ import contextlib
 import ipaddress
 import os
 import socket
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -44,7 +45,7 @@ def _connect() -> None:
         threading.Thread(target=tracker.wait_for, name="xgboost-tracker", daemon=True).start()
     earlier = _system.open_descriptors()
     collective.init(dmlc_tracker_uri=host, dmlc_tracker_port=int(port), dmlc_task_id=f"{rank:06}")
-    if host == LOOPBACK and _system.IS_LINUX:
+    if host == LOOPBACK:
         for fd, kind in _system.open_descriptors().items() - earlier.items():
             if kind.startswith("socket:"):
                 _restrict_to_loopback(fd)
@@ -55,6 +56,8 @@ def _restrict_to_loopback(fd: int) -> None:
 
     Each rank of XGBoost listens for errors on every interface, and has no setting for the address.
     """
+    if sys.platform != "linux":
+        return
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as duplicate:
         if duplicate.family == socket.AF_INET and ipaddress.ip_address(duplicate.getsockname()[0]).is_unspecified:
             duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
