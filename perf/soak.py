@@ -85,6 +85,7 @@ AT_THE_END = (
 OF_MEMBERS = (
     *("core.links._links", "core.remote_nodes.totals", "core.remote_nodes._watched", "core.remote_nodes._watchers"),
     "core.groups.coordinator._heard",
+    "core.groups.coordinator.waiting_elsewhere",
     "core.remote_nodes.hosts",
     "core.actors.names._known_homes",
 )
@@ -97,7 +98,9 @@ OF_PROGRAMS = (
     "core.groups._groups",
     "core.unschedulable.shapes",
     "core.victim",
-    "core.host_failures._totals",  # the same list as core.victim.totals
+    "core.host_failures._histories",  # one for each function that has failed recently
+    "core.host_failures._suitable_hosts",
+    "core.host_failures._totals",
     "core.hold_reporter",
     "core.timers",
     "tasks._specs",

@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -178,6 +179,8 @@ def test_coroutines_use_a_queue() -> None:
 def test_a_node_that_does_not_say_which_actors_it_knows_is_named() -> None:
     class Mesh:
         """Two nodes, of which the other is silent."""
+
+        core = mock.Mock()
 
         def status(self, timeout: float = 10.0, node: str = "") -> dict[str, Any]:
             if node:
