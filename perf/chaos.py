@@ -61,6 +61,7 @@ import zmesh
 from perf import soak, soak_program
 zmesh.init("default", namespace=soak.NAMESPACE)
 soak_program.kill_all_named()
+soak_program.kill_idle_supervisors()
 """
 
 _serial = itertools.count()
@@ -480,14 +481,14 @@ class Chaos:
         for host in self.hosts:
             self.cluster.await_members(host.number, len(self.hosts), QUIET_S)
             self._check_log(host)
-        ended = self.net.run(0, [sys.executable, "-c", KILL_ALL_NAMED], timeout=QUIET_S)
-        assert ended.returncode == 0, ended.stderr
         deadline = time.monotonic() + QUIET_S
         while (left := [self._left(host) for host in self.hosts]) != [[]] * len(self.hosts):
             if time.monotonic() > deadline:
                 self.fail(f"left on the hosts: {left}")
                 self._tell_nodes()
                 return
+            ended = self.net.run(0, [sys.executable, "-c", KILL_ALL_NAMED], timeout=QUIET_S)
+            assert ended.returncode == 0, ended.stderr
         for host in self.hosts:
             self.net.run(host.number, [ZMESH, "down"], timeout=QUIET_S)
         if pids := self.net.pids():

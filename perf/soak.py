@@ -27,13 +27,11 @@ from collections.abc import Callable
 from typing import Any
 
 import zmesh
-from perf.soak_program import Keeper, Program, kill_all_named, measure
+from perf.soak_program import Keeper, Program, kill_all_named, kill_idle_supervisors, measure
 from zmesh import lifecycle
-from zmesh._detached.records import supervisor_name
 from zmesh._runtime.host import rundir
 from zmesh._runtime.node.table_sizes import table_sizes
 from zmesh._runtime.session import session
-from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh.exceptions import MeshError
 from zmesh.util import list_named_actors
 
@@ -133,22 +131,6 @@ def _beside(name: str, seed: int, seconds: float, *, spread: bool) -> None:
     while time.monotonic() < deadline:
         program.run(program.done["puts"] + 20)
     print(json.dumps(program.done))
-
-
-def _kill_idle_supervisors() -> None:
-    """Supervisors live as long as their nodes. End them if they hold nothing, so that any leak remains visible."""
-
-    def is_idle(one: Any) -> bool:
-        return not (one._instances or one._nested) and all(record.over for record in one._table.records.values())
-
-    found = []
-    for node in zmesh.nodes():
-        with contextlib.suppress(MeshError):
-            found.append(zmesh.get_actor(supervisor_name(node["NodeID"]), SUPERVISORS))
-    with contextlib.suppress(MeshError):
-        if all(zmesh.get([one.__zmesh_call__.remote(is_idle) for one in found], timeout=20)):
-            for one in found:  # all at once, because they recreate each other
-                zmesh.kill(one)
 
 
 def _until_quiet(look: Callable[[], Any], seconds: float) -> Any:
@@ -271,7 +253,7 @@ class Soak:
     def _objects(self) -> list[Any]:
         # Names of detached actors come back late: with a node that was stopped, or to the new home of a dead one's.
         kill_all_named()
-        _kill_idle_supervisors()
+        kill_idle_supervisors()
         return self._look("objects")
 
     def _look(self, what: str) -> list[Any]:

@@ -13,10 +13,13 @@ from typing import Any
 import numpy
 
 import zmesh
+from zmesh._detached.records import supervisor_name
+from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh.exceptions import (
     ActorDiedError,
     ActorNotFoundError,
     ActorUnavailableError,
+    MeshError,
     NodeDiedError,
     ObjectLostError,
     StoreFullError,
@@ -351,3 +354,19 @@ def kill_all_named() -> None:
     for name in list_named_actors():
         with contextlib.suppress(ActorNotFoundError):
             zmesh.kill(zmesh.get_actor(name))
+
+
+def kill_idle_supervisors() -> None:
+    """Supervisors live as long as their nodes. End them if they hold nothing, so that any leak remains visible."""
+
+    def is_idle(one: Any) -> bool:
+        return not (one._instances or one._nested) and all(record.over for record in one._table.records.values())
+
+    found = []
+    for node in zmesh.nodes():
+        with contextlib.suppress(MeshError):
+            found.append(zmesh.get_actor(supervisor_name(node["NodeID"]), SUPERVISORS))
+    with contextlib.suppress(MeshError):
+        if all(zmesh.get([one.__zmesh_call__.remote(is_idle) for one in found], timeout=20)):
+            for one in found:  # all at once, because they recreate each other
+                zmesh.kill(one)

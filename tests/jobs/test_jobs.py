@@ -56,7 +56,7 @@ def test_a_job_outlives_its_submitter_and_the_hosts_that_ran_and_led_it(nodes: N
         started.remove(node)
     asked = started[0].name
     assert until(lambda: len(log.read_text().split()) == 3)
-    assert until(lambda: [row_of(job, asked).get(key) for key in ("state", "attempt")] == ["RUNNING", 2])
+    assert until(lambda: row_of(job, asked).items() >= {"state": "RUNNING", "attempt": 2}.items())
     (tmp_path / "end").touch()
     assert told("job", "wait", job, "--node", asked, code=7) == ""
     logs = told("job", "logs", job, "--node", started[1].name)
@@ -84,7 +84,7 @@ def test_a_job_is_told_that_its_host_leaves_and_goes_on_elsewhere(nodes: Nodes, 
     for stops in (1, 2):  # now it is the only host
         lifecycle.stop(second)
         lifecycle.start(second, {"num_cpus": 1, "store_bytes": 1 << 28})
-        assert until(lambda: [row_of(job, second).get(key) for key in ("state", "attempt")] == ["RUNNING", stops + 1])  # noqa: B023  # called at once
+        assert until(lambda: row_of(job, second).items() >= {"state": "RUNNING", "attempt": stops + 1}.items())  # noqa: B023  # called at once
     assert told("job", "logs", job, "--node", second).count(moved) == 3
 
 
