@@ -59,3 +59,15 @@ def test_the_creators_node_gets_the_record_even_if_it_is_not_a_holder():
     record = Record(Order("00/key", "00/name", ACTOR, home=creator), node=holders[0], state=RUNNING)
     members = dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0}))
     assert list(table_of(holders[0], record).step(members, [("00/key", 0)], 0.0).send) == [*holders[1:], creator]
+
+
+def test_a_former_holder_learns_of_the_end_of_any_of_its_records():
+    nodes = ranked("00/key", "wxyz")
+    members = dict.fromkeys(nodes, Member({"CPU": 1.0}, {"CPU": 1.0}))
+    later = Record(Order("00/later", "00/other", ACTOR, submitted_s=5.0), node=HOME, state=RUNNING)
+    former, holder = table_of(nodes[3]), table_of(nodes[0], RECORD.changed(over="ended"))
+    former.merge([RECORD, later], nodes[0])
+    holder.merge([later])
+    probes = former.probes(members)[nodes[0]]
+    former.on_reply(nodes[0], probes, holder.merge(probes, nodes[3]))
+    assert former.request("00/name", 6.0) == []

@@ -132,20 +132,26 @@ class JobTable:
         return 1 + len(self._seen.get(job_id, ())) if job_id in self.records else 0
 
     def probes(self, members: Iterable[str]) -> dict[str, list[Record]]:
-        """Return {node: a record that it should have}. Its reply reveals whether it has lost its records.
+        """Return {node: records that it should have}. Its reply reveals whether it has lost its records.
 
-        Peers that share only finished jobs take turns, because in time that is every host of the mesh.
+        Peers that share only finished jobs take turns, because in time that is every host of the mesh. A former
+        holder gets no updates, so it asks about each of its unfinished records.
         """
         finished: dict[str, Record] = {}
         asked: dict[str, Record] = {}
+        former: dict[str, list[Record]] = {}
         for record in sorted(self.records.values(), key=lambda one: one.order.submitted_s):
+            is_former = not record.over and self._me not in (record.node, *_holders(record.job_id, members))
             for node, mark in self._seen.get(record.job_id, {}).items():
                 if node in members and mark == _version_of(record):
                     (finished if record.over else asked)[node] = record
+                    if is_former:
+                        former.setdefault(node, []).append(record)
         idle = sorted(finished.keys() - asked.keys(), key=lambda node: (node <= self._last_probed, node))
         for node in idle[:IDLE_PROBES]:
             asked[node], self._last_probed = finished[node], node
-        return {node: [replace(brief(record), output=b"")] for node, record in asked.items()}
+        probes = {node: {one.job_id: one for one in (record, *former.get(node, ()))} for node, record in asked.items()}
+        return {node: [replace(brief(one), output=b"") for one in records.values()] for node, records in probes.items()}
 
     def is_probe(self, records: Iterable[Record], sender: str) -> bool:
         """Return whether these records tell nothing new, neither about their jobs nor about what the sender has."""
