@@ -291,6 +291,7 @@ def test_a_brief_status_has_the_resources_and_no_tables(host):
     attached(host)
     host.core.receive(DRIVER, m.StatusRequest(4, brief=True), 0.0)
     (reply,) = host.said(DRIVER)
+    assert reply.status.pop("accepts_work") is True
     assert sorted(reply.status) == ["labels", "members", "node", "pid", "resources", "store"]
     assert reply.status.items() <= host.core.status.all().items()
 
