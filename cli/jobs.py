@@ -129,12 +129,14 @@ def logs(job_id: str, name: str, follow: bool) -> None:
     _print(_jobs(name), job_id, follow=follow)
 
 
-def _print(jobs: Any, job_id: str, *, follow: bool, separate: bool = False) -> None:
+def _print(jobs: Any, job_id: str, *, follow: bool, consume: bool = False) -> None:
+    """Print a job's output. With `consume`, stderr stays separate, and the host may discard what was printed."""
+
     def tell(why: str) -> None:
         click.echo(f"zmesh: job {job_id} is waiting: {why}", err=True)
 
     merged = ((0, data) for data in jobs.output(job_id, follow=follow, tell=tell))
-    for stream, data in jobs.streams(job_id, tell) if separate else merged:
+    for stream, data in jobs.streams(job_id, tell) if consume else merged:
         file = (sys.stdout, sys.stderr)[stream].buffer
         file.write(data)
         file.flush()
@@ -209,7 +211,7 @@ def run(name: str, detach: bool, **options: Any) -> None:
     try:
         _submit(jobs, job_id=job_id, metadata={SEPARATE_STDERR if separate else FOLLOWED: "1"}, **options)
         click.echo(f"zmesh: submitted job {job_id}; press Ctrl-C to stop it", err=True)
-        _print(jobs, job_id, follow=True, separate=True)
+        _print(jobs, job_id, follow=True, consume=True)
         code = _exit_code(jobs.wait(job_id))
     except NodeDiedError:
         text = (

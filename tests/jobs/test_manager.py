@@ -114,7 +114,7 @@ STARTED = Record(Order("job", "", "true"), node="b", started_s=1.0)
 
 @pytest.mark.parametrize(
     ("has_peers", "days", "expected"),
-    [(True, 1, [[""], ["lost"]]), (True, 8, [[], []]), (False, 8, [["lost"], ["lost"]])],
+    [(True, 1, [[""], ["lost"]]), (True, 8, [["stopped"], ["stopped"]]), (False, 8, [["lost"], ["lost"]])],
 )
 def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_peers, days, expected):
     files, now = RecordFiles(str(tmp_path / "node")), time.time() + days * 86400
@@ -126,6 +126,14 @@ def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_pee
     for seconds, outcomes in zip((10, 310), expected, strict=True):
         table.step(ALONE, [], now + seconds)
         assert [record.over for record in table.records.values()] == outcomes
+
+
+def test_an_expired_job_is_listed_without_affecting_a_run_on_another_host():
+    table = JobTable("a")
+    table.restore([STARTED], job_table.KEPT_S, 0.0)
+    assert "not resumed" in table.records["expired-job"].why
+    assert table.merge([STARTED], "b").newer == []
+    assert table.records["job"] == STARTED
 
 
 def test_a_finished_job_is_not_revived_after_its_record_was_evicted(monkeypatch):

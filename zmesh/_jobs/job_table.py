@@ -106,8 +106,9 @@ class JobTable:
                 because by then those hosts may have finished a job and forgotten it.
         """
         self._had_peers = peers_seen_s is not None
-        if peers_seen_s is None or now - peers_seen_s < KEPT_S:
-            self.merge(records)
+        if peers_seen_s is not None and now - peers_seen_s >= KEPT_S:
+            records = [record if record.over else _expired(record, now) for record in records]
+        self.merge(records)
         self._restored_s = {job_id: now for job_id, record in self.records.items() if not record.over}
 
     @property
@@ -349,6 +350,13 @@ class JobTable:
             self._evicted[record.job_id, record.order.submitted_s] = record.ended_s
         for key in list(takewhile(lambda key: self._evicted[key] < now - KEPT_S, self._evicted)):
             del self._evicted[key]
+
+
+def _expired(record: Record, now: float) -> Record:
+    """Return a notice that a job was not resumed. It has an ID of its own, because the job may still run elsewhere."""
+    why = f"not resumed after more than {KEPT_S / 86400:g} days offline; submit it again unless another host has run it"
+    order = replace(record.order, job_id=f"expired-{record.job_id}")
+    return record.changed(order=order, state=STOPPED, over="stopped", ended_s=now, why=why)
 
 
 def _may_run_again(record: Record, moved: int) -> bool:
