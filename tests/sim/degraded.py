@@ -23,6 +23,7 @@ SMALL_LIMITS = {
     "tasks.victim": {"BATCH_TASKS_MAX": (1, 3), "LEASED_TASKS_MAX": (2, 5), "LOOK_AHEAD_MAX": (3, 4)},
 }
 PARTITIONS = ("one pair", "one direction")
+OUTAGES = ("drain", "restart", "closed port")  # a program on such a host could not finish
 CPUS = 2
 SLOWDOWN = 30
 CHECKED_SHARE = 0.02  # of the steps after which the invariants are checked, which takes time linear in the tasks
@@ -59,7 +60,7 @@ class Degraded(Members, Simulation):
 
     def inject(self, fault):
         """Start a fault, if the mesh has something that it can affect."""
-        spared = (self.healthy, *self.defects, *(self.program_hosts if fault in ("drain", "restart") else ()))
+        spared = (self.healthy, *self.defects, *(self.program_hosts if fault in OUTAGES else ()))
         hosts = [host for host in self.hosts.values() if host.id not in spared]
         if fault == "suspended worker":
             if workers := self.ready_workers():
@@ -78,13 +79,15 @@ class Degraded(Members, Simulation):
         elif fault == "passing memory":
             self._set_memory(host, 0.95)
             self.at(self.choices.uniform(0.1, 5), lambda: self._set_memory(host, 0.2))
+        elif fault == "closed port":  # it still gossips and dials, but nobody can dial it
+            self.blocked |= {(other, host.id) for other in self.hosts if other != host.id}
         elif fault in ("drain", "restart"):
             (self.leave if fault == "drain" else self.kill_host)(host)
             self.at(self.choices.uniform(0.5, 10), self.join)
 
     def _cut(self, fault):
         """Block one pair of hosts. A third one, which stays, reaches both, so gossip keeps them alive."""
-        hosts = [host for host in self.hosts if self.defects.get(host) not in ("drain", "restart")]
+        hosts = [host for host in self.hosts if self.defects.get(host) not in OUTAGES]
         if len(hosts) < 3 or self.blocked:
             return
         first, second, third = self.choices.sample(hosts, 3)

@@ -62,6 +62,7 @@ class Mesh:
         self.by_address: dict[tuple[str, int], Node] = {}
         self.subscribers: dict[bytes, dict[bytes, float]] = {}  # {publisher: {subscriber: since}}
         self.blocked: dict[tuple[int, int], bool] = {}  # {(from, to): True} by index
+        self.closed_ports: set[tuple[bytes, bytes]] = set()  # (publisher, subscriber); direct messages still pass
         self.trace: list[str] = []
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
@@ -221,7 +222,7 @@ class Mesh:
                     if (other.name == me.relay or other.core.me.relay == node.name) and self._passes(node, other):
                         self._send(node, other, frame)
                 for subscriber, since in list(self.subscribers.get(node.name, {}).items()):
-                    if self.now >= since:
+                    if self.now >= since and (node.name, subscriber) not in self.closed_ports:
                         self._send(node, self.by_id[subscriber], frame)
             case fx.SendGossip():
                 guest = effect.address == GUEST_ADDRESS

@@ -12,7 +12,7 @@ from tests.sim.faults import REST_S, at_rest
 from tests.sim.generated import Program
 
 FAULTS = ("crashes", "raises", "cannot load", "cannot fork", "slow", "memory", "passing memory", "drain", "restart")
-FAULTS += ("suspended worker", *PARTITIONS)
+FAULTS += ("suspended worker", "closed port", *PARTITIONS)
 BOUND_S = 200  # the healthy host alone needs at most about 70 s for the work of all programs
 SEEDS_PER_TEST = 20
 

@@ -196,6 +196,18 @@ def test_a_node_that_hears_no_member_does_not_bring_down_the_others() -> None:
     mesh.until(mesh.agree, 60)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_closed_gossip_port_causes_no_false_death_and_hides_no_real_one(seed):
+    mesh = ready(seed, 4 + seed % 12)
+    walled, doomed = mesh.rng.sample(mesh.nodes, 2)
+    subscribers = mesh.rng.sample(mesh.nodes, mesh.rng.randint(2, len(mesh.nodes)))
+    mesh.closed_ports = {(walled.name, node.name) for node in subscribers}
+    mesh.run(30)
+    mesh.crash(doomed)
+    mesh.until(mesh.agree, 30)
+    assert mesh.false_deaths() == []
+
+
 def test_the_dead_at_whose_address_another_one_was_are_replaced() -> None:
     mesh = Mesh(5)
     first, old = mesh.full(2)
