@@ -1,6 +1,6 @@
 """Graphs of tasks and actor calls that are built with `.bind()` and run with `.execute()`, as in Ray.
 
-Executing a graph submits ordinary tasks and calls. Graphs cannot be compiled.
+Executing a graph submits ordinary tasks and calls. So does a compiled graph, which only saves the traversal.
 
 Example:
     >>> add = zmesh.remote(lambda a, b: a + b)
@@ -10,14 +10,20 @@ Example:
     21
 """
 
+import itertools
+import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NoReturn, Self
 
+from zmesh._api.objects import get
+from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
 
 __all__ = [
     "ClassMethodNode",
     "ClassNode",
+    "CompiledDAG",
     "DAGNode",
     "FunctionNode",
     "InputAttributeNode",
@@ -25,12 +31,15 @@ __all__ = [
     "MultiOutputNode",
 ]
 
+_bind_order = itertools.count()
+
 
 class DAGNode:
     """A step of a graph. Other nodes among its arguments, also in lists, tuples and dicts, stand for their results."""
 
     def __init__(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> None:
         self._args, self._kwargs = tuple(args), dict(kwargs or {})
+        self._position = next(_bind_order)
 
     def get_args(self) -> tuple[Any, ...]:
         """Return the positional arguments that were bound."""
@@ -58,9 +67,22 @@ class DAGNode:
                 results[node] = node._run(given, lambda value: _replaced(value, results))
         return results[self]
 
-    def experimental_compile(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Raise ConfigError: zmesh does not compile graphs."""
-        raise ConfigError("zmesh does not compile graphs: call execute() on the graph itself")
+    def experimental_compile(
+        self,
+        _submit_timeout: float | None = None,
+        _buffer_size_bytes: int | None = None,
+        enable_asyncio: bool = False,
+        _max_inflight_executions: int | None = None,
+        _max_buffered_results: int | None = None,
+        _overlap_gpu_communication: bool | None = None,
+        _default_communicator: Any = "create",
+    ) -> "CompiledDAG":
+        """Return this graph with the methods of Ray's compiled graphs. It runs on ordinary tasks and actor calls.
+
+        The arguments configure Ray's channels, and have no effect: nothing limits the size or number of executions,
+        and both `execute` and `execute_async` always work.
+        """
+        return CompiledDAG(self)
 
     def _dependencies(self) -> list["DAGNode"]:
         return list(_nodes((self._args, self._kwargs)))
@@ -85,7 +107,7 @@ def _replaced(value: Any, results: Mapping[DAGNode, Any]) -> Any:
         return results[value]
     if type(value) is dict:
         return {key: _replaced(item, results) for key, item in value.items()}
-    return type(value)(_replaced(item, results) for item in value) if type(value) in (list, tuple) else value
+    return type(value)([_replaced(item, results) for item in value]) if type(value) in (list, tuple) else value
 
 
 class FunctionNode(DAGNode):
@@ -143,9 +165,10 @@ class ClassMethodNode(DAGNode):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         after: Sequence[DAGNode] = (),
+        handle: Any = None,
     ) -> None:
         super().__init__(args, kwargs)
-        self._method_of, self._after = method_of, after
+        self._method_of, self._after, self._handle = method_of, after, handle
 
     def _dependencies(self) -> list[DAGNode]:
         return [*self._after, *super()._dependencies()]
@@ -157,8 +180,8 @@ class ClassMethodNode(DAGNode):
 class _Input:
     """The arguments of `execute`."""
 
-    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.args, self.kwargs = args, kwargs
+    def __init__(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_compiled: bool = False) -> None:
+        self.args, self.kwargs, self.is_compiled = args, kwargs, is_compiled
         self.is_single = len(args) == 1 and not kwargs
 
 
@@ -196,7 +219,7 @@ class InputAttributeNode(DAGNode):
         self._key, self._is_attribute = key, is_attribute
 
     def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
-        if given.is_single:
+        if given.is_single and not (given.is_compiled and isinstance(self._key, int)):
             return getattr(given.args[0], self._key) if self._is_attribute else given.args[0][self._key]
         return given.args[self._key] if isinstance(self._key, int) else given.kwargs[self._key]
 
@@ -206,3 +229,92 @@ class MultiOutputNode(DAGNode):
 
     def _run(self, given: _Input, resolve: Callable[[Any], Any]) -> Any:
         return list(resolve(self._args))
+
+
+class _CompiledRef(ObjectRef[Any]):
+    __slots__ = ()
+
+    def get(self, timeout: float | None = None) -> Any:
+        """Return the value. A timeout of None or -1 waits indefinitely."""
+        return get(self, timeout=None if timeout == -1 else timeout)
+
+
+class CompiledDAG:
+    """The result of `experimental_compile`. Its actors remain available for other calls.
+
+    As in Ray, an actor runs its calls in the order in which they were bound, and `node[0]` of the `InputNode` is the
+    first argument of `execute`, even if it is the only one.
+    """
+
+    def __init__(self, output: DAGNode) -> None:
+        nodes, stack = {output}, [output]
+        while stack:
+            new = set(stack.pop()._dependencies()) - nodes
+            nodes |= new
+            stack += new
+        self._nodes = sorted(nodes, key=lambda node: node._position)  # a node is created after its dependencies
+        self._id = uuid.uuid4().hex
+
+    @property
+    def is_teardown(self) -> bool:
+        """Whether `teardown` has been called."""
+        return not self._nodes
+
+    def get_id(self) -> str:
+        """Return a unique ID of this graph."""
+        return self._id
+
+    def execute(self, *args: Any, **kwargs: Any) -> Any:
+        """Submit the graph, and return its ref or list of refs, which also have the method `get(timeout=None)`.
+
+        Raises:
+            ConfigError: The graph was torn down.
+        """
+        nodes, given = self._nodes, _Input(args, kwargs, is_compiled=True)
+        if not nodes:
+            raise ConfigError("this graph was torn down: call experimental_compile() again")
+        results: dict[DAGNode, Any] = {}
+        for node in nodes:
+            result = results[node] = node._run(given, lambda value: _replaced(value, results))
+        for ref in result if type(result) is list else (result,):
+            if type(ref) is ObjectRef:
+                ref.__class__ = _CompiledRef
+        return result
+
+    async def execute_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Do what `execute` does. Await the returned refs for their values."""
+        return self.execute(*args, **kwargs)
+
+    def visualize(
+        self, filename: str = "compiled_graph", format: str = "png", view: bool = False, channel_details: bool = False
+    ) -> str:
+        """Draw the graph with the `graphviz` package and return the DOT source, or list its edges for format="ascii".
+
+        `channel_details` has no effect, since there are no channels.
+        """
+        labels = {node: f"{number} {_label(node)}" for number, node in enumerate(self._nodes)}
+        edges = [(labels[source], labels[node]) for node in self._nodes for source in node._dependencies()]
+        if format == "ascii":
+            text = "\n".join(map(" -> ".join, edges))
+            if view:
+                print(text)
+            return text
+        import graphviz
+
+        drawing = graphviz.Digraph(format=format)
+        drawing.edges(edges)
+        drawing.render(filename, view=view)
+        return str(drawing.source)
+
+    def teardown(self, kill_actors: bool = False) -> None:
+        """Release the graph's actors and arguments. Submitted calls still run, unless the actors are killed."""
+        nodes, self._nodes = self._nodes, []
+        for node in nodes if kill_actors else ():
+            if isinstance(node, ClassMethodNode) and node._handle is not None:
+                kill(node._handle)
+
+
+def _label(node: DAGNode) -> str:
+    if isinstance(node, ClassMethodNode) and node._handle is not None:
+        return str(node._method_of(lambda value: value)._name)
+    return getattr(node._target, "__name__", "task") if isinstance(node, FunctionNode) else type(node).__name__

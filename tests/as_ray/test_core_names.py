@@ -77,8 +77,26 @@ def test_a_chain_may_be_longer_than_the_stack():
     for _ in range(1100):
         graph = add.bind(graph, 1)
     assert zmesh.get(graph.execute()) == 1100
-    with pytest.raises(ConfigError, match="does not compile"):
-        graph.experimental_compile()
+    assert graph.experimental_compile().execute().get() == 1100
+
+
+def test_a_compiled_graph_calls_an_actor_in_the_order_of_binding():
+    counter = Counter.remote(0)
+    with InputNode() as given:
+        first, second = counter.add.bind(given[0]), counter.add.bind(10)
+    graph = MultiOutputNode([second, first]).experimental_compile(enable_asyncio=True)
+
+    async def run():
+        return await asyncio.gather(*await graph.execute_async(100))
+
+    assert zmesh.get(graph.execute(1)) == [11, 1]
+    assert asyncio.run(run()) == [121, 111]
+    assert "0 InputAttributeNode -> 1 add" in graph.visualize(format="ascii")
+    graph.teardown(kill_actors=True)
+    with pytest.raises(ConfigError, match="torn down"):
+        graph.execute(1)
+    with pytest.raises(zmesh.exceptions.ActorDiedError):
+        zmesh.get(counter.add.remote(1))
 
 
 def test_nodes_are_added_and_removed(cluster):

@@ -52,4 +52,4 @@ class Worker:
 
 def value_of(argument: Any) -> Any:
     """Return the value of an ObjectRef, or any other argument unchanged."""
-    return api.get(argument) if type(argument) is ObjectRef else argument
+    return api.get(argument) if isinstance(argument, ObjectRef) else argument
