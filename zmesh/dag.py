@@ -286,7 +286,11 @@ class CompiledDAG:
         return self.execute(*args, **kwargs)
 
     def visualize(
-        self, filename: str = "compiled_graph", format: str = "png", view: bool = False, channel_details: bool = False
+        self,
+        filename: str = "compiled_graph",
+        format: str = "png",  # noqa: A002  # the name in Ray
+        view: bool = False,
+        channel_details: bool = False,
     ) -> str:
         """Draw the graph with the `graphviz` package and return the DOT source, or list its edges for format="ascii".
 

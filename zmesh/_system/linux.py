@@ -46,7 +46,9 @@ _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _SEALS = 2 | 4  # F_SEAL_SHRINK | F_SEAL_GROW
 _MEMFD_FLAGS = 1 | 2  # MFD_CLOEXEC | MFD_ALLOW_SEALING
 _PUNCH_HOLE = 1 | 2  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
-_COPY_ON_WRITE = mmap.MAP_PRIVATE | getattr(mmap, "MAP_NORESERVE", 0x4000)  # only written pages count as memory
+_NO_RESERVE, _FIXED = getattr(mmap, "MAP_NORESERVE", 0x4000), 0x10
+_POPULATE_WRITE = 23  # of madvise, from Linux 5.14
+_COPY_ON_WRITE = mmap.MAP_PRIVATE | _NO_RESERVE  # only written pages count as memory
 _PAGES_AT_ONCE = 65_536
 _SWAPPED, _OF_FILE = 1 << 62, 5 << 61  # the smallest entries of /proc/self/pagemap for such pages
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -136,17 +138,47 @@ def copy_range(to: int, source: int, start: int, nbytes: int) -> int:
     return os.sendfile(to, source, start, nbytes)
 
 
-def map_shared(fd: int, size: int, *, writable: bool = True) -> Any:
-    """Map a file, and return a buffer of bytes. It is unmapped when its last view is deleted."""
-    return mmap.mmap(fd, size) if writable else mmap.mmap(fd, size, prot=mmap.PROT_READ)
+def map_shared(fd: int, size: int, offset: int = 0) -> Any:
+    """Map a range of a file, and return a buffer of bytes. It is unmapped when its last view is deleted."""
+    return _map(fd, size, offset, mmap.MAP_SHARED | _NO_RESERVE)
 
 
-def map_private(fd: int, size: int) -> Any:
-    """Map a file copy-on-write; read-only if the system limits private memory."""
+def map_private(fd: int, size: int, offset: int = 0) -> Any:
+    """Map a range of a file copy-on-write; read-only if the system limits private memory."""
     try:
-        return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ | mmap.PROT_WRITE)
+        return _map(fd, size, offset, _COPY_ON_WRITE)
     except OSError:  # a read-only mapping does not count as private memory
-        return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ)
+        return mmap.mmap(fd, size, _COPY_ON_WRITE, mmap.PROT_READ, offset=offset)
+
+
+def _map(fd: int, size: int, offset: int, flags: int) -> mmap.mmap:
+    """Map a file without keeping a descriptor for each mapping."""
+    if sys.version_info >= (3, 13):
+        return mmap.mmap(fd, size, flags, offset=offset, trackfd=False)
+    import ctypes
+
+    memory = mmap.mmap(-1, size, flags)  # the file takes its place
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    arguments = _address(memory, 0), ctypes.c_size_t(size), access, flags | _FIXED, fd, ctypes.c_int64(offset)
+    if _libc().mmap(*arguments) == -1:  # the truncated address of a page is never -1
+        _checked(-1)
+    return memory
+
+
+def _address(memory: Any, start: int) -> Any:
+    import ctypes
+
+    return ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(memory, start)))
+
+
+def populate(memory: Any, start: int, nbytes: int) -> bool:
+    """Allocate and map a range of a shared mapping, without the GIL. Return False if that is not possible.
+
+    This takes half as long as `allocate` and a fault for each page.
+    """
+    import ctypes
+
+    return not _libc().madvise(_address(memory, start), ctypes.c_size_t(nbytes), _POPULATE_WRITE)
 
 
 def free_pages(memory: Any) -> bool:
@@ -158,9 +190,9 @@ def free_pages(memory: Any) -> bool:
     return True
 
 
-def reset_mapping(memory: Any) -> None:
-    """Discard what was written to a private mapping."""
-    memory.madvise(mmap.MADV_DONTNEED)
+def reset_mapping(memory: Any, start: int, size: int) -> None:
+    """Discard what was written to a range of a private mapping."""
+    memory.madvise(mmap.MADV_DONTNEED, start, size)
 
 
 def has_private_pages(memory: Any, size: int) -> bool:

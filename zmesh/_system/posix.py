@@ -104,20 +104,19 @@ def copy_range(to: int, source: int, start: int, nbytes: int) -> int:
     return os.write(to, os.pread(source, min(nbytes, _COPY_BYTES_MAX), start))
 
 
-def map_shared(fd: int, size: int, *, writable: bool = True) -> Any:
+def map_shared(fd: int, size: int, offset: int = 0) -> Any:
     """See `_map`."""
-    memory = _map(fd, size, mmap.MAP_SHARED)
-    return memory if writable else memory.toreadonly()
+    return _map(fd, size, offset, mmap.MAP_SHARED)
 
 
-def map_private(fd: int, size: int) -> Any:
+def map_private(fd: int, size: int, offset: int = 0) -> Any:
     """See `_map`."""
-    return _map(fd, size, mmap.MAP_PRIVATE)
+    return _map(fd, size, offset, mmap.MAP_PRIVATE)
 
 
-def _map(fd: int, size: int, flags: int) -> memoryview:
+def _map(fd: int, size: int, offset: int, flags: int) -> memoryview:
     """Map a file without Python's `mmap`, which on macOS first flushes the file to the disk (F_FULLFSYNC)."""
-    address = _libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, 0)
+    address = _libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, fd, offset)
     if address == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     memory = (ctypes.c_ubyte * size).from_address(address)
@@ -125,12 +124,17 @@ def _map(fd: int, size: int, flags: int) -> memoryview:
     return memoryview(memory).cast("B")
 
 
+def populate(memory: Any, start: int, nbytes: int) -> bool:
+    """Pages are allocated when they are first written."""
+    return False
+
+
 def free_pages(memory: Any) -> bool:
     """Pages are freed only with the last descriptor and mapping of their file."""
     return False
 
 
-def reset_mapping(memory: Any) -> None:
+def reset_mapping(memory: Any, start: int, size: int) -> None:
     """Impossible: see CAN_RESET_MAPPINGS."""
     raise NotImplementedError
 

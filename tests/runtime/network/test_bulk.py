@@ -16,6 +16,7 @@ from tests.until import HANGS_S
 from zmesh._core.store.object_transfer import CHUNK_BYTES
 from zmesh._runtime.network.bulk import FULL_THERE, Bulk
 from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.store.extents import Extents
 from zmesh._runtime.store.server import NO_ROOM
 from zmesh._system import count_descriptors, memory_file
 
@@ -27,6 +28,10 @@ def memory(data: bytes) -> int:
     os.ftruncate(fd, len(data))
     os.pwrite(fd, data, 0)
     return fd
+
+
+def whole(fd):
+    return Extents(0, os.close).adopt(fd, os.fstat(fd).st_size)
 
 
 class Side:
@@ -48,7 +53,7 @@ class Side:
     def _open(self, oid: bytes, segment: int, then: Callable[[int, int], None]) -> None:
         place = self.copies.get(oid, segment)
         fd = self.copies.get(oid, self.segments.get(segment, -1))
-        then(os.dup(fd) if fd >= 0 else fd, place)
+        then(whole(os.dup(fd)) if fd >= 0 else fd, place)
 
     def _end(self, oid: bytes, error: str, full: bool) -> None:
         self.ended.append((oid, error))
@@ -62,7 +67,7 @@ class Side:
 
     def fetch(self, origin: "Side", nbytes: int, oid: bytes = OBJECT, segment: int = 1) -> None:
         self.copies[oid] = memory(bytes(nbytes))
-        self.bulk.fetch(oid, segment, nbytes, origin.me, os.dup(self.copies[oid]), nbytes, self.copies[oid])
+        self.bulk.fetch(oid, segment, nbytes, origin.me, whole(os.dup(self.copies[oid])), self.copies[oid])
 
     def bytes_of(self, oid: bytes = OBJECT) -> bytes:
         fd = self.copies[oid]
@@ -272,7 +277,7 @@ def test_a_small_object_that_cannot_be_written_is_an_error(sides: list[Side]) ->
     a, b, *_ = sides
     a.offer(b"data")
     b.knows(a)
-    b.bulk.fetch(OBJECT, 1, 4, a.me, os.open(os.devnull, os.O_RDONLY), 4, 7)
+    b.bulk.fetch(OBJECT, 1, 4, a.me, whole(os.open(os.devnull, os.O_RDONLY)), 7)
     turn([a, b], lambda: b.ended)
     assert "this host has no memory for it" in b.ended[0][1]
 

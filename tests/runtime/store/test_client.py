@@ -44,6 +44,7 @@ class Node:
     def __init__(self, path: str, capacity: int = CAPACITY) -> None:
         self.path = path
         self.server = SegmentServer(path, capacity)
+        self.server._extents.packed_bytes_max = 0  # test_arenas.py covers packed segments
         self.polled = dict.fromkeys(self.server.filenos())
         self._calls: list[tuple[Callable[[], Any], list[Any], threading.Event]] = []
         self._wake, self._waker = socket.socketpair()
@@ -171,7 +172,7 @@ def test_a_segment_cannot_shrink_under_its_readers(node: Node, alice: Store) -> 
     found: list[int] = []
     node.call(lambda: node.server.open(segment, b"", found.append))
     with pytest.raises(PermissionError):
-        os.ftruncate(found[0], 0)
+        os.ftruncate(found[0].fd, 0)
 
 
 @pytest.mark.parametrize("size", [10_000, 300_000])
@@ -470,6 +471,7 @@ def test_pages_that_the_host_does_not_have_are_refused(
 
     before = descriptors()
     with monkeypatch.context() as patch:
+        patch.setattr(_system, "populate", lambda *_: False)
         patch.setattr(os, "posix_fallocate", refuse)
         with pytest.raises(StoreFullError, match="no memory left"):
             alice.allocate(MIB)
@@ -482,6 +484,7 @@ def test_an_interrupted_allocation_is_not_booked(node: Node, alice: Store, monke
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
+        patch.setattr(_system, "populate", lambda *_: False)
         patch.setattr(os, "posix_fallocate", interrupt)
         with pytest.raises(KeyboardInterrupt):
             alice.allocate(MIB)
@@ -544,9 +547,9 @@ def test_a_node_can_have_segments_of_its_own(node: Node, bob: Store) -> None:
     made: list[Any] = []
     node.call(lambda: node.server.make(MIB, b"node", lambda *told: made.append(told)))
     segment = made[0][0]
-    node.call(lambda: node.server.open(segment, b"node", lambda fd: os.pwrite(fd, b"hello", 0)))
+    node.call(lambda: node.server.open(segment, b"node", lambda extent: os.pwrite(extent.fd, b"hello", 0)))
     node.call(lambda: node.server.make(CAPACITY, b"node", lambda *told: made.append(told)))
-    assert made == [(segment, ""), (0, "full")]
+    assert made[1:] == [(0, "full")]
     assert bytes(bob.view(segment, 5, int)) == b"hello"
     with pytest.raises(ObjectLostError):
         bob.view(segment ^ 1, 5, int)
@@ -557,8 +560,8 @@ def test_dropped_descriptors_go_to_whoever_shall_close_them(tmp_path: Path) -> N
     server = SegmentServer(str(tmp_path / "s"), CAPACITY, closed.append)
     kept: list[int] = []
     made: list[int] = []
-    server.make(MIB, b"node", lambda segment, why: made.append(segment))
-    server.open(made[0], b"", kept.append)
+    server.make(2 * MIB, b"node", lambda segment, why: made.append(segment))
+    server.open(made[0], b"", lambda extent: kept.append(extent.fd))
     server.drop(made)
     assert closed == kept
     server.close()
@@ -595,7 +598,7 @@ MALFORMED = {
 def test_a_malformed_request_ends_that_connection_only(node: Node, alice: Store, name: str) -> None:
     with raw_client(node) as client:
         client.send(msgpack.packb(HELLO))
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
         client.send(MALFORMED[name])
         assert client.recv(100) == b""
     alice.allocate(MIB)
@@ -627,7 +630,7 @@ def test_descriptors_that_nobody_asked_for_are_closed(node: Node) -> None:
     reader, writer = os.pipe()
     with raw_client(node) as client:
         socket.send_fds(client, [msgpack.packb(HELLO)], [writer])
-        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY]
+        assert msgpack.unpackb(client.recv(100)) == [1, CAPACITY, 0]
         os.close(writer)
         assert os.read(reader, 1) == b""
     os.close(reader)

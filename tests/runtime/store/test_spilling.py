@@ -20,6 +20,7 @@ from tests.runtime.store.test_client import ALICE, BOB, get
 from tests.until import until
 from zmesh._core.store import spilling
 from zmesh._core.store.spilling import RESIDENT, SPILLED
+from zmesh._runtime.store import extents
 from zmesh._runtime.store.client import Store
 from zmesh._runtime.store.server import NO_ROOM, SegmentServer
 from zmesh._runtime.store.spill_files import SpillDisk, Spilled
@@ -86,9 +87,11 @@ class Node:
         self.server.close()
 
 
-@pytest.fixture(params=["none", "lz4"])
+@pytest.fixture(params=["none", "lz4", "none packed"])
 def node(tmp_path: Path, request: Any) -> Iterator[Node]:
-    node = Node(tmp_path / "segments", SpillDisk(str(tmp_path), request.param))
+    node = Node(tmp_path / "segments", SpillDisk(str(tmp_path), request.param.split()[0]))
+    if "packed" in request.param:
+        node.server._extents.packed_bytes_max = 2 * MIB
     yield node
     node.stop()
 
@@ -328,7 +331,7 @@ def test_a_client_that_goes_while_it_waits_for_room_leaves_nothing(node: Node, a
         client.connect(node.path)
         client.send(msgpack.packb([1, "hello", b"carol"]))
         client.recv(100)
-        fd = SegmentServer._memory(8 * MIB)
+        fd = extents._create(8 * MIB)
         socket.send_fds(client, [msgpack.packb([2, "register", 7])], [fd])
         socket.send_fds(client, [msgpack.packb([3, "register", 8])], [fd])
         until(lambda: len(node.server._parked) == 2)
@@ -391,10 +394,10 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize("damage", ["short", "half a head", "empty", "nonsense"])
 def test_a_damaged_file_is_found_out(tmp_path: Path, compression: str, damage: str) -> None:
     disk = SpillDisk(str(tmp_path), compression)
-    fd = SegmentServer._memory(3 * MIB)
-    os.pwrite(fd, b"abcd" * (MIB // 2), 0)
+    extent = extents.Extents(0, os.close).new_file(3 * MIB)
+    os.pwrite(extent.fd, b"abcd" * (MIB // 2), 0)
     told: list[Any] = []
-    disk.write(fd, 2 * MIB + 100, lambda *what: told.append(what))
+    disk.write(extent, 2 * MIB + 100, lambda *what: told.append(what))
     answered(disk, told)
     file, error = told.pop()
     assert not error
@@ -402,7 +405,7 @@ def test_a_damaged_file_is_found_out(tmp_path: Path, compression: str, damage: s
         os.pwrite(file.fd, b"\xff" * 50, 5)
     else:
         os.ftruncate(file.fd, {"short": file.file_bytes - 10, "half a head": 3, "empty": 0}[damage])
-    disk.read(file, fd, lambda *what: told.append(what))
+    disk.read(file, extent, lambda *what: told.append(what))
     answered(disk, told)
     error, damaged = told.pop()
     if compression == "none" and damage == "nonsense":
@@ -410,21 +413,19 @@ def test_a_damaged_file_is_found_out(tmp_path: Path, compression: str, damage: s
     else:
         assert "spill file" in error
         assert damaged
-    os.close(fd)
     disk.close()
 
 
 def test_a_file_system_without_unnamed_files_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "O_TMPFILE", os.O_RDWR)  # a directory cannot be opened for writing: EISDIR
     disk = SpillDisk(str(tmp_path))
-    fd = SegmentServer._memory(MIB)
+    extent = extents.Extents(0, os.close).new_file(MIB)
     told: list[Any] = []
-    disk.write(fd, MIB, lambda *what: told.append(what))
+    disk.write(extent, MIB, lambda *what: told.append(what))
     answered(disk, told)
     file, error = told.pop()
     assert (error, file.file_bytes) == ("", MIB)
     assert os.listdir(tmp_path) == []
-    os.close(fd)
     disk.close()
 
 

@@ -12,13 +12,16 @@ moves the bytes.
 Source: spilling above a share of the store is Ray's object_spilling_threshold.
 """
 
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import field
+from math import inf
 
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
 
 SPILL_ABOVE = 0.8  # of the store: from here on cold segments go, so that the next request finds room
+PLENTY_BELOW = 0.7  # of the store: up to here, clients get segments ahead of their need
 FULL_WAIT_S = 1.0  # a request that does not fit is refused when nothing has been freed for so long
 NEW_WAIT_S = 10.0  # ... and a new segment after this time, if there is room on disk: one over the books is about to go
 REFUSE_S = 0.1  # ... and the next one so long after that
@@ -27,6 +30,9 @@ BUSY_S = 0.25  # a segment in use is asked for again after this time; if no requ
 BUSY_MAX_S = 60.0
 TROUBLE_S = 0.5  # after an error of the disk nothing is written for so long
 LOOK_S = 0.05
+WANTED_MAX = 256  # segments on their way to disk at once
+# For each busy segment beyond WANTED_MAX, the pause between two rounds of asking for them. A round takes less.
+ROUND_S = 1e-4
 
 RESIDENT, SPILLED, READING, LOST = "resident", "spilled", "reading", "lost"
 
@@ -97,6 +103,10 @@ class SegmentState:
     request: int = 0  # for room to come back to
     why_lost: str = ""
 
+    def due_s(self, *, is_waiting: bool) -> float:
+        """Return when it may be asked for again, which is sooner if a request is waiting for room."""
+        return min(self.busy_until, self.asked_s + BUSY_S) if is_waiting else self.busy_until
+
 
 @dataclass(slots=True)
 class _Waiter:
@@ -127,7 +137,11 @@ class Spilling:
         self.wants_trim = False
         self._orders = orders
         self._cells: dict[int, SegmentState] = {}  # {segment: cell}
-        self._warm: dict[int, SegmentState] = {}  # {segment: cell} in memory, the coldest first
+        self._warm: dict[int, SegmentState] = {}  # {segment: cell} in memory
+        self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # those that may be chosen, the coldest first
+        self._busy: dict[int, SegmentState] = {}  # those that were in use when they were last asked for
+        self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first of these may be asked for again
+        self._round_s = 0.0  # the next round of asking for them starts no earlier
         self._wanted: dict[int, SegmentState] = {}  # {segment: cell} chosen to go, or being written
         self._waiters: dict[int, _Waiter] = {}  # {number: request}, the oldest first
         self._numbers = 0
@@ -143,6 +157,10 @@ class Spilling:
     def can_spill(self) -> bool:
         """Whether there is room on disk, as far as is known."""
         return bool(self.disk_bytes_max) and not (self._trouble or self._quota)
+
+    def has_plenty(self, nbytes: int) -> bool:
+        """Return whether `nbytes` more would leave the store well below the level at which it spills."""
+        return self.used_bytes + nbytes <= self.capacity_bytes * PLENTY_BELOW
 
     def trimmed(self) -> None:
         """Processes were just asked to free memory."""
@@ -221,7 +239,9 @@ class Spilling:
 
     def _all_in_use(self, now: float) -> bool:
         """Return whether processes have just said so of each segment in memory."""
-        return not self._wanted and not any(not cell.held and cell.busy_until <= now for cell in self._warm.values())
+        if self._wanted or self._next_round_s(is_waiting=False) <= now:
+            return False
+        return not any(not cell.held and cell.busy_until <= now for cell in self._candidates.values())
 
     # Segments.
 
@@ -229,7 +249,7 @@ class Spilling:
         """Book a segment for which there is room, mapped by these; `held` until `unhold`."""
         assert segment not in self._cells
         cell = SegmentState(size, size, dict.fromkeys(mappers, True), held=int(held))
-        self._cells[segment] = self._warm[segment] = cell
+        self._cells[segment] = self._warm[segment] = self._candidates[segment] = cell
         self.used_bytes += size
         self._press(now)
 
@@ -254,6 +274,7 @@ class Spilling:
         cell = self._cells.get(segment)
         if cell is not None and cell.held:
             cell.held -= 1
+            self._nominate(segment, cell)
             self._press(now)
 
     def open(self, segment: int, peer: PeerID, now: float, then: Then, *, copies: bool = False) -> None:
@@ -273,8 +294,7 @@ class Spilling:
             self._keep(segment, cell)
             if peer:
                 cell.mappers[peer] = True
-            del self._warm[segment]
-            self._warm[segment] = cell
+            self._candidates.move_to_end(segment)
             then("", "")
         else:
             cell.opens.append((peer, then))
@@ -289,11 +309,21 @@ class Spilling:
     def _keep(self, segment: int, cell: SegmentState) -> None:
         """A segment that was chosen to go stays after all; what is being written is kept as a file, too."""
         cell.wanted = False
+        self._nominate(segment, cell)
         if not cell.writing:
             self._wanted.pop(segment, None)
             if not cell.filed:
                 self.disk_bytes -= cell.on_disk
                 cell.on_disk = 0
+
+    def _nominate(self, segment: int, cell: SegmentState) -> None:
+        if segment in self._warm:
+            self._busy.pop(segment, None)
+            self._candidates[segment] = cell
+
+    def _leave_memory(self, segment: int) -> None:
+        for table in (self._warm, self._candidates, self._busy):
+            table.pop(segment, None)
 
     def _read(self, segment: int, cell: SegmentState, why: str, text: str) -> None:
         cell.request = 0
@@ -331,7 +361,7 @@ class Spilling:
                 cell.asked_s, cell.busy_until = now, now + BUSY_S
             if self._trouble:
                 self._drop_file(segment, cell)
-            self._warm[segment] = cell
+            self._warm[segment] = self._candidates[segment] = cell
             self._answer(cell, "", "")
             self._press(now)
         elif damaged:
@@ -364,6 +394,7 @@ class Spilling:
     def _put_off(self, segment: int, cell: SegmentState, now: float) -> None:
         self._keep(segment, cell)
         cell.asked_s, cell.busy_until = now, now + cell.busy_s
+        self._note_busy(segment, self._candidates.pop(segment))
         cell.busy_s = min(2 * cell.busy_s, BUSY_MAX_S)
 
     def process_gone(self, peer: PeerID, now: float) -> None:
@@ -374,7 +405,7 @@ class Spilling:
             if cell.mappers.pop(peer, False):
                 self._go(segment, cell, now)
         for cell in self._cells.values():
-            if any(who == peer for who, _ in cell.opens):
+            if cell.opens and any(who == peer for who, _ in cell.opens):
                 cell.opens = [(who, then) for who, then in cell.opens if who != peer]
                 if cell.request and not cell.opens:
                     self.withdraw(cell.request)
@@ -390,7 +421,7 @@ class Spilling:
         self._answer(cell, GONE, "the node released it")
         if cell.writing or cell.state == READING:
             cell.dropped, cell.wanted = True, False
-            self._warm.pop(segment, None)
+            self._leave_memory(segment)
             return False
         self._forget(segment, cell)
         if cell.state == RESIDENT:
@@ -400,7 +431,7 @@ class Spilling:
     def _forget(self, segment: int, cell: SegmentState) -> None:
         self.disk_bytes -= cell.on_disk
         del self._cells[segment]
-        self._warm.pop(segment, None)
+        self._leave_memory(segment)
         self._wanted.pop(segment, None)
 
     def _drop_file(self, segment: int, cell: SegmentState) -> None:
@@ -413,7 +444,7 @@ class Spilling:
     def _press(self, now: float) -> None:
         """Choose the coldest segments, as many as must go, and ask the processes that map them."""
         self._again_s = None
-        if not self.disk_bytes_max:
+        if not self.disk_bytes_max or len(self._wanted) > WANTED_MAX // 2:
             return
         waiting = sum(waiter.nbytes for waiter in self._waiters.values())
         need = self.used_bytes - int(self.capacity_bytes * SPILL_ABOVE)
@@ -427,30 +458,57 @@ class Spilling:
         self._quota = ""
         asked: dict[PeerID, list[int]] = {}
         chosen = []
-        for segment, cell in self._warm.items():
-            if cell.wanted or cell.held:
-                continue
-            again_s = min(cell.busy_until, cell.asked_s + BUSY_S) if waiting else cell.busy_until
-            if now < again_s:
-                self._again_s = again_s if self._again_s is None else min(self._again_s, again_s)
-                continue
-            if not cell.on_disk and not self._book_disk(cell):
-                break
-            cell.wanted, cell.asked_s = True, now
-            self._wanted[segment] = cell
-            for peer in cell.mappers:
-                asked.setdefault(peer, []).append(segment)
-            chosen.append((segment, cell))
-            need -= cell.size
-            if need <= 0:
-                break
+        is_waiting = waiting > 0
+        self._review_busy(now, is_waiting=is_waiting)
+        while self._candidates and need > 0 and len(self._wanted) < WANTED_MAX:
+            segment, cell = next(iter(self._candidates.items()))
+            if now < cell.due_s(is_waiting=is_waiting):
+                self._note_busy(segment, cell)
+            elif not (cell.wanted or cell.held):
+                if not cell.on_disk and not self._book_disk(cell):
+                    break
+                cell.wanted, cell.asked_s = True, now
+                self._wanted[segment] = cell
+                for peer in cell.mappers:
+                    asked.setdefault(peer, []).append(segment)
+                chosen.append((segment, cell))
+                need -= cell.size
+            del self._candidates[segment]
+        if need > 0 and len(self._wanted) >= WANTED_MAX:  # they may all go at once, if their files exist
+            self._again_s = now
+        elif need > 0 and self._busy:
+            self._again_s = self._next_round_s(is_waiting=is_waiting)
         self._orders += [AskUnmap(peer, segments) for peer, segments in asked.items()]
         for segment, cell in chosen:
             self._go(segment, cell, now)
 
+    def _note_busy(self, segment: int, cell: SegmentState) -> None:
+        self._busy[segment] = cell
+        self._busy_due_s = min(self._busy_due_s, cell.due_s(is_waiting=False))
+        self._busy_due_if_waiting_s = min(self._busy_due_if_waiting_s, cell.due_s(is_waiting=True))
+
+    def _next_round_s(self, *, is_waiting: bool) -> float:
+        """Return when to go through the busy segments again."""
+        due_s = self._busy_due_if_waiting_s if is_waiting else self._busy_due_s
+        return max(due_s, self._round_s) if self._busy else inf
+
+    def _review_busy(self, now: float, *, is_waiting: bool) -> None:
+        """Make the busy segments that are due candidates again."""
+        if now < self._next_round_s(is_waiting=is_waiting):
+            return
+        busy, self._busy = self._busy, {}
+        self._round_s = now + ROUND_S * (len(busy) - WANTED_MAX)
+        self._busy_due_s = self._busy_due_if_waiting_s = inf
+        for segment, cell in busy.items():
+            if cell.due_s(is_waiting=is_waiting) <= now:
+                self._candidates[segment] = cell
+                self._candidates.move_to_end(segment, last=bool(cell.mappers))  # the others are probably still in use
+            else:
+                self._note_busy(segment, cell)
+
     def _book_disk(self, cell: SegmentState) -> bool:
         """Book room on disk for a segment; files of those that are in memory again make place."""
-        for segment, other in self._warm.items():
+        for segment, other in self._warm.items() if self.disk_bytes + cell.nbytes > self.disk_bytes_max else ():
             if self.disk_bytes + cell.nbytes <= self.disk_bytes_max:
                 break
             if other.filed and not other.wanted:
@@ -468,7 +526,8 @@ class Spilling:
             return
         if cell.filed:
             cell.wanted, cell.state = False, SPILLED
-            del self._wanted[segment], self._warm[segment]
+            del self._wanted[segment]
+            self._leave_memory(segment)
             self._orders.append(Evict(segment))
             self._freed(cell.size, now)
         else:
@@ -499,6 +558,8 @@ class Spilling:
             self._go(segment, cell, now)
         elif not cell.wanted:
             self._keep(segment, cell)
+        if len(self._wanted) == WANTED_MAX // 2:
+            self._press(now)
 
     # Time.
 
@@ -548,6 +609,7 @@ class Spilling:
         for segment, cell in self._cells.items():
             here = cell.state == RESIDENT and not cell.dropped
             assert here == (segment in self._warm)
+            assert not here or cell.wanted or cell.held or (segment in self._candidates) != (segment in self._busy)
             assert (segment in self._wanted) == (cell.wanted or cell.writing)
             assert cell.state == RESIDENT or not (cell.mappers or cell.wanted)
             assert not cell.opens or cell.state == READING

@@ -13,7 +13,6 @@ Sources: "copy=False" and recv_into: pyzmq's documentation.
 """
 
 import contextlib
-import os
 import struct
 import threading
 from collections.abc import Callable
@@ -32,6 +31,7 @@ from zmesh._runtime.network.curve import CurveKeys, Gate, secure_client, secure_
 from zmesh._runtime.network.local_sockets import new_context
 from zmesh._runtime.network.mesh_sockets import ROUTING_ID, Dialled
 from zmesh._runtime.network.tcp import cannot_listen, endpoint, listen, rebind, tune
+from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import NO_ROOM
 from zmesh._wire.ids import NODE_ID_BYTES, OBJECT_ID_BYTES, NodeID, ObjectID
 
@@ -88,8 +88,8 @@ class Bulk:
     """The bulk socket of one node, and its thread.
 
     Args:
-        open_segment: asked in the loop thread for the bytes of (object, segment): tells, now or later, a descriptor to
-            keep, or LOST or NO_ROOM (_runtime/store/server.py), and the segment of this host they lie in.
+        open_segment: asked in the loop thread for the bytes of (object, segment): tells, now or later, their extent,
+            or LOST or NO_ROOM (_runtime/store/server.py), and the segment of this host they lie in.
         arrived: told in the loop thread that a transfer is over: (object, error, whether a full store is why).
         post: called in the loop thread: has the control sockets take frames to the bulk thread of a node. So do all
             that concern a guest: it has one connection, and listens nowhere (`port` is 0).
@@ -104,7 +104,7 @@ class Bulk:
         host: str,
         port: int,
         keys: list[CurveKeys],
-        open_segment: Callable[[ObjectID, int, Callable[[int, int], None]], None],
+        open_segment: Callable[[ObjectID, int, Callable[[Extent | int, int], None]], None],
         arrived: Callable[[ObjectID, str, bool], None],
         post: Callable[[NodeID, tuple[bytes, ...]], Any],
     ) -> None:
@@ -183,9 +183,9 @@ class Bulk:
         """Forget a dead node."""
         self._orders.put(lambda: self._forget_node(node))
 
-    def fetch(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, fd: int, size: int, place: int) -> None:
-        """Fetch an object into the segment `place` of this node, which has `size` bytes. This thread closes `fd`."""
-        self._orders.put(lambda: self._start(oid, segment, nbytes, origin, fd, size, place))
+    def fetch(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, place: int) -> None:
+        """Fetch an object into the segment `place` of this node."""
+        self._orders.put(lambda: self._start(oid, segment, nbytes, origin, extent, place))
 
     def drop(self, oid: ObjectID) -> None:
         """Stop serving a copy that was dropped. Its segment may hold another object next."""
@@ -312,9 +312,9 @@ class Bulk:
 
     # Receiving.
 
-    def _start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, fd: int, size: int, place: int) -> None:
+    def _start(self, oid: ObjectID, segment: int, nbytes: int, origin: NodeID, extent: Extent, place: int) -> None:
         try:
-            self._segments.expect(oid, nbytes, fd, size, place)
+            self._segments.expect(oid, nbytes, extent, place)
         except OSError as error:
             self._finished(Finished(oid, _no_memory(error)))
         else:
@@ -408,7 +408,7 @@ class Bulk:
             mapped.parked = [one for one in mapped.parked if one[1] not in mapped.here]
             for who, at, size in ready:
                 self._send_chunk(who, oid, mapped, at, size)
-        if mapped.fd >= 0:
+        if mapped.extent is not None:
             self._segments.forget(oid)
 
     def _watch(self, node: NodeID, link: Dialled) -> None:
@@ -485,20 +485,18 @@ class Bulk:
     def _open(self, oid: ObjectID, segment: int, waiting: Requests) -> None:
         """In the loop thread: find the bytes that a client asks for."""
 
-        def opened(fd: int, place: int) -> None:
-            self._orders.put(lambda: self._opened(oid, place, fd, waiting, original=place == segment))
+        def opened(extent: Extent | int, place: int) -> None:
+            self._orders.put(lambda: self._opened(oid, place, extent, waiting, original=place == segment))
 
         self._open_segment(oid, segment, opened)
 
-    def _opened(self, oid: ObjectID, place: int, fd: int, waiting: Requests, *, original: bool) -> None:
+    def _opened(self, oid: ObjectID, place: int, extent: Extent | int, waiting: Requests, *, original: bool) -> None:
         if self._opening.get(oid) is not waiting:  # the transfer that was to fill this segment has failed
-            if fd >= 0:
-                os.close(fd)
             return
         del self._opening[oid]
-        view = self._segments.read(place, fd) if fd >= 0 else None
+        view = self._segments.read(place, extent) if isinstance(extent, Extent) else None
         if view is None:
-            kind, why = (b"F", FULL_THERE) if fd == NO_ROOM else (b"E", "its node released it, or never had it")
+            kind, why = (b"F", FULL_THERE) if extent == NO_ROOM else (b"E", "its node released it, or never had it")
             for who, _, _, _ in waiting:
                 self._say(who, kind, oid, why.encode())
             return

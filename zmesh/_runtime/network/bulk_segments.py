@@ -12,10 +12,12 @@ from time import monotonic
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.store.object_transfer import CHUNK_BYTES
+from zmesh._runtime.store.extents import Extent
 from zmesh._wire.ids import ObjectID
 
 KEEP_MAPPED_S = 30.0  # a served object stays mapped for this time after the last request
-SERVED_MAPS_MAX = 256  # limit on these mappings, as each takes a file descriptor
+SERVED_MAPS_MAX = 256  # limit on these mappings
+PLACES_MAX = 4096  # segments that stay mapped for the next object that is received
 # It counts as in use only for this time, and may then be moved to disk. If it counted longer, served objects would fill
 # the store, and no other could be read from disk to be served.
 IN_USE_S = 0.1
@@ -34,13 +36,13 @@ class Mapped:
     codec: int = 0
     served: int = 0  # chunks
     original: bool = False  # it was made here, so this node knows all that fetch it
-    fd: int = -1  # of the segment, until the only chunk of a small object has arrived; `view` is not that segment
+    extent: Extent | None = None  # until the only chunk of a small object has arrived; `view` is not that segment
 
     def store(self) -> None:
         """Write a small object, which has arrived in `view`, to its segment."""
         done = 0
-        while self.fd >= 0 and done < self.nbytes:
-            done += os.pwrite(self.fd, self.view[done:], done)
+        while self.extent is not None and done < self.nbytes:
+            done += os.pwrite(self.extent.fd, self.view[done:], self.extent.offset + done)
 
 
 class Segments:
@@ -73,37 +75,33 @@ class Segments:
 
     # Receiving.
 
-    def expect(self, oid: ObjectID, nbytes: int, fd: int, size: int, place: int) -> None:
-        """Prepare the segment `place`, of `size` bytes, to receive an object. Takes over the descriptor.
+    def expect(self, oid: ObjectID, nbytes: int, extent: Extent, place: int) -> None:
+        """Prepare the segment `place` to receive an object.
 
         Raises:
             OSError: there is no memory for it.
         """
-        if size <= CHUNK_BYTES:
-            self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), place, fd=fd)
+        if extent.size <= CHUNK_BYTES:
+            self.objects[oid] = Mapped(self._buffer[:nbytes], nbytes, {}, monotonic(), place, extent=extent)
             return
-        try:
-            if place not in self._places:
-                _system.allocate(fd, 0, size)
-                self._places[place] = memoryview(_system.map_shared(fd, size))
-        finally:
-            os.close(fd)
+        if place not in self._places:
+            if len(self._places) >= PLACES_MAX:
+                del self._places[next(iter(self._places))]
+            _system.allocate(extent.fd, extent.offset, extent.size)
+            self._places[place] = extent.map(writable=True)
         self.objects[oid] = Mapped(self._places[place][:nbytes], nbytes, {}, monotonic(), place)
 
     # Serving.
 
-    def read(self, place: int, fd: int) -> memoryview | None:
-        """Return the bytes of a segment, or None if they cannot be read. Closes the descriptor."""
+    def read(self, place: int, extent: Extent) -> memoryview | None:
+        """Return the bytes of a segment, or None if they cannot be read."""
         try:
-            size = os.fstat(fd).st_size
-            if size <= CHUNK_BYTES:
-                return memoryview(os.pread(fd, size, 0))
+            if extent.size <= CHUNK_BYTES:
+                return memoryview(os.pread(extent.fd, extent.size, extent.offset))
             known = self._sources.get(place)
-            view = known[0] if known is not None else memoryview(_system.map_shared(fd, size, writable=False))
+            view = known[0] if known is not None else extent.map(writable=False)
         except OSError:
             return None
-        finally:
-            os.close(fd)
         self._sources[place] = (view, monotonic())
         return view
 
@@ -126,9 +124,7 @@ class Segments:
 
     def forget(self, oid: ObjectID) -> None:
         """Drop an object. Its segment stays mapped."""
-        mapped = self.objects.pop(oid, None)
-        if mapped is not None and mapped.fd >= 0:
-            os.close(mapped.fd)
+        self.objects.pop(oid, None)
 
     def forget_place(self, place: int) -> None:
         """Unmap a segment of this node that was dropped."""
@@ -137,10 +133,11 @@ class Segments:
     def unmap(self, segments: list[int]) -> tuple[list[int], list[int]]:
         """Unmap those of the segments that are not in use. Return (unmapped, still in use)."""
         now = monotonic()
+        wanted = set(segments)
         busy: dict[int, bool] = {}
         idle: list[ObjectID] = []
         for oid, mapped in self.objects.items():
-            if mapped.place in segments:
+            if mapped.place in wanted:
                 if mapped.here is not None or mapped.parked or (mapped.served and now - mapped.used_s < IN_USE_S):
                     busy[mapped.place] = True
                 else:

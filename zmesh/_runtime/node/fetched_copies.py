@@ -3,7 +3,6 @@
 _core/store/copies.py decides what is copied, and when a copy is dropped.
 """
 
-import os
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
@@ -15,6 +14,7 @@ from zmesh._core.store.spilling import FULL
 from zmesh._core.timers import Timers
 from zmesh._runtime.network.bulk import Bulk
 from zmesh._runtime.network.curve import CurveKeys
+from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import segment_size
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
@@ -63,16 +63,16 @@ class FetchedCopies:
         size = segment_size(effect.nbytes, self._segments.ledger.capacity_bytes)
         segment = self._spares.take(size)
         if segment:
-            self._fill(effect, size, segment, self._segments.reuse(segment))
+            self._fill(effect, segment, self._segments.reuse(segment))
             return
 
-        def made(segment: int, why: str) -> None:
-            if segment:
-                self._segments.open(segment, self._me, lambda fd: self._fill(effect, size, segment, os.dup(fd)))
+        def made(segment: int, result: Extent | str) -> None:
+            if isinstance(result, Extent):
+                self._fill(effect, segment, result)
                 return
             used, capacity = self._segments.used_bytes, self._segments.ledger.capacity_bytes
             error = f"{size:,} bytes do not fit into the store of this host, where {used:,} of {capacity:,} are in use"
-            text = error if why == FULL else f"{error}: {why}"
+            text = error if result == FULL else f"{error}: {result}"
             self._core.copies.fetched(effect.oid, None, text, monotonic(), full=True)
 
         crowded = self._segments.used_bytes + size > self._segments.ledger.capacity_bytes
@@ -84,11 +84,11 @@ class FetchedCopies:
         self._crowded.pop(effect.oid, None)
         self._segments.make(size, self._me, made, mapped=True)
 
-    def _fill(self, effect: fx.FetchCopy, size: int, segment: int, fd: int) -> None:
-        """Fetch an object's bytes into a segment of ours; the descriptor is the bulk thread's from now on."""
-        self._copies[effect.oid] = (segment, size, effect.nbytes)
+    def _fill(self, effect: fx.FetchCopy, segment: int, extent: Extent) -> None:
+        """Fetch an object's bytes into a segment of ours."""
+        self._copies[effect.oid] = (segment, extent.size, effect.nbytes)
         origin = effect.producer[:NODE_ID_BYTES]
-        self.bulk.fetch(effect.oid, effect.segment, effect.nbytes, origin, fd, size, segment)
+        self.bulk.fetch(effect.oid, effect.segment, effect.nbytes, origin, extent, segment)
 
     def _arrived(self, oid: ObjectID, error: str, full: bool) -> None:
         found = self._copies.get(oid)
@@ -129,12 +129,12 @@ class FetchedCopies:
         if segments:
             self.bulk.unmap(segments, lambda closed, busy: self._segments.closed(self._me, closed, busy))
 
-    def _open(self, oid: ObjectID, segment: int, then: Callable[[int, int], None]) -> None:
+    def _open(self, oid: ObjectID, segment: int, then: Callable[[Extent | int, int], None]) -> None:
         """Find the data of an object that another node asks for.
 
         Args:
-            then: called with (a descriptor that it must close, or LOST or NO_ROOM; the segment).
+            then: called with (its extent, or LOST or NO_ROOM; the segment).
         """
         copy = self._copies.get(oid)
         place = copy[0] if copy is not None else segment
-        self._segments.open(place, self._me, lambda fd: then(os.dup(fd) if fd >= 0 else fd, place))
+        self._segments.open(place, self._me, lambda extent: then(extent, place))

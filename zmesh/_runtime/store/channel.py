@@ -42,6 +42,7 @@ class Channel:
         self._answers: dict[int, Any] = {}  # {number of an open request: (facts, descriptors); None until answered}
         self.socket: Any = None  # None before `open`
         self.capacity_bytes = 0  # capacity of the store; 0 before `open`
+        self.packed_bytes_max = 0  # segments up to this size lie in arenas; 0 with a node of 0.2.0
 
     def begin(self, peer: PeerID) -> None:
         """Ask for this process from now on."""
@@ -68,7 +69,7 @@ class Channel:
                         f"the node of this program has died: nothing listens at {self._path} ({error.strerror})"
                     ) from error
                 self.socket = channel
-                self.capacity_bytes = self._request("hello", self._peer)[0][0]
+                self.packed_bytes_max, self.capacity_bytes = _limits(*self._request("hello", self._peer)[0])
             except BaseException:  # also a KeyboardInterrupt: the next call connects again
                 channel.close()
                 raise
@@ -95,6 +96,8 @@ class Channel:
             facts, fds = self._answers[number]
             return facts, fds
         except (OSError, ValueError, IndexError, TypeError) as error:
+            if self.packed_bytes_max:  # a node that was only suspended must not free what this process still reads
+                self.send_lifeline([])
             self.socket.close()
             raise NodeDiedError(
                 f"the node of this program has died: its object store does not respond ({error})"
@@ -139,6 +142,13 @@ class Channel:
             with contextlib.suppress(OSError):
                 self.socket.send(msgpack.packb([0, verb, segments[start : start + _SEGMENTS_MAX]]))
 
+    def send_lifeline(self, fds: list[int]) -> None:
+        """Tell the node that mappings may outlive this connection; see leases.py."""
+        import socket
+
+        with contextlib.suppress(OSError):
+            socket.send_fds(self.socket, [msgpack.packb([0, "lifeline", None])], fds)
+
     def close(self) -> None:
         """Close the channel. Open requests fail."""
         self._closed = True
@@ -148,6 +158,10 @@ class Channel:
             with contextlib.suppress(OSError):
                 self.socket.shutdown(socket.SHUT_RDWR)
             self.socket.close()
+
+
+def _limits(capacity_bytes: int, packed_bytes_max: int = 0, *_: object) -> tuple[int, int]:
+    return packed_bytes_max, capacity_bytes
 
 
 def receive(channel: "socket.socket") -> tuple[bytes, list[int], int]:

@@ -1,18 +1,11 @@
 """Shared memory of a host, as a client uses it. The node's side is in server.py.
 
-A segment is a file that its producer fills. Each reader maps it copy-on-write, so its changes are private. Descriptors
-travel over one AF_UNIX channel per client (SCM_RIGHTS); the node keeps one of each segment, and the ledger. Segments
-have no names, so nothing is left behind if processes are killed. The core decides when a segment is reused or dropped,
-and serialization.py how a value lies in it. Writing fresh pages takes ten times as long as a copy. So a producer keeps
-its segments ("slabs") mapped and reuses them by size class, and readers keep their mappings.
-
-    client to node    [n, "hello", peer]            [n, capacity]
-                      [n, "register", segment]+fd   [n] or, if the store is full, [n, used, capacity, segments, why]
-                      [n, "open", segment]          [n, size]+fd or, if that is impossible, [n, kind, why]
-                                    [n, size, "copy"]+fd: a copy for this process alone, as the store is full
-                      [0, "unregister", [segment]]  no answer
-                      [0, "closed", [[segment, n]]] no answer: unmapped by this client; n bytes of it are written
-                      [0, "busy", [segment]]        no answer: mapped and in use
+A segment is a range of shared memory that its producer fills: a file of its own if it is large, otherwise a slot in one
+of the node's arenas. Each reader maps it copy-on-write, so its changes are private. Descriptors travel over one AF_UNIX
+channel per client (SCM_RIGHTS), whose requests docs/internals/protocol.md lists. The files have no names, so nothing is
+left behind if processes are killed. The core decides when a segment is reused or dropped, and serialization.py how a
+value lies in it. Writing fresh pages takes several times as long as a copy. So a producer keeps its segments ("slabs")
+mapped and reuses them by size class, and readers keep their mappings.
 
 Source: first touch against touched pages in docs/internals/segments.md; memfd_create(2), unix(7).
 """
@@ -33,9 +26,10 @@ from zmesh import _system
 from zmesh._core.store.spilling import FULL, GONE, SPILL
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.store import forks
+from zmesh._runtime.store.arenas import Arenas, Descriptor, Slot
 from zmesh._runtime.store.channel import Channel
-from zmesh._runtime.store.mappings import Mapping
-from zmesh._runtime.store.slabs import FreeSlabs, Slab, segment_size
+from zmesh._runtime.store.mappings import Mapping, OwnMappings
+from zmesh._runtime.store.slabs import FreeSlabs, Slab, allocate_pages, segment_size
 from zmesh._wire.ids import PeerID
 from zmesh.exceptions import (
     LocalProtocolError,
@@ -48,10 +42,15 @@ from zmesh.exceptions import (
 MAPPINGS_MAX = 64  # unused mappings that a process keeps for the next object in the same segment
 MAPPINGS_SHARE = 4  # they cover at most capacity / 4
 FULL_WAIT_S = 1.0  # time for other processes to give back unused slabs
-DESCRIPTORS_WANTED = 65_536  # each mapping and each segment takes one; the usual limit of 1,024 is soon reached
+DESCRIPTORS_WANTED = 65_536  # a program has a connection to each of its workers
+BATCH_SLABS_MAX, BATCH_BYTES_MAX = 32, 2 << 20  # slabs that are requested at once
+BATCH_SHARE = 4  # and at most this fraction of those that the process has needed of that size
 
-# A signal makes the kernel undo and restart an allocation. With the timer of a profiler a large one would never end.
-_ALLOCATE_STEP_BYTES = 16 * 1024 * 1024
+
+class _Pin:
+    """Exists while this process, or a child that it has forked, reads a segment or asks the node for it."""
+
+    __slots__ = ("__weakref__",)
 
 
 def full(why: str, needed: int, free: int, capacity: int, spilling: str = "") -> StoreFullError:
@@ -89,13 +88,18 @@ class Store:
         self._lock = threading.Lock()
         self._slabs: dict[int, Slab] = {}  # {segment: slab of this process, in use or free}
         self._free = FreeSlabs()
-        self._mappings: weakref.WeakSet[Mapping] = weakref.WeakSet()  # views keep their mapping alive
+        self._needed: dict[int, int] = {}  # {size: slabs requested since the last `trim`}
+        self._arenas = Arenas()
+        self._own_mappings = OwnMappings()
+        self._pins: weakref.WeakValueDictionary[int, _Pin] = weakref.WeakValueDictionary()  # by segment
+        self._unmaps = 0  # calls of `unmap`
         self._recent: OrderedDict[int, Mapping] = OrderedDict()  # {segment: its last mapping}, last used last
         self._recent_bytes = 0
-        self._opening: dict[int, int] = {}  # {number of a call: the segment for which it asks the node}
+        self._allocating: dict[int, range] = {}  # the segments for which threads ask the node, by the first of them
         self._yielded: dict[int, None] = {}  # segments made by this process that hold an object, but are unmapped here
-        # Views that were deleted here, but may live in a forked child: a heap of (-forks before it, number, on_unpin).
-        self._inherited: list[tuple[int, int, Callable[[], None]]] = []
+        # Views that were deleted here, but may live in a forked child: a heap of (-forks before it, number,
+        # on_unpin, pin).
+        self._inherited: list[tuple[int, int, Callable[[], None], _Pin]] = []
         self._numbers = itertools.count()
         self._trouble: tuple[type[Exception], str] | None = None  # why this store cannot be used, see `_check`
         self._channel = Channel(channel_path, peer)
@@ -126,33 +130,50 @@ class Store:
                 self._check()
             self._channel.open()
         size = segment_size(nbytes, self._channel.capacity_bytes)
-        slab, segment, call = None, 0, -1
+        slab, segments = None, range(0)
         try:
             with self._lock:
                 self._check()
                 slab = self._free.take(size)
                 if slab is not None:
                     return slab
-                surplus = self._forgotten(self._free.surplus(size))
-                segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
-                call = next(self._numbers)
-                self._opening[call] = segment
+                count = self._batch_size(size)
+                surplus = self._forgotten(self._free.surplus(count * size))
+                first = int.from_bytes(os.urandom(8)) >> 2  # all stay below 2**63
+                segments = range(first, first + count)
+                self._allocating[first] = segments
             self._give_back(surplus)
-            slab = self._create(segment, size, nbytes, wait_s)
+            slabs = self._create(segments, size, nbytes, wait_s)
             with self._lock:
                 self._check()
-                self._slabs[segment] = slab
-                del self._opening[call]
+                self._slabs.update({one.segment: one for one in slabs})
+                surplus = self._forgotten([spare for spare in reversed(slabs[1:]) if not self._free.keep(spare)])
+                del self._allocating[first]
+            self._give_back(surplus)
         except BaseException:  # also KeyboardInterrupt
-            if segment:  # the node may have registered it
-                with self._lock:
-                    self._opening.pop(call, None)
-                    self._slabs.pop(segment, None)
-                self._channel.tell("unregister", [segment])
+            if segments:  # the node may have registered them
+                self._abandon(segments)
             elif slab is not None:
                 self.recycle(slab.segment)
             raise
-        return slab
+        return slabs[0]
+
+    def _batch_size(self, size: int) -> int:
+        """Return how many slabs to ask the node for. Lock held."""
+        if size > min(self._channel.packed_bytes_max, BATCH_BYTES_MAX):
+            return 1
+        needed = self._needed.get(size, 0)
+        count = max(1, min(needed // BATCH_SHARE, BATCH_SLABS_MAX, BATCH_BYTES_MAX // size))
+        self._needed[size] = needed + count
+        return count
+
+    def _abandon(self, segments: range) -> None:
+        """Return the segments of a failed allocation, except for spares that other threads can have taken."""
+        with self._lock:
+            self._allocating.pop(segments[0], None)
+            self._slabs.pop(segments[0], None)
+            unused = [segment for segment in segments if segment not in self._slabs]
+        self._channel.tell("unregister", unused)
 
     def commit(self, slab: Slab, nbytes: int) -> None:
         """Note that the first `nbytes` of a slab hold an object."""
@@ -191,6 +212,8 @@ class Store:
             slabs = self._forgotten(self._free.take_all())
             self._recent_bytes = 0
             self._recent.clear()
+            self._arenas.leases.clear()
+            self._needed.clear()
         self._give_back(slabs)
         return sum([slab.size for slab in slabs])
 
@@ -201,22 +224,24 @@ class Store:
     def _give_back(self, slabs: list[Slab]) -> None:
         self._channel.tell("unregister", [slab.segment for slab in slabs])
         for slab in slabs:  # else their pages would stay as long as a past reader keeps its mapping
-            _system.free_pages(slab.memory)
+            if slab.slot is None:
+                _system.free_pages(slab.memory)
 
     def unmap(self, segments: list[int]) -> None:
-        """Unmap segments that the node wants to move to disk, except those in use. Tell the node which."""
+        """Unmap segments that the node has dropped or wants to move to disk. Tell it which are still in use."""
         closed: list[Any] = []
         busy, free = [], []
         with self._lock:
             if self._trouble is not None:
                 return
-            used = {mapping.segment for mapping in list(self._mappings) if mapping.used}
-            used.update(list(self._opening.values()))
+            self._unpin_inherited()
+            self._unmaps += 1
             for segment in segments:
                 slab = self._slabs.get(segment)
-                if segment in used or (slab and not slab.free and not slab.written):
+                if self._is_busy(segment):
                     busy.append(segment)
                     continue
+                self._arenas.leases.pop(segment, None)
                 mapping = self._recent.pop(segment, None)
                 if mapping is not None:
                     self._recent_bytes -= mapping.size
@@ -235,31 +260,46 @@ class Store:
             self._channel.tell("closed", closed)
             self._channel.tell("busy", busy)
 
-    def _create(self, segment: int, size: int, nbytes: int, wait_s: float) -> Slab:
-        fd = -1
+    def _is_busy(self, segment: int) -> bool:
+        slab = self._slabs.get(segment)
+        if segment in self._pins or (slab is not None and not slab.free and not slab.written):
+            return True
+        return any(segment in segments for segments in self._allocating.values())
+
+    def _create(self, segments: range, size: int, nbytes: int, wait_s: float) -> list[Slab]:
+        """Return slabs for the first of the segments, and for as many more as the node grants."""
         try:
-            fd = _system.memory_file("zmesh")
-            os.ftruncate(fd, size)
-            _system.seal(fd)
-            self._register(segment, fd, size, nbytes, wait_s)
-            for start in range(0, size, _ALLOCATE_STEP_BYTES):
-                _system.allocate(fd, start, min(_ALLOCATE_STEP_BYTES, size - start))
-            memory = _system.map_shared(fd, size)
-            return Slab(segment, size, memory, memoryview(memory))
+            if size <= self._channel.packed_bytes_max:
+                subject = segments[0], size, len(segments)
+                slots = self._slots(*self._ask_for_space("allocate", subject, -1, size, nbytes, wait_s))
+                return [_packed_slab(segment, slot) for segment, slot in slots.items()]
+            with Descriptor(_system.memory_file("zmesh")) as file:
+                fd = file.fileno()
+                os.ftruncate(fd, size)
+                _system.seal(fd)
+                self._ask_for_space("register", segments[0], fd, size, nbytes, wait_s)
+                memory = _system.map_shared(fd, size)
+                allocate_pages(fd, memory, 0, size)
+            return [Slab(segments[0], size, memory, memoryview(memory))]
         except OSError as error:
             if error.errno in _EXHAUSTED:
                 raise self._exhausted(error, nbytes) from None
             raise
-        finally:
-            if fd >= 0:
-                os.close(fd)  # the mapping stays
 
-    def _register(self, segment: int, fd: int, size: int, nbytes: int, wait_s: float) -> None:
+    def _slots(self, answer: list[Any], fds: list[int]) -> dict[int, Slot]:
+        file = _received(fds)
+        with self._lock:
+            self._check()
+            return self._arenas.slots(answer, file)
+
+    def _ask_for_space(
+        self, verb: str, subject: Any, fd: int, size: int, nbytes: int, wait_s: float
+    ) -> tuple[list[Any], list[int]]:
         deadline, pause = time.monotonic() + wait_s, 0.002
         while True:
-            answer, _ = self._channel.ask("register", segment, fd=fd)
-            if not answer:
-                return
+            answer, fds = self._channel.ask(verb, subject, fd=fd)
+            if not answer or answer[1] == "packed":
+                return answer, fds
             used, capacity, segments, spilling = answer
             left = deadline - time.monotonic()
             if size > capacity or (not self.trim() and left <= 0):
@@ -319,81 +359,108 @@ class Store:
         """
         import numpy
 
-        mapping = self._map(segment, nbytes)
+        with self._lock:
+            self._check()
+            pins = [self._pins.setdefault(segment, _Pin())]
+        try:
+            mapping = self._map(segment, nbytes)
+        except BaseException:
+            pins.clear()  # the traceback keeps this frame
+            raise
+        if mapping.is_copy:
+            pins[0] = _Pin()  # the segment may go to disk meanwhile
         forked = forks.count()
 
         def ended() -> None:
-            if forks.newest() > forked:
-                heapq.heappush(self._inherited, (-forked, next(self._numbers), on_unpin))
-            else:
-                on_unpin()
-            mapping.restore()
+            try:
+                mapping.restore()  # first, because an unpinned slot may hold another object at once
+            finally:
+                if forks.newest() > forked:
+                    heapq.heappush(self._inherited, (-forked, next(self._numbers), on_unpin, pins.pop()))
+                else:
+                    pins.clear()
+                    on_unpin()
 
-        base = numpy.frombuffer(mapping.memory, numpy.uint8)
+        base = numpy.frombuffer(mapping.memory, numpy.uint8, mapping.size, mapping.offset)
         # Slices of the memoryview of an array keep the array alive, so its finalizer runs after the last of them.
         weakref.finalize(base, unpin, mapping, ended, os.getpid()).atexit = False
         return memoryview(base)[:nbytes]  # type: ignore[arg-type]  # an array exports its buffer
 
     def _map(self, segment: int, nbytes: int) -> Mapping:
-        """Return a mapping for a new reader."""
-        with self._lock:
-            self._check()
-            mapping = self._recent.get(segment)
-            if mapping is not None and mapping.size < nbytes:
-                raise lost(segment, f"it has {mapping.size:,} bytes, the object {nbytes:,}")
-            if mapping is not None and not mapping.used:
-                mapping.lend()
-                self._recent.move_to_end(segment)
-                return mapping
-        call = next(self._numbers)
+        """Return a mapping for a new reader of a pinned segment."""
         try:
             with self._lock:
-                self._opening[call] = segment
-            size, memory, copied = self._fetch(segment, nbytes)
-            mapping = Mapping(segment, size, memory)
-            mapping.lend()
-            if copied:
-                return mapping
-            with self._lock:
-                self._mappings.add(mapping)
-                if not _system.CAN_RESET_MAPPINGS:  # the next reader would see this one's changes
+                slab = self._slabs.get(segment)
+                slot = self._arenas.leases.get(segment) if slab is None else slab.slot
+                if slot is not None:
+                    _check_size(segment, slot.size, nbytes)
+                    return self._map_slot(slot)
+                mapping = self._recent.get(segment)
+                if mapping is not None and not mapping.used:
+                    _check_size(segment, mapping.size, nbytes)
+                    mapping.lend()
+                    self._recent.move_to_end(segment)
                     return mapping
-                # Signal handlers run after calls, so none separates a change of the table from that of its size.
-                before = self._recent.get(segment)
-                self._recent_bytes += mapping.size - (0 if before is None else before.size)
-                self._recent[segment] = mapping
-                self._recent.move_to_end(segment)
-                limit = self._channel.capacity_bytes // MAPPINGS_SHARE
-                while len(self._recent) > MAPPINGS_MAX or self._recent_bytes > limit:
-                    oldest = next(iter(self._recent))
-                    self._recent_bytes -= self._recent[oldest].size
-                    del self._recent[oldest]
-        finally:
-            self._opening.pop(call, None)  # without the lock, so that an interrupt cannot skip it
+            return self._fetch(segment, nbytes)
+        except OSError as error:
+            if error.errno is None:  # NodeDiedError, or the TimeoutError of a signal handler
+                raise
+            raise self._exhausted(error, nbytes) from None
+
+    def _map_slot(self, slot: Slot) -> Mapping:
+        """Lend a slot of the arena's mapping, or map it again if another reader has that. Lock held."""
+        arena = slot.arena
+        if arena.private is None or slot.offset in arena.lent:
+            mapping = self._own_mappings.map(arena.file.fileno(), slot.size, slot.offset)
+            mapping.arena, mapping.is_reused = arena, False
+            return mapping
+        arena.lent.add(slot.offset)
+        mapping = Mapping(slot.size, arena.private, slot.offset, arena, is_reused=True)
+        mapping.lend()
         return mapping
 
-    def _fetch(self, segment: int, nbytes: int) -> tuple[int, Any, bool]:
-        """Ask the node for a segment, map it, and return (size, mapping, whether it is a copy for this process)."""
-        answer, fds = self._channel.ask("open", segment)
-        try:
-            if isinstance(answer[0], str):
-                kind, why = answer
-                if kind == GONE:
-                    raise lost(segment, why)
-                text = why if kind == FULL and why else "all objects in memory are in use. Delete arrays"
-                text = f" to read an object back from disk, but {text}, or raise object_store_memory= of zmesh.init()."
-                raise full(text, nbytes, 0, self._channel.capacity_bytes, why if kind == SPILL else "")
-            size: int = answer[0]
-            if size < nbytes:
-                raise lost(segment, f"it has {size:,} bytes, the object {nbytes:,}")
-            if not fds:  # the kernel drops a descriptor if this process may not open more
-                raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-            return size, _system.map_private(fds[0], size), len(answer) > 1
-        except OSError as error:
-            raise self._exhausted(error, nbytes) from None
-        finally:
-            for fd in fds:
-                os.close(fd)
+    def _fetch(self, segment: int, nbytes: int) -> Mapping:
+        """Ask the node for a segment, and map it."""
+        self._channel.open()
+        unmaps = self._unmaps
+        answer, fds = self._channel.ask("lease" if self._channel.packed_bytes_max else "open", segment)
+        if isinstance(answer[0], str):
+            kind, why = answer
+            if kind == GONE:
+                raise lost(segment, why)
+            text = why if kind == FULL and why else "all objects in memory are in use. Delete arrays"
+            text = f" to read an object back from disk, but {text}, or raise object_store_memory= of zmesh.init()."
+            raise full(text, nbytes, 0, self._channel.capacity_bytes, why if kind == SPILL else "")
+        size, kind, *_ = *answer, ""
+        if kind == "packed":
+            slots = self._slots(answer, fds)
+            _check_size(segment, size, nbytes)
+            with self._lock:
+                # The node adds leases on neighbours. They are not pinned, so `unmap` may have given them up already.
+                self._arenas.remember(slots if unmaps == self._unmaps else {segment: slots[segment]})
+                return self._map_slot(slots[segment])
+        with _received(fds) as file:
+            _check_size(segment, size, nbytes)
+            mapping = self._own_mappings.map(file.fileno(), size)
+        mapping.lend()
+        if kind == "copy":
+            mapping.is_copy, mapping.is_reused = True, False
+        elif mapping.is_reused:
+            self._keep_recent(segment, mapping)
+        return mapping
+
+    def _keep_recent(self, segment: int, mapping: Mapping) -> None:
+        with self._lock:
+            # Signal handlers run after calls, so none separates a change of the table from that of its size.
+            before = self._recent.get(segment)
+            self._recent_bytes += mapping.size - (0 if before is None else before.size)
+            self._recent[segment] = mapping
+            self._recent.move_to_end(segment)
+            limit = self._channel.capacity_bytes // MAPPINGS_SHARE
+            while len(self._recent) > MAPPINGS_MAX or self._recent_bytes > limit:
+                oldest = next(iter(self._recent))
+                self._recent_bytes -= self._recent[oldest].size
+                del self._recent[oldest]
 
     # The end.
 
@@ -403,9 +470,32 @@ class Store:
         with self._lock:
             if self._trouble is None:
                 self._trouble = NotRunningError, "the object store is closed: zmesh was shut down"
+                self._leave()
             self._slabs.clear()
             self._yielded.clear()
+            self._arenas = Arenas()
         self._channel.close()
+
+    def _leave(self) -> None:
+        """Give up all leases but those that are in use. Lock held."""
+        if self._channel.packed_bytes_max:
+            known = itertools.chain(list(self._pins), self._slabs, *self._allocating.values())
+            if busy := list(filter(self._is_busy, known)):
+                self._extend_leases()
+            self._channel.tell("keep", busy)
+            self._channel.tell("leave", [None])
+
+    def _extend_leases(self) -> None:
+        """Make the leases last as long as the mappings of this process and of its forked children. Takes no lock."""
+        if self._channel.packed_bytes_max and self._channel.socket.fileno() >= 0 and not self._arenas.lifeline:
+            try:
+                read_end, write_end = os.pipe()
+            except OSError:
+                self._channel.send_lifeline([])
+                return
+            self._arenas.lifeline.append(Descriptor(write_end, "w"))
+            self._channel.send_lifeline([read_end])
+            os.close(read_end)
 
     def _unpin_inherited(self) -> None:
         """Unpin the views of forked children that have ended. Lock held."""
@@ -427,6 +517,23 @@ class Store:
             self._channel.socket.close()
 
 
+def _received(fds: list[int]) -> Descriptor:
+    if not fds:  # the kernel drops a descriptor if this process may not open more
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+    return Descriptor(fds[0])
+
+
+def _packed_slab(segment: int, slot: Slot) -> Slab:
+    memory = slot.arena.shared
+    allocate_pages(slot.arena.file.fileno(), memory, slot.offset, slot.size)
+    return Slab(segment, slot.size, memory, memoryview(memory)[slot.offset : slot.offset + slot.size], slot)
+
+
+def _check_size(segment: int, size: int, nbytes: int) -> None:
+    if size < nbytes:
+        raise lost(segment, f"it has {size:,} bytes, the object {nbytes:,}")
+
+
 def lost(segment: int, why: str) -> ObjectLostError:
     """Return the error for a segment whose bytes are lost."""
     return ObjectLostError(f"the data of an object (segment {segment:x}) is lost: {why}")
@@ -440,4 +547,7 @@ def unpin(kept: Any, on_unpin: Callable[[], None], pid: int) -> None:
 
 _stores: "weakref.WeakSet[Store]" = weakref.WeakSet()
 _EXHAUSTED = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.EFBIG))
-os.register_at_fork(after_in_child=lambda: deque(map(Store._forked, list(_stores)), maxlen=0))
+os.register_at_fork(
+    before=lambda: deque(map(Store._extend_leases, list(_stores)), maxlen=0),
+    after_in_child=lambda: deque(map(Store._forked, list(_stores)), maxlen=0),
+)

@@ -1,4 +1,4 @@
-"""The node's side of shared memory: a descriptor for each segment, store accounting, and the channel to clients.
+"""The node's side of shared memory: the segments, store accounting, and the channel to clients.
 
 client.py is the other side. The core decides when a segment is dropped.
 """
@@ -9,7 +9,7 @@ import fcntl
 import os
 import socket
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from math import inf
 from time import monotonic
 from typing import Any
 
@@ -21,6 +21,7 @@ from zmesh._core.store.spilling import (
     FULL,
     GONE,
     RESIDENT,
+    SPILLED,
     AskUnmap,
     DropFile,
     Evict,
@@ -31,15 +32,19 @@ from zmesh._core.store.spilling import (
 )
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.store.channel import receive
-from zmesh._runtime.store.spill_files import SpillDisk, Spilled
+from zmesh._runtime.store.extents import Extent, Extents
+from zmesh._runtime.store.leases import Leases, Lessee
+from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
 from zmesh._wire.ids import PeerID
 
-LOST, NO_ROOM = -1, -2  # instead of a descriptor: the bytes are lost, or there is no room to read them from disk
+LOST, NO_ROOM = -1, -2  # instead of an extent: the bytes are lost, or there is no room to read them from disk
+NEIGHBOURS_MAX = 32  # segments in one answer
+SMALL_SHARE = 1000  # a segment is small if the store holds this many of its size
 
 
 @dataclass(slots=True, eq=False)
 class _Segment:
-    fd: int  # -1 while its bytes are on disk only
+    extent: Extent | None  # None while its bytes are on disk only
     size: int
     producer: PeerID
     file: Spilled | None = None
@@ -48,8 +53,11 @@ class _Segment:
 @dataclass(slots=True, eq=False)
 class _Connection:
     socket: socket.socket
+    lessee: Lessee
     peer: PeerID = b""  # empty before its "hello"
     over: bool = False  # its process has ended; earlier messages may still be read
+    was_reset: bool = False
+    is_cut_off: bool = False  # it did not read its answers
 
 
 class SegmentServer:
@@ -82,7 +90,8 @@ class SegmentServer:
         has_memory: Callable[[], bool] = lambda: True,
     ) -> None:
         self._path = path
-        self._close_fd = close
+        self._extents = Extents(capacity_bytes, close)
+        self._leases = Leases(unmap)
         self._disk = disk
         self._unmap = unmap
         self._has_memory = has_memory
@@ -90,7 +99,7 @@ class SegmentServer:
         self.ledger = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
         self._segments: dict[int, _Segment] = {}  # {id: segment}
         self._produced: dict[PeerID, dict[int, None]] = {}  # {producer: its segments}; only with at least one
-        self._parked: dict[int, tuple[int, int, PeerID]] = {}  # {ID that waits for room: (request, fd, producer)}
+        self._parked: dict[int, tuple[int, PeerID]] = {}  # {ID that waits for room: (request, producer)}
         self._connections: dict[int, _Connection] = {}  # {descriptor: client}
         self._listener = _system.message_socket()
         self._listener.setblocking(False)
@@ -115,11 +124,13 @@ class SegmentServer:
         self.ledger.release(nbytes, monotonic())
         self._carry_out()
 
-    def make(self, size: int, producer: PeerID, then: Callable[[int, str], None], *, mapped: bool = False) -> None:
+    def make(
+        self, size: int, producer: PeerID, then: Callable[[int, Extent | str], None], *, mapped: bool = False
+    ) -> None:
         """Make a segment for the node itself, without pages. It stays in memory until `fill`.
 
         Args:
-            then: called with (segment, "") or (0, the reason), at once or when there is room.
+            then: called with (segment, its extent) or (0, the reason), at once or when there is room.
             mapped: `producer` maps it and answers `unmap`.
         """
         segment = int.from_bytes(os.urandom(8)) >> 1  # below 2**63
@@ -129,28 +140,20 @@ class SegmentServer:
                 then(0, text or why)
                 return
             try:
-                fd = self._memory(size)
+                extent = self._extents.allocate(size)
             except OSError as error:
                 then(0, error.strerror or FULL)
                 return
-            self._add(segment, _Segment(fd, size, producer), [producer] if mapped else [], held=True)
-            then(segment, "")
+            self._add(segment, _Segment(extent, size, producer), [producer] if mapped else [], held=True)
+            then(segment, extent)
 
         self.ledger.room(size, producer, monotonic(), granted)
         self._carry_out()
 
-    @staticmethod
-    def _memory(size: int) -> int:
-        if descriptors.short(keep=descriptors.LAST):
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        fd = _system.memory_file("zmesh")
-        try:
-            os.ftruncate(fd, size)
-        except OSError as error:
-            os.close(fd)
-            raise OSError(error.errno, f"{error.strerror}: check `ulimit -f` of the node") from None
-        _system.seal(fd)
-        return fd
+    def _extent_of(self, segment: int) -> Extent:
+        extent = self._segments[segment].extent
+        assert extent is not None
+        return extent
 
     def _add(self, segment: int, made: _Segment, mappers: list[PeerID], *, held: bool = False) -> None:
         self._segments[segment] = made
@@ -162,22 +165,22 @@ class SegmentServer:
         self.ledger.unhold(segment, monotonic())
         self._carry_out()
 
-    def reuse(self, segment: int) -> int:
-        """Take an unused segment of the node for its next object. Return a descriptor, which the caller closes."""
+    def reuse(self, segment: int) -> Extent:
+        """Take an unused segment of the node for its next object. It stays in memory until `fill`."""
         self.ledger.hold(segment)
-        return os.dup(self._segments[segment].fd)
+        return self._extent_of(segment)
 
-    def open(self, segment: int, peer: PeerID, then: Callable[[int], None]) -> None:
-        """Call `then` with a descriptor of a segment, at once or when it was read from disk.
+    def open(self, segment: int, peer: PeerID, then: Callable[[Extent | int], None]) -> None:
+        """Call `then` with the extent of a segment, at once or when it was read from disk.
 
         Args:
             peer: the process that maps it and answers `unmap`; b"" if none does.
-            then: gets the descriptor, which stays open until the segment is dropped, or LOST or NO_ROOM.
+            then: gets the extent, or LOST or NO_ROOM.
         """
 
         def opened(why: str, text: str) -> None:
             del text
-            then(self._segments[segment].fd if not why else LOST if why == GONE else NO_ROOM)
+            then(self._extent_of(segment) if not why else LOST if why == GONE else NO_ROOM)
 
         self.ledger.open(segment, peer, monotonic(), opened)
         self._carry_out()
@@ -191,7 +194,7 @@ class SegmentServer:
         self._carry_out()
 
     def drop(self, segments: Collection[int]) -> None:
-        """Close the node's descriptors. The pages are freed with the last mapping. Unknown segments are ignored."""
+        """Forget segments. Their pages are freed after their last reader. Unknown segments are ignored."""
         for segment in segments:
             self._carry_out()  # earlier orders may concern this segment
             found = self._segments.pop(segment, None)
@@ -200,14 +203,13 @@ class SegmentServer:
                 del theirs[segment]
                 if not theirs:
                     del self._produced[found.producer]
+                self._leases.recall(segment, monotonic())
                 if self.ledger.drop(segment, monotonic()):
                     self._close(found)
         self._carry_out()
 
     def _close(self, segment: _Segment) -> None:
-        if segment.fd >= 0:
-            self._close_fd(segment.fd)
-            segment.fd = -1
+        segment.extent = None
         self._drop_file(segment)
 
     def _drop_file(self, segment: _Segment) -> None:
@@ -242,8 +244,7 @@ class SegmentServer:
             elif isinstance(order, ReadBack):
                 self._read(order.segment, found)
             elif isinstance(order, Evict):
-                self._close_fd(found.fd)
-                found.fd = -1
+                found.extent = None
             else:
                 assert isinstance(order, DropFile)
                 self._drop_file(found)
@@ -256,7 +257,7 @@ class SegmentServer:
                 self._close(found)
 
         assert self._disk is not None
-        self._disk.write(found.fd, nbytes, done)
+        self._disk.write(self._extent_of(segment), nbytes, done)
 
     def _read(self, segment: int, found: _Segment) -> None:
         def done(error: str, damaged: bool) -> None:
@@ -264,18 +265,17 @@ class SegmentServer:
             state = self.ledger.state(segment)
             if not state:
                 self._close(found)
-            elif state != RESIDENT and found.fd >= 0:
-                self._close_fd(found.fd)
-                found.fd = -1
+            elif state != RESIDENT:
+                found.extent = None
 
         assert self._disk is not None
         assert found.file is not None
         try:
-            found.fd = self._memory(found.size)
+            found.extent = self._extents.allocate(found.size)
         except OSError as error:
             done(f"the node cannot create a segment ({error.strerror})", False)
         else:
-            self._disk.read(found.file, found.fd, done)
+            self._disk.read(found.file, found.extent, done)
 
     def disk_filenos(self) -> list[int]:
         """Return what to poll besides `filenos`; call `disk_done` when it is readable."""
@@ -289,12 +289,17 @@ class SegmentServer:
 
     def due(self) -> float | None:
         """Return when to call `look` at the latest, in monotonic seconds."""
-        return self.ledger.due(monotonic())
+        if self._extents.released:
+            return monotonic()
+        due = min(self.ledger.due(monotonic()) or inf, self._leases.due)
+        return None if due == inf else due
 
     def look(self) -> None:
-        """Check the time limits of the ledger."""
+        """Check the time limits of the ledger and the leases, and free memory."""
         self.ledger.look(monotonic())
         self._carry_out()
+        self._leases.look(monotonic())
+        self._extents.free_some()
 
     def _numbers(self, why: str) -> list[Any]:
         """Return [used, capacity, segments, why] for a refusal; `why` is "" if memory is simply full."""
@@ -335,7 +340,10 @@ class SegmentServer:
             data, fds, flags = receive(connection.socket)
         except BlockingIOError:
             return []
-        except OSError:
+        except OSError as error:
+            if error.errno == errno.ECONNRESET and not connection.was_reset:  # reported ahead of its last requests
+                connection.was_reset = True
+                return []
             data, fds, flags = b"", [], 0
         try:
             if data and not flags & socket.MSG_TRUNC:
@@ -347,21 +355,25 @@ class SegmentServer:
             for passed in fds:
                 os.close(passed)
         self._connections.pop(fd).socket.close()
+        if (
+            (data or connection.is_cut_off) and not connection.over and connection.lessee.pipe is None
+        ):  # the process may still be reading
+            connection.lessee.pipe = -1
+        self._leases.disconnect(connection.lessee, monotonic())
         if connection.peer:
             self._gone(connection.peer)
         return [("closed", fd)]
 
     def _gone(self, peer: PeerID) -> None:
-        for segment, (_, _, producer) in list(self._parked.items()):
+        for segment, (_, producer) in list(self._parked.items()):
             if producer == peer:
                 self._unpark(segment)
         self.ledger.process_gone(peer, monotonic())
 
     def _unpark(self, segment: int) -> None:
         """Forget a segment that waits for room."""
-        request, kept, _ = self._parked.pop(segment)
+        request, _ = self._parked.pop(segment)
         self.ledger.withdraw(request)
-        os.close(kept)
 
     def _accept(self) -> list[tuple[str, int]]:
         try:
@@ -372,91 +384,180 @@ class SegmentServer:
         if _system.peer_uid(client) != os.geteuid():
             client.close()
             return []
-        self._connections[client.fileno()] = _Connection(client)
+        self._connections[client.fileno()] = _Connection(client, Lessee())
         return [("opened", client.fileno())]
 
     def _serve(self, connection: _Connection, data: bytes, fds: list[int]) -> None:
         """Carry out one request. The caller closes `fds`. Raises ValueError if the request is invalid."""
         number, verb, subject = msgpack.unpackb(data)
-        peer = connection.peer
+        peer, lessee = connection.peer, connection.lessee
         match verb:
             case "hello" if type(subject) is bytes and subject and not peer:
-                connection.peer = subject
-                self._answer(connection, [number, self.ledger.capacity_bytes])
+                connection.peer = lessee.peer = subject
+                self._answer(connection, [number, self.ledger.capacity_bytes, self._extents.packed_bytes_max])
             case "register" if type(subject) is int and subject not in self._segments and peer:
                 if fds and not _system.is_sealed(fds[0]):
                     raise ValueError("a segment that can shrink")
                 self._register(connection, number, subject, fds)
+            case "allocate" if type(subject) is list and all(type(one) is int and one > 0 for one in subject) and peer:
+                self._allocate(connection, number, *subject)
             case "unregister" if type(subject) is list:
-                mine = self._produced.get(peer, {})
-                for segment in subject:
-                    if segment in self._parked and self._parked[segment][2] == peer:
-                        self._unpark(segment)
-                self.drop([segment for segment in subject if type(segment) is int and segment in mine])
-            case "open" if type(subject) is int and peer:
-                self._open(connection, number, subject)
+                self._unregister(connection, subject)
+            case "open" | "lease" if type(subject) is int and peer:
+                self._open(connection, number, subject, takes_slots=verb == "lease")
             case "closed" if type(subject) is list and peer:
                 for segment, nbytes in subject:
+                    self._leases.end(lessee, segment)
                     self.ledger.closed(peer, segment, int(nbytes), monotonic())
             case "busy" if type(subject) is list and peer:
+                for segment in subject:
+                    if segment not in self._segments:
+                        self._leases.refuse(lessee, segment, monotonic())
                 self.closed(peer, (), subject)
+            case "lifeline":
+                if lessee.pipe is None:
+                    lessee.pipe = fds.pop() if fds else -1
+            case "keep" if type(subject) is list:
+                lessee.kept.update(subject)
+            case "leave":
+                self._leases.leave(lessee)
             case _:
                 raise ValueError("no such request")
 
+    def _unregister(self, connection: _Connection, segments: list[int]) -> None:
+        """Drop segments whose producer knows that they have no readers."""
+        mine = self._produced.get(connection.peer, {})
+        for segment in segments:
+            self._leases.end(connection.lessee, segment)
+            if segment in mine:
+                self._leases.revoke(segment)
+            elif segment in self._parked and self._parked[segment][1] == connection.peer:
+                self._unpark(segment)
+        self.drop([segment for segment in segments if segment in mine])
+
     def _register(self, connection: _Connection, number: int, segment: int, fds: list[int]) -> None:
-        """Register a client's segment, now or when there is room."""
-        if connection.over:
-            raise ValueError("a segment of a process that has ended would never be dropped")
+        """Register a client's file as a segment."""
         why = descriptors.short(keep=descriptors.LAST)
-        if why or not fds or segment in self._parked:  # without `fds`, the node had no descriptor left for it
+        if why or not fds:  # without `fds`, the node had no descriptor left for it
             self._answer(connection, [number, *self._numbers(why or FULL)])
             return
-        kept = fcntl.fcntl(fds[0], fcntl.F_DUPFD_CLOEXEC, 0)
-        size, producer = os.fstat(kept).st_size, connection.peer
+        size = os.fstat(fds[0]).st_size
+        extent = self._extents.adopt(fcntl.fcntl(fds[0], fcntl.F_DUPFD_CLOEXEC, 0), size)
+
+        def add() -> None:
+            self._add(segment, _Segment(extent, size, connection.peer), [connection.peer])
+            self._answer(connection, [number])
+
+        self._when_room(connection, number, segment, size, add)
+
+    def _allocate(self, connection: _Connection, number: int, first: int, size: int, count: int) -> None:
+        """Give a client a slot, and up to `count` in all with consecutive IDs if memory is plentiful."""
+        segments = range(first, first + min(count, NEIGHBOURS_MAX))
+        if size > self._extents.packed_bytes_max or any(segment in self._segments for segment in segments):
+            raise ValueError("not a new segment for an arena")
+
+        def add() -> None:
+            extents = {}
+            for segment in segments if self.ledger.has_plenty(len(segments) * size) else segments[:1]:
+                try:
+                    extent = extents[segment] = self._extents.allocate(size)
+                except OSError as error:  # only the first can need a new arena
+                    self._answer(connection, [number, *self._numbers(error.strerror or FULL)])
+                    return
+                self._add(segment, _Segment(extent, size, connection.peer), [connection.peer])
+                if not (extent.arena and extent.arena.free):
+                    break
+            self._lease(connection, number, extents)
+
+        self._when_room(connection, number, first, size, add)
+
+    def _when_room(
+        self, connection: _Connection, number: int, segment: int, size: int, add: Callable[[], None]
+    ) -> None:
+        """Call `add` now or when there is room for a segment, or else refuse the request."""
+        if connection.over:
+            raise ValueError("a segment of a process that has ended would never be dropped")
+        if segment in self._parked:
+            self._answer(connection, [number, *self._numbers(FULL)])
+            return
 
         def granted(why: str, text: str) -> None:
             self._parked.pop(segment, None)
             if why:
-                os.close(kept)
                 self._answer(connection, [number, *self._numbers(text or why)])
             else:
-                self._add(segment, _Segment(kept, size, producer), [producer])
-                self._answer(connection, [number])
+                add()
 
-        request = self.ledger.room(size, producer, monotonic(), granted)
+        request = self.ledger.room(size, connection.peer, monotonic(), granted)
         if request:
-            self._parked[segment] = (request, kept, producer)
+            self._parked[segment] = (request, connection.peer)
 
-    def _open(self, connection: _Connection, number: int, segment: int) -> None:
-        """Send a read-only descriptor, now or when the segment was read from disk, or one of a copy if it is full."""
+    def _lease(self, connection: _Connection, number: int, extents: dict[int, Extent]) -> None:
+        """Send slots of one size and one arena."""
+        for segment, extent in extents.items():
+            self._leases.grant(connection.lessee, segment, extent)
+        arena, places = extent.arena, [(segment, extent.offset) for segment, extent in extents.items()]
+        assert arena is not None
+        self._answer(connection, [number, extent.size, "packed", arena.number, arena.size, places], [arena.fd])
+
+    def _with_neighbours(self, first: int, peer: PeerID) -> dict[int, Extent]:
+        """Return a segment and those that were allocated with it, which its reader is likely to want next."""
+        extents = {first: self._extent_of(first)}
+        for segment in range(first + 1, first + NEIGHBOURS_MAX) if self.ledger.has_plenty(0) else ():
+            if segment not in self._segments or self.ledger.state(segment) != RESIDENT:
+                break
+            extent = self._extent_of(segment)
+            if (extent.arena, extent.size) == (extents[first].arena, extents[first].size):
+                self.ledger.open(segment, peer, monotonic(), lambda why, text: None)
+                extents[segment] = extent
+        return extents
+
+    def _open(self, connection: _Connection, number: int, segment: int, *, takes_slots: bool) -> None:
+        """Send a segment, now or when it was read from disk, or a copy if the store is full.
+
+        Args:
+            takes_slots: False for a client of 0.2.0, which gets a copy of a packed segment.
+        """
 
         def opened(why: str, text: str) -> None:
             found = self._segments.get(segment)
             if why == FULL and not text and found is not None and self._disk is not None and self._has_memory():
                 self._copy(connection, number, found)
-                return
-            if why:
+            elif why:
                 self._answer(connection, [number, why, text])
-                return
-            assert found is not None
-            try:
-                fd = _system.reopen_for_reading(found.fd)
-            except OSError as error:
-                self._answer(connection, [number, FULL, f"the node cannot open it: {error.strerror}"])
-                return
-            self._answer(connection, [number, found.size], [fd])
-            os.close(fd)
+            elif self._extent_of(segment).arena is None:
+                self._send_file(connection, number, self._extent_of(segment))
+            elif takes_slots:
+                self._lease(connection, number, self._with_neighbours(segment, connection.peer))
+            else:
+                self._copy(connection, number, self._segments[segment])
 
+        if self._is_quicker_to_copy(segment):
+            self._copy(connection, number, self._segments[segment])
+            return
         self.ledger.open(segment, connection.peer, monotonic(), opened, copies=self._disk is not None)
+
+    def _is_quicker_to_copy(self, segment: int) -> bool:
+        """Return whether a small spilled segment would wait until thousands of others have been asked for."""
+        ledger = self.ledger
+        if ledger.state(segment) != SPILLED:
+            return False
+        free_bytes, size = ledger.capacity_bytes - ledger.used_bytes, self._segments[segment].size
+        return free_bytes < size < ledger.capacity_bytes // SMALL_SHARE and self._has_memory()
+
+    def _send_file(self, connection: _Connection, number: int, extent: Extent) -> None:
+        try:
+            fd = _system.reopen_for_reading(extent.fd)
+        except OSError as error:
+            self._answer(connection, [number, FULL, f"the node cannot open it: {error.strerror}"])
+            return
+        self._answer(connection, [number, extent.size], [fd])
+        os.close(fd)
 
     def _copy(self, connection: _Connection, number: int, found: _Segment) -> None:
         """Send a copy of a segment, in memory or on disk. It is memory of that process, and in no book."""
-        source = found.file
-        if source is None or found.fd >= 0:
-            source = Spilled(found.fd, 0, found.size, found.size, packed=False)
         try:
-            kept = replace(source, fd=os.dup(source.fd))  # the segment may go meanwhile
-            fd = self._memory(found.size)
+            copy = self._extents.new_file(found.size)
         except OSError as error:
             self._answer(connection, [number, FULL, f"the node cannot copy it: {error.strerror}"])
             return
@@ -465,19 +566,22 @@ class SegmentServer:
             if error:
                 self._answer(connection, [number, GONE if damaged else FULL, error])
             else:
-                self._answer(connection, [number, found.size, "copy"], [fd])
-            self._close_fd(fd)
-            self._close_fd(kept.fd)
+                self._answer(connection, [number, copy.size, "copy"], [copy.fd])
 
-        assert self._disk is not None
-        self._disk.read(kept, fd, copied)
+        source = found.extent or found.file
+        assert source is not None
+        if self._disk is None:
+            copied(*restore(source, copy, ""))
+        else:
+            self._disk.read(source, copy, copied)
 
     @staticmethod
     def _answer(connection: _Connection, facts: list[Any], fds: Collection[int] = ()) -> None:
         """Send an answer. A client that has ended, or does not read its answers, is disconnected."""
         try:
             socket.send_fds(connection.socket, [msgpack.packb(facts)], list(fds))
-        except OSError:
+        except OSError as error:
+            connection.is_cut_off |= not isinstance(error, ConnectionError)
             with contextlib.suppress(OSError):
                 connection.socket.shutdown(socket.SHUT_RDWR)
 
@@ -492,5 +596,7 @@ class SegmentServer:
         for segment in list(self._parked):
             self._unpark(segment)
         self.drop(list(self._segments))
+        while self._extents.released:  # an array that outlives the node would keep its whole arena
+            self._extents.free_some()
         if self._disk is not None:
             self._disk.close()

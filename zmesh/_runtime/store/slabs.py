@@ -3,11 +3,24 @@
 import mmap
 from typing import Any
 
+from zmesh import _system
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host.steps import in_steps
+from zmesh._runtime.store.arenas import Slot
 
 SLAB_BYTES_MIN = 64 * 1024
 FREE_SLABS_MAX = 1024  # unused slabs that a process keeps; further ones go back to the node
 FREE_BYTES = 256 << 20  # with more in unused slabs, a process gives some back for each new one
+
+
+def allocate_pages(fd: int, memory: Any, start: int, size: int) -> None:
+    """Allocate a range of a mapped file, so that a lack of memory raises OSError now instead of SIGBUS later."""
+
+    def allocate(at: int, nbytes: int) -> None:
+        if not _system.populate(memory, start + at, nbytes):
+            _system.allocate(fd, start + at, nbytes)
+
+    in_steps(allocate, size)
 
 
 def segment_size(nbytes: int, capacity: int) -> int:
@@ -39,6 +52,7 @@ class Slab:
         size: bytes of its size class.
         memory: its mapping.
         view: (size,) bytes, writable, page-aligned, shared with all readers.
+        slot: where it lies, if it is packed.
         written: bytes of the object in it; 0 while it is written.
         free: no object lies in it.
     """
@@ -47,6 +61,7 @@ class Slab:
     size: int
     memory: Any
     view: memoryview
+    slot: Slot | None = None
     written: int = 0
     free: bool = False
 

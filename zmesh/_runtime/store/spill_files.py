@@ -20,6 +20,7 @@ import lz4.block
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._runtime.host.mailbox import Mailbox
+from zmesh._runtime.store.extents import Extent
 
 BLOCK_BYTES = 1024 * 1024
 STEP_BYTES = 16 * 1024 * 1024  # bytes that one call copies
@@ -68,13 +69,13 @@ class SpillDisk:
         self._thread: threading.Thread | None = None  # started by the first job; most nodes never spill
         self._closed = False
 
-    def write(self, fd: int, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
+    def write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
         """Copy the first `nbytes` of a segment to disk. `done` gets (where, "") or (None, the error)."""
-        self._order(self._writes, lambda: self._write(fd, nbytes, done))
+        self._order(self._writes, lambda: self._write(extent, nbytes, done))
 
-    def read(self, spilled: Spilled, fd: int, done: Callable[[str, bool], None]) -> None:
-        """Fill a segment from disk. `done` gets the error, "" if there is none, and whether the file is damaged."""
-        self._order(self._reads, lambda: self._read(spilled, fd, done))
+    def read(self, source: Spilled | Extent, extent: Extent, done: Callable[[str, bool], None]) -> None:
+        """Fill a segment. `done` gets the error, "" if there is none, and whether the file is damaged."""
+        self._order(self._reads, lambda: self._read(source, extent, done))
 
     def drop(self, spilled: Spilled) -> None:
         """Free the room of a segment, when all that was ordered to be read before has been read."""
@@ -118,8 +119,9 @@ class SpillDisk:
                     return
                 job = self._reads.popleft() if self._reads else self._writes.popleft()
             job()
+            del job  # it holds extents
 
-    def _write(self, fd: int, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
+    def _write(self, extent: Extent, nbytes: int, done: Callable[[Spilled | None, str], None]) -> None:
         spilled, error = None, ""
         try:
             os.makedirs(self.directory, 0o700, exist_ok=True)  # the user may have emptied ~/.cache
@@ -128,7 +130,7 @@ class SpillDisk:
                 self._last, self._end = _system.unnamed_file(self.directory), 0
                 self._files[self._last] = 0
             os.lseek(self._last, self._end, os.SEEK_SET)
-            written = _pack(fd, self._last, nbytes) if self._packs else _move(self._last, fd, 0, nbytes)
+            written = (_pack if self._packs else _move)(self._last, extent.fd, extent.offset, nbytes)
             spilled = Spilled(self._last, self._end, nbytes, written, self._packs)
             self._files[self._last] += 1
             self._end += _in_pages(written)
@@ -156,19 +158,26 @@ class SpillDisk:
         if free - nbytes < total * FREE_SHARE:
             raise OSError(errno.ENOSPC, f"{free:,} of {total:,} bytes are free, and {FREE_SHARE:.0%} must stay free")
 
-    def _read(self, spilled: Spilled, fd: int, done: Callable[[str, bool], None]) -> None:
-        error, damaged = "", False
-        try:  # all pages are written, so they need not be allocated first
-            if spilled.packed:
-                _unpack(spilled, fd)
-            elif _move(fd, spilled.fd, spilled.start, spilled.nbytes) != spilled.nbytes:
-                raise DamagedError(errno.EIO, "it is too short")
-        except OSError as problem:
-            damaged = problem.errno not in _NO_MEMORY
-            error = f"its spill file in {self.directory} cannot be read: {problem.strerror}"
-            if not damaged:
-                error = f"this host has no memory left ({problem.strerror})"
+    def _read(self, source: Spilled | Extent, extent: Extent, done: Callable[[str, bool], None]) -> None:
+        error, damaged = restore(source, extent, self.directory)
         self._answers.put(lambda: done(error, damaged))
+
+
+def restore(source: Spilled | Extent, extent: Extent, directory: str) -> tuple[str, bool]:
+    """Fill an extent, and return (the error or "", whether the source is damaged). It moves the file position."""
+    if isinstance(source, Extent):
+        source = Spilled(source.fd, source.offset, source.size, source.size, packed=False)
+    try:  # all pages are written, so they need not be allocated first
+        os.lseek(extent.fd, extent.offset, os.SEEK_SET)
+        if source.packed:
+            _unpack(source, extent)
+        elif _move(extent.fd, source.fd, source.start, source.nbytes) != source.nbytes:
+            raise DamagedError(errno.EIO, "it is too short")
+    except OSError as problem:
+        if problem.errno in _NO_MEMORY:
+            return f"this host has no memory left ({problem.strerror})", False
+        return f"its spill file in {directory} cannot be read: {problem.strerror}", True
+    return "", False
 
 
 def _in_pages(nbytes: int) -> int:
@@ -187,10 +196,10 @@ def _move(to: int, source: int, start: int, nbytes: int) -> int:
     return done
 
 
-def _pack(fd: int, out: int, nbytes: int) -> int:
+def _pack(out: int, fd: int, offset: int, nbytes: int) -> int:
     written = 0
     for start in range(0, nbytes, BLOCK_BYTES):
-        block = os.pread(fd, min(BLOCK_BYTES, nbytes - start), start)
+        block = os.pread(fd, min(BLOCK_BYTES, nbytes - start), offset + start)
         packed = lz4.block.compress(block, store_size=False)
         smaller = len(packed) < len(block)
         data = packed if smaller else block
@@ -205,7 +214,7 @@ def _write_all(fd: int, data: bytes) -> int:
     return len(data)
 
 
-def _unpack(spilled: Spilled, fd: int) -> None:
+def _unpack(spilled: Spilled, extent: Extent) -> None:
     at = spilled.start
     for start in range(0, spilled.nbytes, BLOCK_BYTES):
         length = min(BLOCK_BYTES, spilled.nbytes - start)
@@ -222,4 +231,4 @@ def _unpack(spilled: Spilled, fd: int) -> None:
                 raise DamagedError(errno.EIO, f"its data is damaged ({error})") from None
         if len(block) != length:
             raise DamagedError(errno.EIO, "it is too short")
-        os.pwrite(fd, block, start)
+        _write_all(extent.fd, block)

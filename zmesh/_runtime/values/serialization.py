@@ -23,6 +23,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host.steps import in_steps
 from zmesh._runtime.values import by_value, change_detection, modules, reducers, slices
 from zmesh._runtime.values.change_detection import Excerpt
 from zmesh._runtime.values.errors import clip, holds_errors, reduce_error, text_of
@@ -379,7 +380,8 @@ def _copy(target: memoryview, source: bytes | memoryview) -> None:
     if numpy is None:
         target[:] = source
     else:
-        numpy.copyto(numpy.frombuffer(target, numpy.uint8), numpy.frombuffer(source, numpy.uint8))
+        to, data = numpy.frombuffer(target, numpy.uint8), numpy.frombuffer(source, numpy.uint8)
+        in_steps(lambda at, nbytes: numpy.copyto(to[at : at + nbytes], data[at : at + nbytes]), target.nbytes)
 
 
 def _split(view: memoryview, align: int) -> tuple[memoryview, list[memoryview], bool]:

@@ -1,0 +1,57 @@
+"""Divides work on a large range of memory into steps, and among a few threads."""
+
+import _thread
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable
+
+from zmesh import _system
+
+# A signal makes the kernel undo and restart an allocation. With the timer of a profiler a large one would never end.
+STEP_BYTES = 4 << 20
+THREAD_BYTES = 16 << 20  # the least work that is worth a thread
+THREADS_MAX = 4  # more gain nothing on one memory controller
+
+
+def in_steps(work: Callable[[int, int], object], size: int) -> None:
+    """Call `work(start, nbytes)`, which should release the GIL, for the parts of a range.
+
+    No call is running when this function returns or raises, so the caller may then reuse the memory.
+    """
+    if size <= STEP_BYTES:
+        work(0, size)
+        return
+    starts = deque(range(0, size, STEP_BYTES))
+    errors: list[Exception] = []
+
+    def run(running: threading.Lock) -> None:
+        with running:
+            while not errors:
+                try:
+                    start = starts.popleft()
+                except IndexError:
+                    return
+                try:
+                    work(start, min(STEP_BYTES, size - start))
+                except Exception as error:
+                    errors.append(error)
+
+    helpers = [threading.Lock() for _ in range(min(THREADS_MAX, len(_system.allowed_cpus()), size // THREAD_BYTES) - 1)]
+    try:
+        with contextlib.suppress(RuntimeError):  # no more threads
+            for lock in helpers:
+                _thread.start_new_thread(run, (lock,))
+        run(threading.Lock())
+        _wait(helpers)
+    finally:  # also if a KeyboardInterrupt has ended the wait above
+        starts.clear()
+        _wait(helpers)
+    if errors:
+        raise errors.pop()
+
+
+def _wait(locks: list[threading.Lock]) -> None:
+    for lock in locks:
+        with lock:
+            pass

@@ -1,0 +1,135 @@
+"""The memory of a node's segments. A large segment is a file of its own, and smaller ones are slots of shared files.
+
+The kernel frees a file when its last descriptor and mapping are gone. It cannot do that for a slot, so an Extent stands
+in: whatever may still touch the bytes holds a reference to it, and the slot is freed after the last of them. These are
+the segment table, disk jobs, the bulk thread's mappings, and the leases of clients (leases.py).
+"""
+
+import errno
+import itertools
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable
+
+from zmesh import _system
+from zmesh._base.dataclass import dataclass
+from zmesh._runtime.host import descriptors
+
+ARENA_BYTES_MIN = 32 << 20
+PACKED_BYTES_MIN = 1 << 20  # segments up to this size are always packed into arenas
+OWN_FILES_SHARE, OWN_FILES_MAX = 8, 4096  # larger segments take at most an eighth of the descriptors, and this many
+FREE_STEP_BYTES = 16 << 20  # freed at a time, so that the node stays responsive
+
+
+@dataclass(slots=True, eq=False)
+class Arena:
+    """A sparse file of equal slots. Their size is a power of two; the unused part of one costs no memory."""
+
+    number: int
+    fd: int
+    size: int
+    slot_bytes: int
+    free: list[int]  # offsets
+
+
+@dataclass(slots=True, eq=False)
+class Extent:
+    """A range of a file, which is released when this object is deleted, in any thread."""
+
+    fd: int
+    offset: int
+    size: int
+    release: Callable[[], None]
+    arena: Arena | None = None
+
+    def __del__(self) -> None:
+        self.release()
+
+    def map(self, *, writable: bool) -> memoryview:
+        """Return a shared mapping, which keeps this extent alive."""
+        view = memoryview(_system.map_shared(self.fd, self.size, self.offset))
+        if self.arena is not None:
+            weakref.finalize(view.obj, _keep, self).atexit = False
+        return view if writable else view.toreadonly()
+
+
+def _keep(extent: Extent) -> None:
+    """Do nothing. A finalizer holds its arguments until it runs."""
+
+
+class Extents:
+    """The allocator of one node. Loop thread only.
+
+    Args:
+        close: Closes a descriptor. It is called from any thread.
+
+    Attributes:
+        packed_bytes_max: Segments up to this size are packed. A full store has few larger ones.
+    """
+
+    def __init__(self, capacity_bytes: int, close: Callable[[int], None]) -> None:
+        own_files = min(max(1, descriptors.limit() // OWN_FILES_SHARE), OWN_FILES_MAX)
+        self.packed_bytes_max = max(PACKED_BYTES_MIN, capacity_bytes // own_files)
+        self._close = close
+        self._arenas: dict[int, list[Arena]] = {}  # by slot size
+        self._numbers = itertools.count(1)
+        self.released: deque[tuple[Arena, int]] = deque()  # (arena, offset) of the slots to free
+
+    def allocate(self, size: int) -> Extent:
+        """Return a new extent, without pages. Raises OSError if it needs a file that cannot be created."""
+        if size > self.packed_bytes_max:
+            return self.new_file(size)
+        slot_bytes = 1 << max(16, (size - 1).bit_length())
+        arenas = self._arenas.setdefault(slot_bytes, [])
+        arena = next((arena for arena in arenas if arena.free), None)
+        if arena is None:  # doubling keeps their number logarithmic
+            total = sum(arena.size for arena in arenas)
+            arena = self._new_arena(slot_bytes, max(ARENA_BYTES_MIN, 4 * slot_bytes, total) // slot_bytes)
+            arenas.append(arena)
+        offset, released = arena.free.pop(), self.released
+        return Extent(arena.fd, offset, size, lambda: released.append((arena, offset)), arena)
+
+    def _new_arena(self, slot_bytes: int, slots: int) -> Arena:
+        size = slots * slot_bytes
+        try:
+            fd = _create(size)
+        except OSError as error:
+            if error.errno == errno.EFBIG and slots > 1:
+                return self._new_arena(slot_bytes, slots // 2)
+            raise
+        return Arena(next(self._numbers), fd, size, slot_bytes, list(reversed(range(0, size, slot_bytes))))
+
+    def new_file(self, size: int) -> Extent:
+        """Return an extent that is a whole file."""
+        return self.adopt(_create(size), size)
+
+    def adopt(self, fd: int, size: int) -> Extent:
+        """Take over the descriptor of a file."""
+        close = self._close
+        return Extent(fd, 0, size, lambda: close(fd))
+
+    def free_some(self) -> None:
+        """Return the memory of some released slots to the system."""
+        freed = 0
+        while self.released and freed < FREE_STEP_BYTES:
+            arena, offset = self.released.popleft()
+            _system.punch_hole(arena.fd, offset, arena.slot_bytes)
+            freed += arena.slot_bytes
+            arena.free.append(offset)
+            if len(arena.free) * arena.slot_bytes == arena.size:
+                self._arenas[arena.slot_bytes].remove(arena)
+                os.close(arena.fd)
+
+
+def _create(size: int) -> int:
+    if why := descriptors.short(keep=descriptors.LAST):
+        raise OSError(errno.EMFILE, why)
+    fd = _system.memory_file("zmesh")
+    try:
+        os.ftruncate(fd, size)
+    except OSError as error:
+        os.close(fd)
+        raise OSError(error.errno, f"{error.strerror}: check `ulimit -f` of the node") from None
+    _system.seal(fd)
+    return fd

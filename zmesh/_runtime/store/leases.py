@@ -1,0 +1,130 @@
+"""Which clients may touch which slots of the node's arenas. A slot is not freed while a client has a lease on it.
+
+A lease ends when the client says "closed", or when its connection ends. But arrays can outlive a connection, in a
+forked child or after `zmesh.shutdown()`. Before either happens, the client sends the read end of a pipe, whose write
+end lives as long as its mappings. Its leases then last until that pipe is closed as well.
+"""
+
+import os
+import select
+from collections.abc import Callable
+from dataclasses import field
+from math import inf
+
+from zmesh._base.dataclass import dataclass
+from zmesh._runtime.store.extents import Extent
+from zmesh._wire.ids import PeerID
+
+RECALL_DELAY_S = 0.02  # to ask for many segments in one message
+RETRY_S = 1.0  # between requests for a segment that is still in use, and between checks of a pipe
+
+
+@dataclass(slots=True, eq=False)
+class Lessee:
+    """The leases of one connection."""
+
+    peer: PeerID = b""
+    extents: dict[int, Extent] = field(default_factory=dict)  # by segment
+    recalled: set[int] = field(default_factory=set)  # segments that were dropped; it has not been asked for them yet
+    refused: set[int] = field(default_factory=set)  # dropped segments that it has called busy
+    kept: set[int] = field(default_factory=set)  # segments that it will still use after it has left
+    pipe: int | None = None  # -1 if the descriptor was lost, so that its leases never end
+
+
+class Leases:
+    """The leases of one node. Loop thread only.
+
+    Args:
+        unmap: Asks a process to give up segments.
+
+    Attributes:
+        due: When to call `look`.
+    """
+
+    def __init__(self, unmap: Callable[[PeerID, list[int]], None]) -> None:
+        self._unmap = unmap
+        self._lessees: dict[int, list[Lessee]] = {}  # by segment
+        self._to_ask: set[Lessee] = set()
+        self._disconnected: list[Lessee] = []
+        self._retry_s = inf
+        self.due = inf
+
+    def grant(self, lessee: Lessee, segment: int, extent: Extent) -> None:
+        """Let a client use a slot."""
+        if segment not in lessee.extents:
+            self._lessees.setdefault(segment, []).append(lessee)
+        lessee.extents[segment] = extent
+
+    def end(self, lessee: Lessee, segment: int) -> None:
+        """End a lease, if there is one."""
+        if lessee.extents.pop(segment, None) is not None:
+            self._lessees[segment].remove(lessee)
+            if not self._lessees[segment]:
+                del self._lessees[segment]
+
+    def revoke(self, segment: int) -> None:
+        """End all leases on a segment that is known to have no readers."""
+        for lessee in self._lessees.pop(segment, ()):
+            del lessee.extents[segment]
+
+    def recall(self, segment: int, now: float) -> None:
+        """Ask for the leases on a dropped segment, which clients may still be reading."""
+        for lessee in self._lessees.get(segment, ()):
+            lessee.recalled.add(segment)
+            self._to_ask.add(lessee)
+            self.due = min(self.due, now + RECALL_DELAY_S)
+
+    def refuse(self, lessee: Lessee, segment: int, now: float) -> None:
+        """Note that a client still uses a dropped segment."""
+        if segment in lessee.extents:
+            lessee.refused.add(segment)
+            self._to_ask.add(lessee)
+            self._retry_later(now)
+
+    def leave(self, lessee: Lessee) -> None:
+        """End all leases of a client but those that it keeps."""
+        for segment in lessee.extents.keys() - lessee.kept:
+            self.end(lessee, segment)
+
+    def disconnect(self, lessee: Lessee, now: float) -> None:
+        """Note that a connection has ended."""
+        lessee.peer = b""
+        if lessee.extents and lessee.pipe is not None and not _is_closed(lessee.pipe):
+            self._disconnected.append(lessee)
+            self._retry_later(now)
+            return
+        lessee.kept.clear()
+        self.leave(lessee)
+        if lessee.pipe is not None and lessee.pipe >= 0:
+            os.close(lessee.pipe)
+
+    def _retry_later(self, now: float) -> None:
+        self._retry_s = min(self._retry_s, now + RETRY_S)
+        self.due = min(self.due, self._retry_s)
+
+    def look(self, now: float) -> None:
+        """Send the requests that are due, and check the pipes."""
+        if now < self.due:
+            return
+        if now >= self._retry_s:
+            self._retry_s = inf
+            disconnected, self._disconnected = self._disconnected, []
+            for lessee in disconnected:
+                self.disconnect(lessee, now)
+            for lessee in self._to_ask:
+                lessee.recalled |= lessee.refused
+                lessee.refused.clear()
+        self.due = self._retry_s
+        for lessee in self._to_ask:
+            if lessee.peer and lessee.recalled:
+                self._unmap(lessee.peer, list(lessee.recalled))
+            lessee.recalled.clear()
+        self._to_ask = {lessee for lessee in self._to_ask if lessee.refused}
+
+
+def _is_closed(pipe: int) -> bool:
+    if pipe < 0:
+        return False
+    poll = select.poll()
+    poll.register(pipe, select.POLLHUP)
+    return bool(poll.poll(0))
