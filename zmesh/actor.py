@@ -482,7 +482,9 @@ class ActorMethod:
         """Return a node of a graph that calls the method when it is executed. See `zmesh.dag`."""
         from zmesh.dag import ClassMethodNode
 
-        return ClassMethodNode(lambda resolve: self, args, kwargs, handle=self._handle)
+        return ClassMethodNode(
+            lambda resolve: self, args, kwargs, name=self._name, kill_actor=lambda: kill(self._handle)
+        )
 
     def remote_each(self, each: list[tuple[Any, ...]]) -> "list[ObjectRef[Any]]":
         """Call a method that returns one ref once for each tuple of arguments.

@@ -17,7 +17,6 @@ from typing import Any, NoReturn, Self
 
 from zmesh._api.objects import get
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
 
 __all__ = [
@@ -152,7 +151,7 @@ class _UnboundMethod:
         def method_of(resolve: Callable[[Any], Any]) -> Any:
             return getattr(resolve(self._actor), self._name).options(**self._options)
 
-        self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call])
+        self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call], self._name)
         return call
 
 
@@ -165,10 +164,11 @@ class ClassMethodNode(DAGNode):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         after: Sequence[DAGNode] = (),
-        handle: Any = None,
+        name: str = "method",
+        kill_actor: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(args, kwargs)
-        self._method_of, self._after, self._handle = method_of, after, handle
+        self._method_of, self._after, self._name, self._kill_actor = method_of, after, name, kill_actor
 
     def _dependencies(self) -> list[DAGNode]:
         return [*self._after, *super()._dependencies()]
@@ -314,11 +314,11 @@ class CompiledDAG:
         """Release the graph's actors and arguments. Submitted calls still run, unless the actors are killed."""
         nodes, self._nodes = self._nodes, []
         for node in nodes if kill_actors else ():
-            if isinstance(node, ClassMethodNode) and node._handle is not None:
-                kill(node._handle)
+            if isinstance(node, ClassMethodNode):
+                node._kill_actor()
 
 
 def _label(node: DAGNode) -> str:
-    if isinstance(node, ClassMethodNode) and node._handle is not None:
-        return str(node._method_of(lambda value: value)._name)
+    if isinstance(node, ClassMethodNode):
+        return node._name
     return getattr(node._target, "__name__", "task") if isinstance(node, FunctionNode) else type(node).__name__
