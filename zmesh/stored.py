@@ -22,7 +22,7 @@ from typing import Any
 
 from zmesh._base.formats import check_format
 from zmesh._moved import current_path
-from zmesh._runtime.values import by_value, serialization, task_errors
+from zmesh._runtime.values import by_value, serialization, task_errors, tensors
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError, RemoteTraceback, SerializationError, TaskError
 
@@ -99,7 +99,8 @@ def pack(value: Any, what: str) -> serialization.Packed:
         SerializationError: the value cannot be pickled, or holds refs, which end with their program.
     """
     known = vars(sys.modules["__main__"])
-    packed = serialization.pack(value, what, known)
+    with tensors.native_format():
+        packed = serialization.pack(value, what, known)
     if packed.refs:
         raise SerializationError(
             f"{what}: the value holds an ObjectRef or the handle of an actor, which end with the program, so it "

@@ -157,7 +157,7 @@ class _Pickler:
         self._reducer = reducer
         self._pool = _destination.pool if reducer is None else None
         self._shares = False  # after a lambda: the functions it calls must have its globals, so they are no capsules
-        self._namespaces: dict[int, _Call] = {}  # {id() of globals: what stands for them in a pool}
+        self._namespaces: dict[int, Call] = {}  # {id() of globals: what stands for them in a pool}
         self._versions: dict[int, tuple[Any, bytes]] = {}  # {id() of a variable's value: (value, version)}
         self.classes: list[type[Any]] = []
         self.lists_subclasses = False
@@ -234,7 +234,7 @@ class _Pickler:
             return reduced
         code, initial, *rest = given
         if id(space) not in self._namespaces:
-            self._namespaces[id(space)] = _Call(pool_globals.namespace, (space.get("__name__"), id(space)), initial)
+            self._namespaces[id(space)] = Call(pool_globals.namespace, (space.get("__name__"), id(space)), initial)
         state = setter, (attributes, slots | {"__globals__": {}}), used, self._versions_of(used)
         return make, (code, self._namespaces[id(space)], *rest), state, None, None, pool_globals.fill_function
 
@@ -313,7 +313,7 @@ def _left_out(index: int) -> Any:
     return _joining.left_out[index]
 
 
-class _Call:
+class Call:
     """Is unpickled as `function(*arguments)`."""
 
     def __init__(self, function: Any, *arguments: Any) -> None:
@@ -323,9 +323,9 @@ class _Call:
         return self._reduced
 
 
-def _after(first: Any, value: Any) -> _Call:
+def _after(first: Any, value: Any) -> Call:
     """Return what is unpickled as `value`, after `first`."""
-    return _Call(operator.getitem, (first, value), 1)
+    return Call(operator.getitem, (first, value), 1)
 
 
 def _is_by_value(reduced: Any) -> bool:

@@ -11,6 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from zmesh._runtime.values import tensors
+
 SLACK = 1.25  # a view is copied if its buffers are larger than its elements by this factor,
 SLACK_BYTES = 1024  # and by this many bytes more
 
@@ -26,6 +28,9 @@ def register_reducers(packing: Callable[[], object]) -> None:
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if isinstance(tensor, type):
         _register(tensor, _compact_tensor, packing)
+    storage = getattr(sys.modules.get("torch.storage"), "TypedStorage", None)
+    if isinstance(storage, type):
+        _register(storage, tensors.as_buffer, packing)
 
 
 def _register(cls: type, compact: Callable[[Any], Any], packing: Callable[[], object]) -> None:

@@ -1,0 +1,58 @@
+"""Pickles the CPU storage of a torch tensor as an out-of-band buffer, like an array.
+
+torch itself calls `torch.save` for each storage, which copies it several times. Only the storage is replaced here, so
+torch still rebuilds dtypes, strides, subclasses and autograd flags. The pickle names nothing of zmesh, so that workers
+of any release can read it.
+
+A reader gets a copy by default, because torch cannot resize memory that it has not allocated.
+"""
+
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import Iterator
+from operator import methodcaller
+from typing import Any
+
+from zmesh._runtime.values.by_value import Call
+
+SHARE_VARIABLES = ("ZMESH_SHARE_TENSORS", "RAY_ENABLE_ZERO_COPY_TORCH_TENSORS")
+SHARED_BYTES_MIN = 64 * 1024
+
+
+class _Format(threading.local):
+    is_native = False
+
+
+_format = _Format()
+
+
+@contextlib.contextmanager
+def native_format() -> Iterator[None]:
+    """Leave storages to torch in this thread. Its own format is the one that its later versions promise to read."""
+    before, _format.is_native = _format.is_native, True
+    try:
+        yield
+    finally:
+        _format.is_native = before
+
+
+def as_buffer(storage: Any) -> Any:
+    """Return what to pickle in place of a TypedStorage."""
+    import numpy
+    import torch
+
+    untyped = storage._untyped_storage
+    is_quantized = str(storage.dtype).startswith("torch.q")
+    if _format.is_native or is_quantized or untyped.device.type != "cpu" or not untyped.nbytes():
+        return storage
+    try:  # not `.numpy()`, after which the original could not be resized
+        data = torch.empty(0, dtype=torch.uint8, device="cpu").set_(untyped)
+        data.view(storage.dtype)
+        array = numpy.from_dlpack(data)
+    except (RuntimeError, BufferError):  # such as a size that is no multiple of that of an element
+        return storage
+    is_shared = array.nbytes >= SHARED_BYTES_MIN and any(os.environ.get(name) == "1" for name in SHARE_VARIABLES)
+    tensor = Call(torch.from_numpy if is_shared else functools.partial(torch.tensor, device="cpu"), array)
+    return Call(methodcaller("_typed_storage"), Call(methodcaller("view", storage.dtype), tensor))
