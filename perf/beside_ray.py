@@ -21,6 +21,7 @@ from typing import Any
 NODES, CPUS = 8, 4
 SLOTS = NODES * CPUS
 ARRAY_BYTES = 200_000
+STORE_BYTES = 500 << 20
 ROWS = {
     "start": "Start of the cluster, s",
     "first_wave": "First wave of 1 s tasks, s",
@@ -92,7 +93,7 @@ class DaskApi:
 
 
 @contextlib.contextmanager
-def zmesh_cluster() -> Iterator[RayApi]:
+def zmesh_cluster(nodes: int = NODES, cpus: int = CPUS, store_bytes: int = STORE_BYTES) -> Iterator[RayApi]:
     """Start the nodes of zmesh."""
     import zmesh
 
@@ -100,34 +101,34 @@ def zmesh_cluster() -> Iterator[RayApi]:
 
     def up(node: int) -> "subprocess.Popen[bytes]":
         options = ["--name", f"n{node}", "--host", "127.0.0.1", "--port", str(27700 + 10 * node)]
-        options += ["--num-cpus", str(CPUS), "--store-memory", "500M"]
+        options += ["--num-cpus", str(cpus), "--store-memory", str(store_bytes)]
         options += ["--join", "127.0.0.1:27700"] if node else []
-        options += ["--resources", '{"far": 4}'] if node == NODES - 1 else []
+        options += ["--resources", '{"far": 4}'] if node == nodes - 1 else []
         return subprocess.Popen([command, "up", *options], stdout=subprocess.DEVNULL)
 
     try:
         assert up(0).wait() == 0
-        assert not any([process.wait() for process in [up(node) for node in range(1, NODES)]])  # noqa: C419
+        assert not any([process.wait() for process in [up(node) for node in range(1, nodes)]])  # noqa: C419
         with zmesh.init("n0"):
-            while len(zmesh.nodes()) < NODES:
+            while len(zmesh.nodes()) < nodes:
                 time.sleep(0.02)
             yield RayApi(zmesh)
     finally:
-        for node in range(NODES):
+        for node in range(nodes):
             subprocess.run([command, "down", "--name", f"n{node}"], capture_output=True, check=False)
 
 
 @contextlib.contextmanager
-def ray_cluster() -> Iterator[RayApi]:
+def ray_cluster(nodes: int = NODES, cpus: int = CPUS, store_bytes: int = STORE_BYTES) -> Iterator[RayApi]:
     """Start the nodes of Ray."""
     import ray
     from ray.cluster_utils import Cluster
 
-    options = {"num_cpus": CPUS, "object_store_memory": 500 << 20}
+    options = {"num_cpus": cpus, "object_store_memory": store_bytes}
     cluster = Cluster(initialize_head=True, head_node_args=options | {"include_dashboard": False})
     try:
-        for node in range(1, NODES):
-            cluster.add_node(wait=False, resources={"far": 4} if node == NODES - 1 else {}, **options)
+        for node in range(1, nodes):
+            cluster.add_node(wait=False, resources={"far": 4} if node == nodes - 1 else {}, **options)
         cluster.wait_for_nodes(120)
         ray.init(cluster.address, logging_level="ERROR")
         yield RayApi(ray)
@@ -165,12 +166,12 @@ def cluster_figures(system: str) -> Iterator[tuple[str, float]]:
             yield f"get_{count}", statistics.median(cluster.fetch_seconds(count) for _ in range(3))
 
 
-def run_isolated(python: str, system: str) -> dict[str, float]:
-    """Measure one system in a network namespace and a runtime directory of its own."""
+def run_isolated(*arguments: str) -> dict[str, float]:
+    """Run a command in a network namespace and a runtime directory of its own, and return its last line as JSON."""
     with tempfile.TemporaryDirectory(prefix="zp-") as folder:
         variables = dict.fromkeys(("XDG_RUNTIME_DIR", "XDG_CONFIG_HOME", "RAY_TMPDIR"), folder)
         isolate = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
-        command = [*isolate, python, "-P", __file__, "--system", system]
+        command = [*isolate, *arguments]
         output = subprocess.check_output(command, env=os.environ | variables | {"RAY_USAGE_STATS_ENABLED": "0"})
     return json.loads(output.splitlines()[-1])
 
@@ -187,7 +188,8 @@ def main() -> None:
     from perf.table import print_table  # not at the top: the Python of the peers runs this file as a script
 
     pythons = {"zmesh": sys.executable, "Ray": options.peers, "Dask": options.peers}
-    print_table([{name: run_isolated(python, name.lower()) for name, python in pythons.items()}])
+    script = ["-P", __file__, "--system"]
+    print_table([{name: run_isolated(python, *script, name.lower()) for name, python in pythons.items()}])
 
 
 if __name__ == "__main__":

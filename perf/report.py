@@ -1,6 +1,6 @@
 """Runs the benchmarks of docs/performance.md, and writes their tables, the chart and the README's table. Needs root.
 
-    python -m perf.report [--resume]
+    python -m perf.report [--section TITLE ...] [--resume]
 
 The page is the list of benchmarks: the commands in each console block under "Results" fill the table below that block.
 Each runs in a network namespace that has only a loopback interface, because Ray probes outside addresses.
@@ -21,13 +21,15 @@ from pathlib import Path
 
 import psutil
 
-from perf.table import LEAD, OURS, markdown
+from perf.table import LEAD, OURS, ROUNDS_MIN, markdown, with_spread
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE, README, CHART = ROOT / "docs/performance.md", ROOT / "README.md", ROOT / "docs/pictures/performance.png"
 OUTPUTS = ROOT / "build/benchmarks"
-BENCHMARK = re.compile(r"^(?P<block>```console\n(?P<commands>(?:\$ .*\n)+)```\n)(?:\n(?:\|.*\n)+)?", re.MULTILINE)
-RESULTS = "\n## Results\n"
+BENCHMARK = re.compile(r"^```console\n(?P<commands>(?:\$ .*\n)+)```\n(?:\n(?:\|.*\n)+)?", re.MULTILINE)
+SECTION = re.compile(r"^### (?P<title>.*)\n(?:\nMeasured on (?:.+\n)+)?(?P<text>(?:(?!### ).*\n)+)", re.MULTILINE)
+ROUNDS = re.compile(r"(?:(?<=--rounds )|(?<=--seeds ))\d+")
+NUMBER = re.compile(r"(-?\d[\d,]*(?:\.\d+)?)(x?)(?: ±\d+%)?")
 ISOLATED = ["unshare", "--net", "sh", "-c", 'ip link set lo up && eval "$0"']
 PACKAGES = ("zmesh", "ray", "distributed", "joblib", "polars", "duckdb", "optuna", "torch", "uvicorn")
 QUIET_PERCENT, QUIET_WAIT_S = 10, 60
@@ -68,9 +70,9 @@ def wait_until_quiet() -> None:
             sys.exit(f"other programs use {percent:.0f} % of the CPUs. Stop them, and continue with --resume")
 
 
-def output_of(command: str, resume: bool) -> str:
+def output_of(command: str, resume: bool, number: int = 0) -> str:
     """Run a benchmark, unless an interrupted run has done so, and return what it printed."""
-    saved = OUTPUTS / f"{hashlib.sha256(command.encode()).hexdigest()[:16]}.md"
+    saved = OUTPUTS / f"{hashlib.sha256(command.encode()).hexdigest()[:16]}-{number}.md"
     if not (resume and saved.exists()):
         wait_until_quiet()
         print(f"{time.strftime('%X')} $ {command}", flush=True)
@@ -86,6 +88,37 @@ def output_of(command: str, resume: bool) -> str:
         OUTPUTS.mkdir(parents=True, exist_ok=True)
         saved.write_text(done.stdout)
     return saved.read_text()
+
+
+def combine(cells: list[str]) -> str:
+    """Return one cell for those of several runs."""
+    numbers = [match for cell in cells if (match := NUMBER.fullmatch(cell))]
+    if len(numbers) < len(cells) or len(set(cells)) == 1:
+        return " / ".join(dict.fromkeys(cells))
+    return with_spread([float(match[1].replace(",", "")) for match in numbers], numbers[0][2])
+
+
+def rows_of(command: str, resume: bool) -> list[Row]:
+    """Run a benchmark. One that has no rounds of its own is repeated."""
+    runs = [parse(output_of(command, resume, number)) for number in range(1 if ROUNDS.search(command) else ROUNDS_MIN)]
+    return [{column: combine([row[column] for row in rows]) for column in rows[0]} for rows in zip(*runs, strict=True)]
+
+
+def measured(page: str, titles: list[str], description: str, resume: bool) -> str:
+    """Return the page with new tables in these sections, or in all if none is named."""
+
+    def table(match: re.Match[str]) -> str:
+        commands = ROUNDS.sub(lambda rounds: str(max(int(rounds[0]), ROUNDS_MIN)), match["commands"])
+        rows = [row for line in commands.splitlines() for row in rows_of(line.removeprefix("$ "), resume)]
+        return f"```console\n{commands}```\n\n{merge(rows)}\n"
+
+    def section(match: re.Match[str]) -> str:
+        if titles and match["title"] not in titles:
+            return match[0]
+        note = f"\n{description}\n" if titles else ""
+        return f"### {match['title']}\n{note}{BENCHMARK.sub(table, match['text'])}"
+
+    return SECTION.sub(section, page if titles else with_section(page, "machine", description))
 
 
 def machine() -> str:
@@ -118,8 +151,8 @@ def draw(page: str) -> None:
     from matplotlib.figure import Figure
 
     leads = {}
-    for title, text in re.findall(r"^### (.*)\n((?:(?!### ).*\n)+)", page, re.MULTILINE):
-        if values := [float(row[LEAD].rstrip("x").replace(",", "")) for row in parse(text) if row.get(LEAD)]:
+    for title, text in SECTION.findall(page):
+        if values := [float(row[LEAD].partition("x")[0].replace(",", "")) for row in parse(text) if row.get(LEAD)]:
             leads[title] = values
     figure = Figure(figsize=(8, 1 + 0.32 * len(leads)), layout="constrained")
     axes = figure.subplots()
@@ -142,17 +175,14 @@ def main() -> None:
     """Measure, and rewrite the page, the chart and the README."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--resume", action="store_true", help="keep the results of an interrupted run")
-    resume, description = parser.parse_args().resume, machine()  # a missing package fails now, not after an hour
-
-    def filled(match: re.Match[str]) -> str:
-        commands = [line.removeprefix("$ ") for line in match["commands"].splitlines()]
-        return f"{match['block']}\n{merge([row for one in commands for row in parse(output_of(one, resume))])}\n"
-
-    if not resume:
+    titles = [title for title, _ in SECTION.findall(PAGE.read_text())]
+    parser.add_argument("--section", nargs="+", default=[], choices=titles, help="measure only these")
+    options = parser.parse_args()
+    description = machine()  # a missing package fails now, not after an hour
+    if not options.resume:
         for saved in OUTPUTS.glob("*.md"):
             saved.unlink()
-    introduction, results = PAGE.read_text().split(RESULTS)
-    page = with_section(introduction, "machine", description) + RESULTS + BENCHMARK.sub(filled, results)
+    page = measured(PAGE.read_text(), options.section, description, options.resume)
     PAGE.write_text(page)
     README.write_text(with_section(README.read_text(), "headlines", headlines(page)))
     draw(page)

@@ -5,6 +5,7 @@ import statistics
 from collections.abc import Collection, Sequence
 
 OURS, LEAD = "zmesh", "Lead"
+ROUNDS_MIN = 3
 Round = dict[str, dict[str, float]]  # {library: {measure: value}}; a library may lack some measures
 
 
@@ -17,6 +18,13 @@ def format_number(value: float) -> str:
     """Return a number with three significant digits, and no exponent."""
     digits = 2 - math.floor(math.log10(abs(value))) if value else 0
     return f"{round(value, digits):,.{max(0, digits)}f}"
+
+
+def with_spread(values: Sequence[float], suffix: str = "") -> str:
+    """Return the median and, if the values differ, half of their range relative to it."""
+    median = statistics.median(values)
+    spread = round(50 * (max(values) - min(values)) / abs(median)) if median else 0
+    return format_number(median) + suffix + (f" ±{spread}%" if spread else "")
 
 
 def lead(rounds: Sequence[Round], measure: str, peers: Collection[str]) -> float | None:
@@ -43,7 +51,7 @@ def print_table(rounds: Sequence[Round], references: Collection[str] = ()) -> No
     for measure in dict.fromkeys(measure for one in rounds for measure in one[OURS]):
         columns = [[one[name][measure] for one in rounds if measure in one.get(name, {})] for name in names]
         ratio = lead(rounds, measure, peers)
-        cells = [format_number(statistics.median(values)) if values else "" for values in columns]
+        cells = [with_spread(values) if values else "" for values in columns]
         rows.append([measure, *cells, "" if ratio is None else f"{format_number(ratio)}x"])
     print(markdown(rows), flush=True)
 

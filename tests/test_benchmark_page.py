@@ -21,9 +21,21 @@ def test_the_readme_has_the_figures_of_the_page():
 
 
 def test_each_command_of_the_page_exists_and_has_a_table():
-    benchmarks = list(report.BENCHMARK.finditer(report.PAGE.read_text().split(report.RESULTS)[1]))
+    benchmarks = list(report.BENCHMARK.finditer(report.PAGE.read_text().split("\n## Results\n")[1]))
     assert benchmarks
     for benchmark in benchmarks:
         assert report.parse(benchmark[0]), benchmark[0]
         for _, _, first, second, *_ in (f"{line} -".split() for line in benchmark["commands"].splitlines()):
             assert (report.ROOT / (f"{second.replace('.', '/')}.py" if first == "-m" else first)).exists()
+
+
+def test_one_section_is_measured_in_three_rounds_with_the_spread(monkeypatch):
+    monkeypatch.setattr(
+        report, "output_of", lambda command, _, run: f"|  | zmesh |\n|-|-|\n| {command} | {9 + run} |\n"
+    )
+    page = other = "### Other\n\n```console\n$ c\n```\n\n"
+    page += "### One\n\n```console\n$ a\n$ b --rounds 1\n```\n"
+    for day in ("Monday", "Friday"):
+        page = report.measured(page, ["One"], f"Measured on {day}.", resume=False)
+    assert page.startswith(f"{other}### One\n\nMeasured on Friday.\n\n```")
+    assert report.parse(page) == [{"": "a", "zmesh": "10.0 ±10%"}, {"": "b --rounds 3", "zmesh": "9"}]
