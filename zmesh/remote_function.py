@@ -17,6 +17,7 @@ from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import ConfigError
 
 if TYPE_CHECKING:
+    from zmesh._runtime.session.function_cache import FunctionCache
     from zmesh._runtime.session.session import Session
     from zmesh._types import Decorator
     from zmesh.actor import ActorClass
@@ -42,9 +43,15 @@ class RemoteFunction(Generic[P, T]):
 
     def __init__(self, function: Callable[P, T], options: TaskOptions) -> None:
         functools.update_wrapper(self, function)
+        for name in ("_call_signature", "_pickles"):  # those of a remote function that `function` wraps
+            vars(self).pop(name, None)
         self._function = function
+        self._is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        self._set_options(options)
+
+    def _set_options(self, options: TaskOptions) -> None:
         self._options = options
-        self._returns = _number_of_returns(function, options)
+        self._returns = _number_of_returns(options, is_generator=self._is_generator)
         self._session: Session | None = None  # the session that _spec is registered with
         self._spec: Any = None
         self._captured_refs: list[ObjectRef[Any]] = []  # refs used by the function, kept alive while it can be called
@@ -74,7 +81,10 @@ class RemoteFunction(Generic[P, T]):
         """
         if "max_calls" in given:
             raise ConfigError("max_calls can only be set in the decorator: @zmesh.remote(max_calls=...)")
-        return RemoteFunction(self._function, opts.parse(given, self._options))
+        copy: RemoteFunction[P, T] = RemoteFunction.__new__(RemoteFunction)
+        vars(copy).update(vars(self), _call_signature=self._call_signature, _pickles=self._pickles)
+        copy._set_options(opts.parse(given, self._options))
+        return copy
 
     # Any argument may be a ref to a value of its type. The overloads express this for the first three.
     @overload
@@ -138,6 +148,12 @@ class RemoteFunction(Generic[P, T]):
     def _call_signature(self) -> signatures.CallSignature:
         return signatures.of_function(self._function)
 
+    @functools.cached_property
+    def _pickles(self) -> "FunctionCache":
+        from zmesh._runtime.session.function_cache import FunctionCache
+
+        return FunctionCache()
+
     def _call_memoized(self, session: "Session", args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectRef[Any]:
         """Return the cached result of an equal call, or submit a task whose result will be cached."""
         if self._memoized is None or self._memoized[0] is not session:
@@ -166,7 +182,7 @@ class RemoteFunction(Generic[P, T]):
     def _register(self, session: "Session") -> None:
         group = session.group
         self._spec, self._captured_globals = register_function(
-            session, self._function, self._options, self._returns, group, self._captured_globals
+            session, self._function, self._options, self._returns, group, self._captured_globals, self._pickles
         )
         self._captured_refs = session.tasks.captured(self._spec)
         self._session = session
@@ -187,13 +203,12 @@ class RemoteFunction(Generic[P, T]):
         return f"RemoteFunction({self._function.__qualname__})"
 
 
-def _number_of_returns(function: Callable[..., Any], options: TaskOptions) -> int:
+def _number_of_returns(options: TaskOptions, *, is_generator: bool) -> int:
     returns = options.num_returns
     if returns == "streaming":
         return STREAMING
     if returns is None:
-        streams = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-        return STREAMING if streams else 1
+        return STREAMING if is_generator else 1
     assert isinstance(returns, int)
     return returns
 

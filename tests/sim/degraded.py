@@ -20,6 +20,7 @@ SMALL_LIMITS = {
     "scheduling.offers": {"PARKED_AT_MAX": (1, 2)},
     "tasks.outbox": {"FLUSH_RESULTS_MAX": (1, 2)},
     "tasks.thief": {"LINKS_MAX": (1, 2)},
+    "tasks.waiting_shapes": {"WINDOW_MIN": (1,), "WINDOW_MAX": (1, 2)},
     "tasks.victim": {"BATCH_TASKS_MAX": (1, 3), "LEASED_TASKS_MAX": (2, 5), "LOOK_AHEAD_MAX": (3, 4)},
 }
 PARTITIONS = ("one pair", "one direction")

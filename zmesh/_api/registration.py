@@ -20,6 +20,7 @@ from zmesh._options.tasks import TaskOptions
 from zmesh._wire.constraints import ENVIRONMENT, UNIT
 
 if TYPE_CHECKING:
+    from zmesh._runtime.session.function_cache import FunctionCache
     from zmesh._runtime.session.session import Session
 
 
@@ -30,11 +31,12 @@ def register_function(
     returns: int,
     parent_group: dict[str, Any] | None,
     previous_globals: Any,
+    cache: "FunctionCache",
 ) -> tuple[Any, Any]:
     """Register a remote function. Return its spec and the record of the globals pickled with it."""
     shapes = resolve_addresses(task_options.candidate_shapes(options, parent_group))
     environment = session.environments.of_task(options.runtime_env)
-    name = options.name or getattr(function, "__qualname__", repr(function))
+    name = options.name or getattr(function, "__qualname__", None) or repr(function)
     retry = options.retry_exceptions
     worker_options: dict[str, Any] = {}
     if options.generator_backpressure and options.generator_backpressure > 0:
@@ -67,6 +69,7 @@ def register_function(
         },
         (task_options.cache_key(options), parent_group and parent_group["id"], environment and environment["id"]),
         previous_globals,
+        cache,
     )
 
 

@@ -30,6 +30,14 @@ WAITING, QUEUED, LEASED, RESOLVED = 0, 1, 2, 3
 BUNDLE_TASKS_MAX = 1000  # at once in one bundle
 
 
+@dataclass(slots=True)
+class Siblings:
+    """What the specs of one function with different options share: the latest run times of any of them."""
+
+    peak_s: float | None = None
+    least_s: float = inf
+
+
 class Spec:
     """One function with one set of options, as a client calls it; sent to each thief once.
 
@@ -61,6 +69,7 @@ class Spec:
         "priority",
         "shape",
         "shape_key",
+        "siblings",
         "stores",
         "timeout_s",
         "turns",
@@ -101,6 +110,7 @@ class Spec:
         self.alone = max_retries == 0 or timeout_s is not None
         self.peak_s: float | None = None
         self.least_s = inf  # the decayed minimum of what workers report, which is not inflated by a busy host
+        self.siblings: Siblings | None = None
         self.fallbacks = list(fallbacks)  # shapes to take, one after the other, if no node of the mesh has this one
         self.made_at = made_at  # file:line of its first call
         self.stores = False  # it gave a large result: where its calls are made is of interest
@@ -110,6 +120,12 @@ class Spec:
         self.turns = Turns(self) if SPREAD in shape else None  # of the hosts, if its calls are to be spread
         self.plain = num_returns == 1 and self.turns is None  # a call without inputs is queued, and that is all
         self.host = ""  # the constraint of the host that has this turn, if it is for one
+
+    def inherit_times(self) -> float | None:
+        """Assume the run times of its siblings until it has its own. Return `peak_s`."""
+        if self.siblings is not None:
+            self.peak_s, self.least_s = self.siblings.peak_s, self.siblings.least_s
+        return self.peak_s
 
     def placed(self, index: int, host: str) -> "Spec":
         """Return this spec, registered as `index`, for the one host with the constraint `host`."""
@@ -413,6 +429,10 @@ class TaskQueue:
         "head",
         "head_s",
         "idle",
+        "is_bursty",
+        "is_hidden",
+        "is_infeasible",
+        "is_nested",
         "key",
         "last_batch",
         "levels",
@@ -420,6 +440,7 @@ class TaskQueue:
         "most_of",
         "order",
         "peak",
+        "released_s",
         "shape",
         "spec",
         "streak",
@@ -448,6 +469,11 @@ class TaskQueue:
         self.gathering = False  # a timer is about to send what is queued
         self.last_batch: PeerID = b""  # the thief that was last sent several tasks at once
         self.told = 0  # workers of the last Demand
+        self.is_hidden = False  # the node is not told of it yet; see waiting_shapes.py
+        self.is_infeasible = False  # the node has refused its demand
+        self.is_nested = False  # tasks have submitted its tasks, so other tasks may compete for its workers
+        self.released_s = -inf  # when its demand was last lowered without the usual delay
+        self.is_bursty = False  # it needed its workers again right after that
         self.avoid: list[NodeID] = []  # hosts that may run none of the next tasks, as of the last Demand
         self.told_depth = 0
         self.told_priority = 0

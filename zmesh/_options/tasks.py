@@ -68,6 +68,7 @@ ALIASES = {"_generator_backpressure_num_objects": "generator_backpressure"}
 VALID = tuple(TaskOptions.__dataclass_fields__)
 DEFAULTS: dict[str, Any] = {name: field.default for name, field in TaskOptions.__dataclass_fields__.items()}
 _HASHABLE = frozenset((type(None), bool, int, float, str))
+_all_fields = operator.attrgetter(*VALID)
 _key_fields = operator.attrgetter(*(name for name in VALID if name != "runtime_env"))
 
 
@@ -77,7 +78,11 @@ def parse(given: Mapping[str, Any], base: TaskOptions | None = None) -> TaskOpti
     Raises:
         ConfigError: An option is unknown or has an invalid value.
     """
-    values = {name: getattr(base, name) for name in VALID} if base is not None else {}
+    if base is not None and len(given) == 1 and is_text(given.get("name")):  # often set for each single task
+        options = TaskOptions(*_all_fields(base))
+        options.name = given["name"]
+        return options
+    values = dict(zip(VALID, _all_fields(base), strict=True)) if base is not None else {}
     for given_name, value in translate_ray_options(given).items():
         name = ALIASES.get(given_name, given_name)
         if name not in VALID:
@@ -230,8 +235,8 @@ def candidate_shapes(options: TaskOptions, captured: Mapping[str, Any] | None = 
     """
     plain = shape(options)
     strategy = options.scheduling_strategy
-    if captured is not None and is_captured(options):
-        return [in_bundle(plain, captured["id"], captured["bundles"], -1)]
+    if is_captured(options):
+        return [plain if captured is None else in_bundle(plain, captured["id"], captured["bundles"], -1)]
     if hasattr(strategy, "within"):
         plain = strategy.within(plain)
     shapes = []

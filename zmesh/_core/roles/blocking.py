@@ -1,18 +1,24 @@
 """Releases the CPU of a task that waits for others, after a delay, as most waits are shorter than two messages."""
 
+from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.actors.server import ActorServer
 from zmesh._core.tasks.thief import ThiefHalf
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
 BLOCK_AFTER_S = 0.002  # a wait longer than this gives the CPU back: shorter ones are not worth two messages
+# The same for a task that only calls actors. More workers would slow the calls down, and so make more tasks wait.
+CALL_WAIT_S = 0.01
 POLLING_S = 0.05  # after a wait has timed out, the next one may follow within this time
 
 
 class Blocking:
     """The waits of what one worker runs."""
 
-    def __init__(self, timers: Timers, thief: ThiefHalf, server: ActorServer, victim: Victim) -> None:
+    def __init__(
+        self, timers: Timers, thief: ThiefHalf, server: ActorServer, victim: Victim, actors: ActorCalls
+    ) -> None:
+        self._actors = actors
         self._victim = victim
         self.polling_timer = 0  # set while the CPU stays released after a wait
         self._timers = timers
@@ -27,7 +33,18 @@ class Blocking:
         self._server.flush()
         has_nothing = self._server.groups and not self._thief.shape  # an actor may have given all back already
         if not (self._timer or has_nothing or self._thief.blocked):
-            self._timer = self._timers.set(now + BLOCK_AFTER_S, self._block)
+            self._timer = self._timers.set(now + self._delay_s(), self._block)
+
+    def _delay_s(self) -> float:
+        if self._lacks_workers():
+            return 0.0
+        return CALL_WAIT_S if self._actors.known and not self._victim.queues else BLOCK_AFTER_S
+
+    def _lacks_workers(self) -> bool:
+        """Return whether the task has children that may need its CPU."""
+        return not self._server.groups and any(
+            queue.count and not queue.thieves for queue in self._victim.queues.values()
+        )
 
     def _block(self, now: float) -> None:
         del now
@@ -36,7 +53,7 @@ class Blocking:
 
     def timed_out(self, now: float) -> None:
         """A wait has timed out. The task may be polling for others that need its CPU, so it stays blocked briefly."""
-        if not self._server.groups and any(queue.count and not queue.thieves for queue in self._victim.queues.values()):
+        if self._lacks_workers():
             self.polling_timer = self._timers.set(now + POLLING_S, lambda then: self.end())
         else:
             self.end()

@@ -186,7 +186,7 @@ class TaskLeases:
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:
             self._victim.thief_gone(thief, now)  # Work crossed its Unsteal
-        self._victim.serve(now)
+        self._victim.serve(now, thief.queue)
 
     def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
         """Put tasks that a worker did not start back in front, in their old order."""

@@ -55,7 +55,7 @@ class WorkerCore(ClientCore):
         self.last_state = LastState(self.server, effects)
         self.dead_callers = DeadCallers(self.server, self.borrowed)
         self.looks.add_calls(lambda: list(self.server.running.values()))
-        self.blocking = Blocking(timers, self.thief, self.server, self.victim)
+        self.blocking = Blocking(timers, self.thief, self.server, self.victim, self.actors)
         self.running_reasons = RunningReasons(self.reasons, self.tasks, self.thief, self.server)
         self.end = WorkerExit(
             self.node,
@@ -108,6 +108,8 @@ class WorkerCore(ClientCore):
         self.thief.finished(status, value, inside, size, now)
         if not self.borrowed.nothing:
             self.thief.flush()  # what the task keeps must be told before the victim lets go of its arguments
+        if self.victim.queues:
+            self.victim.release_idle(now)
         calls_max = running.spec.options.get("max_calls", 0)
         if calls_max and running.spec.calls >= calls_max:
             self.thief.block()

@@ -8,6 +8,7 @@ from zmesh._core.records import Spec, Task
 
 BATCH_TASKS_MAX = 256
 BATCH_BYTES_MAX = 256 * 1024
+SEARCHED_PER_SPEC, SMALL_BYTES_MAX = 32, 16 * 1024
 
 Known = dict[int, ref[Spec]]  # {spec index: function} that a worker has, as long as this process has it
 
@@ -37,7 +38,9 @@ class Batch:
 
     def _tell(self, spec: Spec, known: Known) -> None:
         """Add a function. The worker is to forget functions without a task or caller here."""
-        gone = [index for index, one in known.items() if one() is None]
+        # Searching for them with each of thousands of small functions would take quadratic time.
+        is_due = len(spec.blob) > SMALL_BYTES_MAX or not spec.index % (len(known) // SEARCHED_PER_SPEC + 1)
+        gone = [index for index, one in known.items() if one() is None] if is_due else []
         for index in gone:
             del known[index]
             self.specs.append((index,))

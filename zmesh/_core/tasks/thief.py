@@ -76,6 +76,8 @@ class ThiefHalf:
         self._withdrawn = False  # the victim confirmed that no work will follow
         self.victim_dead = False  # its results are not needed
         self._specs: dict[int, WorkSpec] = {}
+        self._digests: dict[bytes, int] = {}  # how many of these have each function
+        self._ran: dict[int, WorkSpec] = {}  # those that have run since the last Done
         self._forgotten: list[WorkSpec] = []  # functions that the victim does not have any more
         self._queue: deque[Any] = deque()  # task records not started, in the order they came
         self._outbox = Outbox(effects, keeps)
@@ -90,7 +92,7 @@ class ThiefHalf:
         self.state = ATTACHED
         self.victim, self.epoch, self.shape, self.job = message.victim, message.epoch, message.shape, message.job
         self._withdrawn = self.victim_dead = False
-        self._specs = {}
+        self._specs, self._digests, self._ran = {}, {}, {}
         far = message.victim[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES]
         if not far and message.victim not in self._links:
             self._link(message.victim)
@@ -139,7 +141,7 @@ class ThiefHalf:
         assert not self._outbox.due
         self.state = FREE
         self.victim = b""
-        self._specs = {}
+        self._specs, self._digests, self._ran = {}, {}, {}
         self._effects.append(Send(self._node, WorkerFree(self.epoch)))
 
     # From the victim.
@@ -152,7 +154,8 @@ class ThiefHalf:
             if len(record) == 1:
                 self._forget(record[0])
             else:
-                self._specs[record[0]] = WorkSpec(record)
+                spec = self._specs[record[0]] = WorkSpec(record)
+                self._digests[spec.digest] = self._digests.get(spec.digest, 0) + 1
         self._queue.extend(message.tasks)
         self._arguments.fetch(peer, message.tasks)
         if self.state == CLOSING or self.blocked:
@@ -164,12 +167,14 @@ class ThiefHalf:
         """Forget a function, unless a task is queued here that its victim has given up."""
         if index in self._specs and all(task[2] != index for task in self._queue):
             gone = self._specs.pop(index)
-            if all(spec.digest != gone.digest for spec in self._specs.values()):
+            self._digests[gone.digest] -= 1
+            if not self._digests[gone.digest]:
+                del self._digests[gone.digest]
                 self._forgotten.append(gone)
 
     def digests(self) -> dict[bytes, None]:
         """Return the digests of the functions that the current victim has sent and not forgotten."""
-        return dict.fromkeys(spec.digest for spec in self._specs.values())
+        return dict.fromkeys(self._digests)
 
     def take_forgotten(self) -> list[WorkSpec]:
         """Return the functions that the victim has forgotten since the last call."""
@@ -209,6 +214,9 @@ class ThiefHalf:
                 self.flush()
             return None
         spec = self._specs[record[2]]
+        if spec.peak_s is None and self._ran:  # the same function may just have run with other options
+            last = next(reversed(self._ran.values()))
+            spec.peak_s = last.peak_s if last.digest == spec.digest else None
         if self._outbox.due and self._outbox.cannot_wait(spec.peak_s, now):
             self.flush()
         running = self.running = Running(self.victim, spec, record, now)
@@ -235,6 +243,7 @@ class ThiefHalf:
         if running.copies:
             self._arguments.drop(running)
         running.spec.ran(now - running.started)
+        self._ran[running.spec.index] = running.spec
         if self.victim_dead:
             self._leave()
             return
@@ -263,10 +272,10 @@ class ThiefHalf:
         if not self._outbox.due:
             return
         timings = []
-        for spec in self._specs.values():
-            if spec.longest_s >= 0:
-                timings.append((spec.index, spec.longest_s))
-                spec.longest_s = -1.0
+        for spec in self._ran.values():
+            timings.append((spec.index, spec.longest_s))
+            spec.longest_s = -1.0
+        self._ran.clear()
         self._outbox.flush(timings)
 
     def give_back(self) -> None:

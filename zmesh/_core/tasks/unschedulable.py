@@ -72,6 +72,8 @@ class Unschedulable:
         """Our node says that no node has what these tasks need."""
         del peer
         key = shape_key(message.shape)
+        if key in self._victim.queues:
+            self._victim.refused(self._victim.queues[key])
         if key in self._explained:  # the node repeats this whenever it is asked for workers
             return
         self.shapes[key] = ("TaskUnschedulableError", message.text)
@@ -124,7 +126,7 @@ class Unschedulable:
                 continue
             self._tasks.resolve(task, ERROR, (name, f"{task.spec.name}: {text}", {}))
             self._tasks.announce(task, now)
-        self._victim.serve(now)
+        self._victim.serve(now, queue)
 
     def _keep_pending(self, task: Task, reason: str, now: float) -> None:
         """Queue a task again without setting another timer, and say once for its shape why it does not start."""

@@ -14,6 +14,7 @@ perf/throughput.py: batches of 256 carry 2.5 times the tasks of batches of 16.
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, islice
+from math import inf, sqrt
 from typing import Any, Protocol
 
 from zmesh._core.effects import Effect, Send
@@ -23,8 +24,9 @@ from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.scheduling.resources import amount_text
 from zmesh._core.shapes import ShapeKey, group_of, outside_group, without_environment
 from zmesh._core.tasks.batch import BATCH_BYTES_MAX, BATCH_TASKS_MAX, Batch
+from zmesh._core.tasks.waiting_shapes import WaitingShapes
 from zmesh._core.timers import Timers
-from zmesh._wire.constraints import is_constraint
+from zmesh._wire.constraints import UNIT, is_constraint
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import STORED, Demand, Done, Shape, Work
 from zmesh._wire.schema import COUNT_MAX, SECONDS_MAX
@@ -35,6 +37,8 @@ DEMAND_WINDOW_S = 0.1  # a lower demand is sent after this time, so that a loop 
 WORK_LOOK_S = 1.0  # so often the node hears how much is queued, while anything is
 RUN_EXPECTED_S = 60.0  # a queue is not stalled while its own running tasks are younger than this, or than their peak
 ACTORS_COUNTED_MAX = 1000  # queued tasks that are searched for actors
+BURST_S = 0.01  # a queue that wants its workers back within this time does not release them early again
+MESSAGE_S = 0.0001  # about what it costs this process to send a batch and to receive its results
 BATCH_MIN_S = 0.005  # of work: less is not worth a message of its own
 HOLD_S = 0.005  # the longest that a smaller batch waits while a worker is idle
 STREAK_SHARE = 4  # a minimum batch is at most this fraction of the results so far: the next tasks may be long ones
@@ -81,12 +85,15 @@ class Victim:
         self.queues: dict[ShapeKey, TaskQueue] = {}
         self.thieves: dict[PeerID, Thief] = {}
         self.host_filter: HostFilter | None = None
+        self._waiting = WaitingShapes(timers, self._visibility_changed)
+        self._lingering: dict[ShapeKey, TaskQueue] = {}  # queues whose demand may be too high until their next review
 
     # Inputs from above.
 
     def know(self, totals: Iterable[Shape]) -> None:
         """Take over what each member of the mesh has in all."""
         self.totals = [dict(total) for total in totals]
+        self._waiting.resize(sum(total.get("CPU", 0) for total in self.totals) // UNIT)
 
     def push(self, task: Task, now: float, *, front: bool = False) -> None:
         """Queue a task with all its dependencies there; it goes out at once if a thief is parked."""
@@ -94,6 +101,7 @@ class Victim:
         queue = self.queues.get(spec.shape_key)
         if queue is None:
             queue = self.queues[spec.shape_key] = TaskQueue(spec.shape_key, spec.shape)
+            self.release_idle(now)
         level = queue.levels.get(spec.priority)
         if level is None:
             level = queue.levels[spec.priority] = deque()
@@ -110,11 +118,13 @@ class Victim:
             self._serve(queue, now)
         elif idlers and not self._gathers(queue, spec, now):
             self.fill(next(reversed(idlers.values())), now)
+            if queue.count:
+                self._serve(queue, now)
         if queue.count and (
             queue.told < queue.most or task.depth > queue.told_depth or spec.priority > queue.told_priority
         ):
             self.ask(queue, now)
-        if queue.count and not queue.work_timer:  # the mesh may have no more workers, but a pool can start some
+        if queue.count and not (queue.work_timer or queue.is_hidden):  # a pool may be able to start more workers
             self._tell_work_later(queue, now)
 
     def _gathers(self, queue: TaskQueue, spec: Spec, now: float) -> bool:
@@ -131,7 +141,7 @@ class Victim:
     def _hold(self, queue: TaskQueue, now: float) -> None:
         """Keep gathered tasks while the last batch runs, as in Nagle's algorithm: its worker will take them."""
         thief = queue.thieves.get(queue.last_batch)
-        if thief is not None and len(thief.leased) > 1:
+        if thief is not None and len(thief.leased) > 1 and queue.count and _is_rapid_stream(queue, self._head(queue)):
             self._timers.set(now + HOLD_S, lambda then: self._send_gathered(queue, then))
         else:
             self._send_gathered(queue, now)
@@ -146,11 +156,24 @@ class Victim:
         for level in queue.levels.values():
             level.clear()
         queue.count = 0
+        self._emptied(queue)
         return tasks
 
     def forget(self, task: Task) -> None:
         """A queued task was cancelled: its place in the queue is skipped when it comes up."""
-        self.queues[task.spec.shape_key].count -= 1
+        queue = self.queues[task.spec.shape_key]
+        queue.count -= 1
+        if not queue.count:
+            self._emptied(queue)
+
+    def _emptied(self, queue: TaskQueue) -> None:
+        self._waiting.remove(queue)
+        self._timers.set(0.0, lambda now: self._renew(queue, now))
+
+    def refused(self, queue: TaskQueue) -> None:
+        """No node has the resources of a queue, so others must not wait behind it."""
+        queue.is_infeasible = True
+        self._waiting.remove(queue)
 
     # Inputs from thieves.
 
@@ -158,6 +181,7 @@ class Victim:
         """A worker attached itself. It gets work, or is parked, with the first `refill`."""
         thief = Thief(peer, epoch, queue, credit_s, far=peer[:NODE_ID_BYTES] != self._node[:NODE_ID_BYTES])
         self.thieves[peer] = queue.thieves[peer] = thief
+        self._waiting.remove(queue)
         return thief
 
     def became_actor(self, thief: Thief, now: float) -> None:
@@ -208,6 +232,8 @@ class Victim:
                 peak_s = spec.peak_s
                 spec.peak_s = longest_s if peak_s is None else max(longest_s, peak_s * PEAK_DECAY)
                 spec.least_s = min(longest_s, max(spec.least_s, RUN_MIN_S) * LEAST_GROWTH)
+                if spec.siblings is not None:
+                    spec.siblings.peak_s, spec.siblings.least_s = spec.peak_s, spec.least_s
 
     @staticmethod
     def answered(thief: Thief, done: Done, now: float) -> None:
@@ -229,8 +255,29 @@ class Victim:
             self.fill(thief, now)
             if self.host_filter is not None:  # other tasks are at the front now
                 self._serve(queue, now)
+            elif queue.count and not queue.told:  # it was hidden while this thief was on its way
+                self.ask(queue, now)
+        elif not thief.leased:
+            if (self._waiting.ranks or queue.blocked or queue.is_nested) and not queue.is_bursty:
+                self._release(queue, now)
+            elif queue.told:
+                self._lingering[queue.key] = queue
         if queue.told:
             self._watch(queue, now)
+
+    def release_idle(self, now: float) -> None:
+        """Tell the node at once of all idle workers, because the next tasks are probably for other queues."""
+        for queue in self._lingering.values():
+            self._release(queue, now)
+            queue.is_bursty, queue.released_s = False, -inf
+        self._lingering.clear()
+
+    def _release(self, queue: TaskQueue, now: float) -> None:
+        """Lower a demand without the usual delay. The node cannot see by itself when a worker becomes idle."""
+        wanted = self._wanted(queue)
+        if wanted < queue.told:
+            queue.peak, queue.released_s = wanted, now
+            self._tell(queue, wanted, now)
 
     def thief_gone(self, thief: Thief, now: float) -> None:
         """The thief has left and leases nothing: forget it."""
@@ -249,6 +296,15 @@ class Victim:
             self.ask(queue, now)
         elif queue.told:
             self._watch(queue, now)
+        else:
+            self._discard_unused(queue)
+
+    def _discard_unused(self, queue: TaskQueue) -> None:
+        if not (queue.count or queue.thieves or queue.told) and self.queues.get(queue.key) is queue:
+            del self.queues[queue.key]
+            self._lingering.pop(queue.key, None)
+            self._timers.cancel(queue.timer)
+            self._timers.cancel(queue.work_timer)
 
     def close(self, thief: Thief) -> None:
         """The thief withdrew its steal or is dying: it gets nothing more."""
@@ -269,8 +325,11 @@ class Victim:
         share = -(-queue.count // max(1, queue.told, len(queue.thieves)))
         was_idle = not leased
         if queue.count:
-            first = self._head(queue).spec
-            share = max(share, _batch_min(queue, first))
+            head = self._head(queue)
+            first, least = head.spec, _batch_min(queue, head.spec)
+            if least > share and (queue.count < least or not _is_rapid_stream(queue, head)):
+                least = min(least, _quickest_batch(queue.count, first))
+            share = max(share, least)
             if thief.round_trip_s and queue.count > queue.told - len(queue.thieves):  # else others will take them
                 credit_s = max(credit_s, _credit_for_round_trip(thief.round_trip_s, first))
         tasks_max = min(share, BATCH_TASKS_MAX, LEASED_TASKS_MAX - len(leased))
@@ -291,6 +350,8 @@ class Victim:
             spec = task.spec
             alone = spec.alone or task.attempt or is_failing
             peak_s = spec.peak_s
+            if peak_s is None:
+                peak_s = spec.inherit_times()
             if leased and (alone or peak_s is None or (load_s + peak_s > credit_s and not self._ahead(thief))):
                 break
             del level[place]
@@ -355,9 +416,9 @@ class Victim:
         task = next(iter(thief.leased.values()))
         return not (task.spec.alone or task.attempt) and _bytes_on(task, None) > 0
 
-    def serve(self, now: float) -> None:
+    def serve(self, now: float, only: TaskQueue | None = None) -> None:
         """Give queued tasks to idle thieves: after a give-back, a death or a new spec time."""
-        for queue in self.queues.values():
+        for queue in [queue for queue in self.queues.values() if not queue.is_hidden] if only is None else [only]:
             self._serve(queue, now)
 
     def _serve(self, queue: TaskQueue, now: float) -> None:
@@ -394,20 +455,35 @@ class Victim:
 
     def ask(self, queue: TaskQueue, now: float) -> None:
         """Tell the node how many workers could be busy now, if that is more than the last demand."""
+        head = self._head(queue)
+        if not (queue.thieves or queue.is_infeasible):
+            self._waiting.add(queue, head)
+            if queue.is_hidden:
+                return
         queue.most = self._workers_max(queue)
         wanted = self._wanted(queue)
         if wanted > queue.peak:
             queue.peak = wanted
-        head = self._head(queue)
         # A long loop of submissions tells at 1, 2, ... 8, 12, 18, ...: the review after DEMAND_WINDOW_S tells the rest.
         more = wanted > queue.told and (queue.told < 8 or wanted >= min(queue.told + queue.told // 2, queue.most))
         if more or head.depth > queue.told_depth or head.spec.priority > queue.told_priority:
+            queue.is_bursty, queue.is_nested = now - queue.released_s < BURST_S, head.depth > 0
             self._tell(queue, wanted, now)
         self._watch(queue, now)
+
+    def _visibility_changed(self, queue: TaskQueue, now: float) -> None:
+        if queue.is_hidden:
+            queue.peak = 0
+            self._tell(queue, 0, now)
+        else:
+            self.ask(queue, now)
 
     def ask_anew(self, now: float) -> None:
         """Members came or went: the node looks for workers again when it is asked again."""
         for queue in self.queues.values():
+            if queue.is_hidden:
+                continue
+            queue.is_infeasible = False
             queue.most = self._workers_max(queue)  # also of an empty queue: else its next tasks would not ask for more
             if queue.count:
                 queue.told = 0
@@ -420,7 +496,7 @@ class Victim:
 
     def _wanted(self, queue: TaskQueue) -> int:
         busy = len(queue.thieves) - len(queue.idle) - len(queue.far) - len(queue.blocked)
-        return min(busy + queue.count, max(queue.most, busy))
+        return 0 if queue.is_hidden else min(busy + queue.count, max(queue.most, busy))
 
     def _workers_max(self, queue: TaskQueue) -> int:
         """How many workers of this shape the mesh can have at once: no use in asking for more."""
@@ -435,7 +511,9 @@ class Victim:
 
     def _tell(self, queue: TaskQueue, workers: int, now: float) -> None:
         queue.told = workers
-        queue.told_tasks = tasks = min(queue.count, COUNT_MAX)
+        queue.told_tasks = tasks = (
+            0 if queue.is_hidden else min(queue.count + self._waiting.hidden_behind(queue), COUNT_MAX)
+        )
         if tasks and not queue.work_timer:
             self._tell_work_later(queue, now)
         depth, priority, stalled_s = 0, 0, 0.0
@@ -448,7 +526,7 @@ class Victim:
         queue.told_priority = priority
         spec = queue.spec
         assert spec is not None
-        each_s = spec.peak_s
+        each_s = spec.siblings.peak_s if spec.peak_s is None and spec.siblings else spec.peak_s
         if each_s is None:  # as long as the first has run by now
             each_s = now - queue.first_s if queue.first_s is not None and queue.thieves else 0.0
         seconds = min(tasks * each_s, SECONDS_MAX)
@@ -484,11 +562,13 @@ class Victim:
             self._tell(queue, useful, now)
         if queue.told > wanted:
             self._watch(queue, now)
+        self._discard_unused(queue)
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""
         for queue in self.queues.values():
             queued = [task for level in queue.levels.values() for task in level if task.state == QUEUED]
+            assert queue.key not in self._waiting.ranks or (queue.count and not queue.thieves)
             assert len(queued) == queue.count, (len(queued), queue.count)
             for peer, thief in (*queue.idle.items(), *queue.far.items()):
                 assert thief.idlers[peer] is thief
@@ -536,6 +616,17 @@ def _batch_min(queue: TaskQueue, spec: Spec) -> int:
         return 0
     most = min(queue.streak // STREAK_SHARE, BATCH_TASKS_MAX)
     return most if most * spec.least_s <= BATCH_MIN_S else int(BATCH_MIN_S / spec.least_s)
+
+
+def _quickest_batch(count: int, spec: Spec) -> int:
+    """Return the batch size with which idle workers finish these calls soonest, counting the time to send to each."""
+    return int(sqrt(count * MESSAGE_S / max(spec.least_s, RUN_MIN_S)))
+
+
+def _is_rapid_stream(queue: TaskQueue, task: Task) -> bool:
+    """Return whether more calls like this one are likely to follow, and too short to keep all workers busy singly."""
+    is_dependent = task.inputs is not None and any(isinstance(dep, Task) or dep.index for dep in task.inputs.deps)
+    return task.spec.least_s <= len(queue.thieves) * MESSAGE_S and not is_dependent
 
 
 def _credit_for_round_trip(round_trip_s: float, spec: Spec) -> float:

@@ -44,6 +44,7 @@ WATCH_S = 0.02  # when no thread has polled the sockets for this time, the backg
 WATCH_FUTURES_S = 0.0005  # the same from the first future on, as no thread polls the sockets for that
 FULL_LOOK_S = 0.005  # a thread that is busy with one socket polls the others this often: the node may send something
 LOOK_S = 0.001  # a thread that submits tasks in a loop polls the sockets this often
+LOOK_MAX_S, LOOK_SHARE = 0.004, 8  # or less often, up to this time, if polling takes over an eighth of its time
 
 _NOBODY, _FOREGROUND, _BACKGROUND = 0, 1, 2
 
@@ -80,6 +81,7 @@ class Reactor:
         self.unpinned: deque[Callable[[], None]] = deque()  # what to do for deleted views, from finalizers
         self._nudged_for_drop = False  # the sleeping thread was woken, and no thread has polled since
         self.last_pump = 0.0
+        self.look_s = LOOK_S
         self._watch_s = WATCH_S
         self._last_full = 0.0  # when all sockets were polled last
         self.pumps = 0  # number of calls of `pump`, for tests
@@ -192,7 +194,7 @@ class Reactor:
         try:
             while True:
                 if self.dropped or self.unpinned:
-                    self._drop_noted()
+                    self.drop_noted()
                 if core.timers.soonest_s <= now:
                     core.timers.tick(now)
                 if effects:
@@ -221,6 +223,11 @@ class Reactor:
         for follower in self._followers:
             if follower.sleeping and follower.condition is not None and follower.condition():
                 self._wake(follower)
+
+    def pump_between_calls(self, now: float) -> None:
+        """Poll the sockets in a loop of submissions, and decide when to do so again. Under the lock."""
+        self.pump(now)
+        self.look_s = min(max(LOOK_S, LOOK_SHARE * (self.last_pump - now)), LOOK_MAX_S)
 
     def deliver(self, peer: PeerID, frame: bytes) -> None:
         """Feed the core with a frame. Under the lock."""
@@ -260,8 +267,8 @@ class Reactor:
             waiter.sleeping = False
             waiter.gate.release()
 
-    def _drop_noted(self) -> None:
-        """Drop the references and views that finalizers have noted."""
+    def drop_noted(self) -> None:
+        """Drop the references and views that finalizers have noted. Under the lock."""
         drop = self.core.references.drop
         dropped = self.dropped
         while dropped:
@@ -430,7 +437,7 @@ class Reactor:
             self.holder = me
             waiter.satisfied = False
             if self.dropped or self.unpinned:
-                self._drop_noted()
+                self.drop_noted()
             self._look_for(waiter, monotonic(), deadline)
             poll = None
             if not waiter.satisfied and self._lead(waiter):
@@ -583,7 +590,9 @@ class Reactor:
             if park:
                 self._back_gate.acquire()
                 continue
-            self._sleep(self._back_poll, self._back_wake, until)
+            ready = self._sleep(self._back_poll, self._back_wake, until)
+            if self.unpinned and self._watch_s == WATCH_S and ready.keys() == {self._back_wake}:
+                sleep(FULL_LOOK_S)  # a list of arrays may be being deleted: free them in one message
             with self.lock:
                 self.holder = me
                 if self._leader == _BACKGROUND:

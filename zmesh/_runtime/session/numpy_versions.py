@@ -1,7 +1,7 @@
 """Explains errors that come from different versions of NumPy: what a newer one pickles, an older one may not load."""
 
 import contextlib
-import socket
+import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,6 @@ def add_note(error: BaseException, session: "Session", of_program: str = "") -> 
         others = [f"{version} {place}" for version, place in places.items() if version not in ("", here)]
         if others:
             error.add_note(
-                f"NumPy has version {here} in this process (on {socket.gethostname()}), but {', '.join(others)}. "
+                f"NumPy has version {here} in this process (on {os.uname().nodename}), but {', '.join(others)}. "
                 "Values pickled by one version may not load in another: install the same version on all hosts"
             )

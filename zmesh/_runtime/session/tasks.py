@@ -7,14 +7,12 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
-from zmesh._base.digest import blake2b
 from zmesh._core.records import Entry, Inputs, Spec
-from zmesh._runtime.program import preload
-from zmesh._runtime.reactor.reactor import LOOK_S
+from zmesh._runtime.session.function_cache import FunctionCache
 from zmesh._runtime.session.object_ref import ObjectRef, handles_of
 from zmesh._runtime.session.values import INLINE_BYTES_MAX
 from zmesh._runtime.values import arguments as calls
-from zmesh._runtime.values import change_detection, serialization
+from zmesh._runtime.values import change_detection
 from zmesh.exceptions import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -44,11 +42,13 @@ class Tasks:
         options: dict[str, Any],
         key: Any,
         previous: change_detection.Excerpt | None = None,
+        cache: FunctionCache | None = None,
     ) -> tuple[Spec, change_detection.Excerpt | None]:
         """Register a function with its options.
 
         Args:
             previous: the excerpt of its last registration.
+            cache: shared by the registrations of this function with other options.
 
         Returns:
             Its spec, which is the same for the same content and options, and the excerpt that detects changes.
@@ -60,16 +60,13 @@ class Tasks:
         session.check_open()  # before the lock, which another thread may have held when this process was forked
         if session.depth >= IMPORT_DEPTH_MAX and not options.get("options", {}).get("actor", {}).get("name"):
             _refuse_endless_import(function[0] if isinstance(function, tuple) else function)
-        excerpt = change_detection.Excerpt(previous)
-        blob, refs = serialization.dumps_function((function, options.pop("retry_classes", ())), name, excerpt)
-        digest = blake2b(blob, digest_size=16).digest()
-        excerpt.refs = refs
-        held = [ref._entry for ref in refs]
-        parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
-        modules = preload.heavy_modules((*parts, *excerpt.used.values()))
-        session.promote(held)
+        pickled = (cache or FunctionCache()).pickle(function, options.pop("retry_classes", ()), name, previous)
+        excerpt = pickled.excerpt
+        held = [ref._entry for ref in excerpt.refs]
+        if held:
+            session.promote(held)
         place = environments.place_of_tasks()
-        full = (digest, key, session.job, repr(place))
+        full = (pickled.digest, key, session.job, repr(place))
         with self._reactor.lock:
             spec = self._specs.get(full)  # this reference keeps it in the table
         if spec is None:  # listing the program's files takes milliseconds, and a known spec has its package already
@@ -86,14 +83,16 @@ class Tasks:
                     name,
                     shape,
                     num_returns=num_returns,
-                    digest=digest,
+                    digest=pickled.digest,
                     made_at=calls.call_site(),
-                    blob=blob,
+                    blob=pickled.blob,
                     **options,
                 )
+                spec.siblings = pickled.siblings
+                spec.inherit_times()
             spec.held = tuple(held)
             spec.defined = excerpt.defined
-            spec.modules = modules
+            spec.modules = pickled.modules
             self._keep(spec)
         return spec, excerpt
 
@@ -112,7 +111,7 @@ class Tasks:
 
     def captured(self, spec: Spec) -> list[ObjectRef[Any]]:
         """Return new refs of the objects to which a function refers, for the caller to keep with the function."""
-        return self.refs_of(spec.held)
+        return self.refs_of(spec.held) if spec.held else []
 
     def refs_of(self, entries: Sequence[Entry]) -> list[ObjectRef[Any]]:
         """Return a new ref of each entry."""
@@ -143,8 +142,8 @@ class Tasks:
             handles = ObjectRef(task, session) if spec.num_returns == 1 else handles_of(task, session)
             if task.spec.stores:
                 task.need_share().made_at = calls.call_site()
-            if now - reactor.last_pump > LOOK_S:
-                reactor.pump(now)
+            if now - reactor.last_pump > reactor.look_s:
+                reactor.pump_between_calls(now)
             elif core.effects or (core.timers.soonest_s <= now and reactor.has_sleeper):  # it would miss a new timer
                 reactor.send_out(now)
             reactor.holder = 0

@@ -142,6 +142,9 @@ class Values:
         call = (args, kwargs)
         if kwargs or any(map(isinstance, args, repeat(ObjectRef))):
             call = (tuple(map(place, args)), {name: place(value) for name, value in kwargs.items()})
+            plain = None if kwargs else calls.pack_plain(call[0])
+            if plain is not None and len(plain) <= self.inline_bytes_max:
+                return plain, Inputs([ref._entry for ref in deps], [], refs=deps)
         try:
             packed = serialization.pack(call, f"arguments of {spec.name}", spec.defined)
         except SerializationError as error:

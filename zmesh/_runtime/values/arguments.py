@@ -9,8 +9,6 @@ from typing import Any
 from zmesh._base.tracebacks import call_site as call_site
 from zmesh._runtime.values import serialization
 
-_PLAIN = frozenset((int, float, str, bool, bytes, type(None)))
-
 _NO_KEYWORDS: dict[str, Any] = {}
 _dumps = serialization.dumps_plain
 
@@ -27,6 +25,9 @@ class Placeholder:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Placeholder, (self.index,)
+
+
+_PLAIN = frozenset((int, float, str, bool, bytes, type(None), Placeholder))
 
 
 def pack_plain(args: tuple[Any, ...]) -> bytes | None:

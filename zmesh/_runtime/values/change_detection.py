@@ -32,6 +32,9 @@ _stamps: dict[str, int] = {}  # {module: its version} of modules that this worke
 
 _OURS = tuple(os.path.join(path, "") for path in {sys.prefix, sys.base_prefix, sys.exec_prefix})
 
+# They wrap the `__repr__` of each dataclass in a guard against recursion, whose mutable state is empty between calls.
+_REPR_MODULES = ("dataclasses", "reprlib")
+
 _ALWAYS = notebook.Cell(None, over=True)
 _UNDEFINED = object()
 
@@ -84,6 +87,8 @@ class Excerpt:
     def add_function(self, function: types.FunctionType, names: Iterable[str]) -> None:
         """Note a function that is pickled by value, and the global names that it uses."""
         space = function.__globals__
+        if space.get("__name__") in _REPR_MODULES:
+            return
         self.add_globals(space, names)
         self.used |= {name: space[name] for name in names if name in space}
         cells = {
@@ -160,8 +165,8 @@ class Excerpt:
         if not (self._bindings or self._readings or self._snapshots):  # nothing can change before the next cell
             self.since = self._cell
 
-    def outdated(self) -> bool:
-        """Return whether the function must be pickled again."""
+    def outdated(self, exactly: bool = False) -> bool:
+        """Return whether the function must be pickled again. With `exactly`, values are compared at any cost."""
         if self._cell.over or sys.path != _path:
             return True
         for space, name, value in self._bindings.values():
@@ -175,7 +180,7 @@ class Excerpt:
             except (ValueError, RuntimeError):  # a variable was deleted, or another thread is changing a class
                 return True
         for snapshot in self._snapshots:
-            if snapshot.changed():
+            if snapshot.changed(exactly):
                 self._changed.add(snapshot.name)
                 return True
         return False

@@ -67,6 +67,12 @@ def is_global_generator(value: Any) -> bool:
     return _is_at(value, _GENERATORS.get((cls.__module__, cls.__name__)))
 
 
+def is_singleton(value: Any) -> bool:
+    """Return whether this is a global generator or a sentinel of `dataclasses`."""
+    cls = type(value)
+    return _is_at(value, _SINGLETONS.get((cls.__module__, cls.__name__)))
+
+
 def may_hold_global_generator(data: bytes) -> bool:
     """Return whether a plain pickle names the class of a global random generator."""
     return b"\x06Random\x94" in data or b"__randomstate_ctor" in data or b"torch._C\x94\x8c\x09Generator" in data

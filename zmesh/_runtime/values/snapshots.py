@@ -31,6 +31,8 @@ _BY_IDENTITY = (
     types.ModuleType,
     types.FunctionType,
     types.CodeType,
+    types.GenericAlias,
+    types.UnionType,
     type(functools.cache(len)),
     staticmethod,
     classmethod,
@@ -59,7 +61,7 @@ def is_constant(value: Any) -> bool:
         return is_constant(value.__self__)
     if _is_handle(cls):
         return is_constant(_wrapped_by(value))
-    return cls in _SCALARS or _is_compared_by_identity(value)
+    return cls in _SCALARS or reducers.is_singleton(value) or _is_compared_by_identity(value)
 
 
 def _is_handle(cls: type[Any]) -> bool:
@@ -103,14 +105,14 @@ class Snapshot:
         """Lift the budget, for a variable that the program is known to change."""
         self._budget_s = math.inf
 
-    def changed(self) -> bool:
+    def changed(self, exactly: bool = False) -> bool:
         """Return whether the value has changed. If comparing has become too expensive, warn and assume it has not."""
         if self._plain is not None:
             try:
                 return pickle.dumps(self.value, 5) != self._plain
             except Exception:
                 return True
-        if self._cost_s <= CHEAP_S:
+        if exactly or self._cost_s <= CHEAP_S:
             return self.differs()
         began = perf_counter()
         refilled = self._budget_s + BUDGET_SHARE * (began - self._compared_at)

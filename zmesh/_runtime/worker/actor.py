@@ -249,6 +249,8 @@ class ActorProcess:
             with reactor.lock:
                 reactor.holder = me
                 now = monotonic()
+                if reactor.unpinned:  # as after a task
+                    reactor.drop_noted()
                 core.call_finished(call, *outcome, now)
                 self._next = self.next_call(now) if self.failure is None else None
                 if core.effects:

@@ -35,6 +35,7 @@ class LoadedFunctions:
         self._load = load
         self._loaded: dict[bytes, Loaded] = {}  # {digest: function}
         self._sizes: dict[bytes, int] = {}  # {digest: bytes of its pickle}, oldest first
+        self._epoch = 0  # of the lease in which the functions of earlier ones were last limited
         self._dropped_bytes = 0  # since the last garbage collection
         self._capturing: dict[bytes, float] = {}  # {digest of a function that captured refs: last used}
         self._forget_timer = 0  # set while there are any
@@ -73,8 +74,9 @@ class LoadedFunctions:
         """Drop the functions that their program has dropped, and the oldest ones of earlier leases."""
         with self._reactor.lock:
             gone = [spec.digest for spec in self._core.thief.take_forgotten()]
-            current = self._core.thief.digests()
-        earlier = [digest for digest in self._sizes if digest not in current and digest not in gone]
+            is_new_lease, self._epoch = self._epoch != self._core.thief.epoch, self._core.thief.epoch
+            skipped = self._core.thief.digests() | dict.fromkeys(gone) if is_new_lease else None
+        earlier = [] if skipped is None else [digest for digest in self._sizes if digest not in skipped]
         size = sum(self._sizes[digest] for digest in earlier)
         while len(earlier) > EARLIER_MAX or (size > EARLIER_BYTES_MAX and len(earlier) > 1):
             gone.append(earlier.pop(0))

@@ -203,6 +203,8 @@ class Worker:
             now = monotonic()
             with reactor.lock:
                 reactor.holder = me
+                if reactor.unpinned:  # otherwise the result would list its arguments as kept, and an Unpin follow
+                    reactor.drop_noted()
                 core.finished(*outcome, now)
                 running = core.next(now)
                 if core.effects:
@@ -307,6 +309,11 @@ class Worker:
 
     def _enter_environment(self, spec: WorkSpec) -> None:
         """Set up the directory, the import path and the environment of a task, if they differ from the last one's."""
+        entered = self._entered_spec
+        if entered is not None and entered.options == spec.options and not self._since.over:
+            self._entered_spec = spec
+            return
+        self._entered_spec = None
         place, described, program = map(spec.options.get, ("place", "env", "program"))
         if "working_dir" in (described or {}):
             program = None
@@ -457,7 +464,7 @@ class Worker:
 
     def _attached(self, message: Attach) -> None:
         """Become a worker of a job: take over its directory and import path, and the GPUs that were assigned."""
-        config = message.config
+        config, self._entered_spec = message.config, None
         if config:
             self.environment.join(config, message.job)
             self.session.environments.job_config = config

@@ -1,0 +1,83 @@
+"""Many distinct resource requests, and the division of ready tasks among idle workers."""
+
+import random
+
+import pytest
+
+from tests.sim.faults import REST_S, at_rest
+from tests.sim.programs import program
+from tests.sim.simulator import NODE
+from tests.sim.test_failing_hosts import Mesh
+from zmesh._core.records import Inputs, Spec, Task, TaskQueue
+from zmesh._core.tasks import waiting_shapes
+from zmesh._core.timers import Timers
+from zmesh._wire import messages as m
+
+
+def submit(mesh, cpus, seconds=0.001, **options):
+    spec = mesh.program.core.new_spec(mesh.program.peer, "f", {"CPU": cpus}, **options)
+    return mesh.submit(mesh.program, spec, program("work", seconds=seconds))
+
+
+def is_done(tasks):
+    return all(task.status != m.PENDING for task in reversed(tasks))
+
+
+@pytest.mark.parametrize("hosts", [1, 3])
+@pytest.mark.parametrize("step", [1, -1])
+def test_the_node_sees_few_demands_and_no_worker_waits_for_a_timer(hosts, step):
+    mesh, seen = Mesh(0, {}, hosts), []
+    tasks = [submit(mesh, 9000 + step * number) for number in range(300)]
+    mesh.run_until(lambda: seen.append(len(mesh.hosts[NODE].core.matchmaking.demands)) or is_done(tasks), 2)
+    assert max(seen) < 30
+    for task in tasks:
+        mesh.drop(mesh.program, task)
+    mesh.run(mesh.now + REST_S)
+    at_rest(mesh)
+    assert not mesh.program.core.victim.queues
+
+
+def test_a_task_that_fits_does_not_wait_behind_many_that_do_not():
+    mesh = Mesh(0, {}, 1)
+    submit(mesh, m.UNIT, seconds=100, priority=1)
+    mesh.run(1)
+    large = [submit(mesh, 15_000 + number) for number in range(50)]
+    others = [submit(mesh, cpus + number) for number in range(20) for cpus in (9000, 90_000)]
+    mesh.run_until(lambda: is_done(others), 3)
+    assert [task.status for task in others + large] == [m.INLINE, m.ERROR] * 20 + [m.PENDING] * 50
+
+
+def test_priorities_hold_across_many_shapes():
+    mesh = Mesh(0, {}, 1)
+    tasks = [submit(mesh, 15_000 + number * 37 % 100, seconds=0.2, priority=number) for number in range(100)]
+    mesh.run_until(lambda: is_done(tasks[-10:]), 5)
+    assert sum(task.status != m.PENDING for task in tasks) <= 11
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_minimal_shape_gets_its_turn(seed, monkeypatch):
+    monkeypatch.setattr(waiting_shapes, "WINDOW_MAX", 4)
+    rng, timers, shown = random.Random(seed), Timers(), set()
+    waiting = waiting_shapes.WaitingShapes(timers, lambda queue, now: None)
+    amounts = {tuple(rng.randint(1, 30) for _ in range(3)) for _ in range(100)}
+    specs = {one: Spec(0, b"", "f", dict(zip("abc", one, strict=True))) for one in amounts}
+    queues = {one: TaskQueue(spec.shape_key, spec.shape) for one, spec in specs.items()}
+    for seq, one in enumerate(amounts):
+        waiting.add(queues[one], Task(seq, specs[one], b"", 0))
+    for second in range(30):
+        timers.tick(second)
+        visible = [one for one, queue in queues.items() if not queue.is_hidden]
+        assert len(visible) <= 10
+        shown.update(visible)
+    assert all(any(all(map(int.__le__, other, one)) for other in shown) for one in amounts)
+
+
+def test_two_ready_tasks_go_to_two_idle_workers():
+    mesh, row = Mesh(0, {}, 1), []
+    spec = mesh.spec(mesh.program)
+    mesh.statuses(2, program("work", seconds=0.5), 2)
+    for _ in range(100):
+        row = [mesh.submit(mesh.program, spec, program("work", seconds=0.001), Inputs(list(row))) for _ in range(2)]
+    mesh.run_until(lambda: is_done(row), 5)
+    workers = [start[-1] for start in mesh.starts[-200:]]
+    assert all(map(bytes.__ne__, workers[::2], workers[1::2]))
