@@ -10,6 +10,7 @@ Example:
     21
 """
 
+import importlib
 import itertools
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -303,9 +304,7 @@ class CompiledDAG:
             if view:
                 print(text)
             return text
-        import graphviz
-
-        drawing = graphviz.Digraph(format=format)
+        drawing = importlib.import_module("graphviz").Digraph(format=format)
         drawing.edges(edges)
         drawing.render(filename, view=view)
         return str(drawing.source)

@@ -226,6 +226,7 @@ class LocalTasks(Tasks):
         options: dict[str, Any],
         key: Any,
         previous: Any = None,
+        cache: Any = None,
     ) -> tuple[Spec, None]:
         """Keep the function itself. There is no excerpt, as nothing is pickled."""
         digest = len(self.loaded).to_bytes(16, "big")
