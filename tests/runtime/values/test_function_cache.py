@@ -15,11 +15,15 @@ from zmesh._runtime.values import snapshots
 SCRIPT = """
 rate, items, table = 0, [], np.zeros(10_000)
 def helper(offset=0):
-    return offset
+    return offset + getattr(unused, "extra", 0)
+def unused():
+    pass
 def task():
     return rate, list(items), table.sum(), helper()
 """
 CHANGES = [
+    "unused.extra = {n}",
+    "vars(unused).clear()",
     "rate = {n}",
     "items.append({n})",
     "table[{n}] = 1",

@@ -29,7 +29,8 @@ class Unresolved:
     def cancel(self, task: Task, now: float, *, force: bool = False, recursive: bool = True) -> None:
         """Cancel one task; see OwnedTasks.cancel."""
         self._tasks.cancel(task, now, force=force, recursive=recursive)
-        self._victim.serve(now)
+        if (queue := self._victim.queues.get(task.spec.shape_key)) is not None:
+            self._victim.serve(now, queue)
 
     def kill(self, actor: Actor, now: float, *, no_restart: bool) -> None:
         """End an actor at once; see ActorCalls.kill."""

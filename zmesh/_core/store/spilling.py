@@ -139,6 +139,7 @@ class Spilling:
         self._cells: dict[int, SegmentState] = {}  # {segment: cell}
         self._warm: dict[int, SegmentState] = {}  # {segment: cell} in memory
         self._candidates: OrderedDict[int, SegmentState] = OrderedDict()  # those that may be chosen, the coldest first
+        self._redundant: OrderedDict[int, SegmentState] = OrderedDict()  # those that may have a file too
         self._busy: dict[int, SegmentState] = {}  # those that were in use when they were last asked for
         self._busy_due_s = self._busy_due_if_waiting_s = inf  # when the first of these may be asked for again
         self._round_s = 0.0  # the next round of asking for them starts no earlier
@@ -318,11 +319,13 @@ class Spilling:
 
     def _nominate(self, segment: int, cell: SegmentState) -> None:
         if segment in self._warm:
+            if cell.filed:
+                self._redundant[segment] = cell
             self._busy.pop(segment, None)
             self._candidates[segment] = cell
 
     def _leave_memory(self, segment: int) -> None:
-        for table in (self._warm, self._candidates, self._busy):
+        for table in (self._warm, self._candidates, self._busy, self._redundant):
             table.pop(segment, None)
 
     def _read(self, segment: int, cell: SegmentState, why: str, text: str) -> None:
@@ -361,7 +364,8 @@ class Spilling:
                 cell.asked_s, cell.busy_until = now, now + BUSY_S
             if self._trouble:
                 self._drop_file(segment, cell)
-            self._warm[segment] = self._candidates[segment] = cell
+            self._warm[segment] = cell
+            self._nominate(segment, cell)
             self._answer(cell, "", "")
             self._press(now)
         elif damaged:
@@ -508,9 +512,8 @@ class Spilling:
 
     def _book_disk(self, cell: SegmentState) -> bool:
         """Book room on disk for a segment; files of those that are in memory again make place."""
-        for segment, other in self._warm.items() if self.disk_bytes + cell.nbytes > self.disk_bytes_max else ():
-            if self.disk_bytes + cell.nbytes <= self.disk_bytes_max:
-                break
+        while self._redundant and self.disk_bytes + cell.nbytes > self.disk_bytes_max:
+            segment, other = self._redundant.popitem(last=False)
             if other.filed and not other.wanted:
                 self._drop_file(segment, other)
         if self.disk_bytes + cell.nbytes > self.disk_bytes_max:

@@ -488,6 +488,8 @@ class Victim:
             if queue.count:
                 queue.told = 0
                 self.ask(queue, now)
+                if queue.is_hidden:
+                    self._visibility_changed(queue, now)
             elif queue.told:
                 self._tell(queue, self._wanted(queue), now)
 

@@ -1,5 +1,6 @@
 """Pickles a function once for all its sets of options, as long as nothing that it captures changes."""
 
+import sys
 from typing import Any
 
 from zmesh._base.dataclass import dataclass
@@ -33,7 +34,8 @@ class FunctionCache:
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: Excerpt | None) -> PickledFunction:
         """Return the function with the current values of its variables. Raises SerializationError."""
         latest = self._latest
-        context = retry_classes, getattr(function, "__code__", None), change_detection.edited_modules()
+        by_value = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
+        context = retry_classes, by_value, change_detection.edited_modules()
         if latest is not None and latest.context == context and not latest.excerpt.outdated(exactly=True):
             return latest
         excerpt = Excerpt(previous)

@@ -11,6 +11,7 @@ from zmesh import _system
 from zmesh._base.dataclass import dataclass
 
 LEASES_MAX = 4096  # slots whose location a reader remembers
+OPEN_MAX = 32  # with this many arenas, it forgets them
 
 
 class Descriptor(io.FileIO):
@@ -74,6 +75,8 @@ class Arenas:
         size, _, number, arena_bytes, places = answer
         arena = self._open.get(number)
         if arena is None:
+            if len(self._open) >= OPEN_MAX:  # old leases may be all that keeps arenas which the node has closed
+                self.leases.clear()
             arena = self._open[number] = MappedArena(file, arena_bytes, self.lifeline)
         return {segment: Slot(arena, offset, size) for segment, offset in places}
 

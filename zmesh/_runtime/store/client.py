@@ -422,7 +422,8 @@ class Store:
     def _fetch(self, segment: int, nbytes: int) -> Mapping:
         """Ask the node for a segment, and map it."""
         self._channel.open()
-        unmaps = self._unmaps
+        with self._lock:  # so that the node has been sent all that earlier calls of `unmap` say
+            unmaps = self._unmaps
         answer, fds = self._channel.ask("lease" if self._channel.packed_bytes_max else "open", segment)
         if isinstance(answer[0], str):
             kind, why = answer

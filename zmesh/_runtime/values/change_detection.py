@@ -56,6 +56,7 @@ class Excerpt:
         "_bindings",
         "_cell",
         "_changed",
+        "_functions",
         "_readings",
         "_snapshots",
         "_values",
@@ -75,6 +76,7 @@ class Excerpt:
         self._bindings: dict[tuple[int, str], tuple[Mapping[str, Any], str, Any]] = {}  # (namespace, name, value)
         self._readings: list[tuple[Callable[[], Collection[Any]], tuple[Any, ...]]] = []  # (reads objects, these)
         self._values: dict[int, tuple[str, Any]] = {}  # {id(): (name, value)} of all that may be changed in place
+        self._functions: list[tuple[types.FunctionType, tuple[Any, ...]]] = []  # each with its `_outline`
         self._snapshots: list[Snapshot] = []
         self._changed: set[str] = set() if previous is None else previous._changed
 
@@ -89,6 +91,7 @@ class Excerpt:
         space = function.__globals__
         if space.get("__name__") in _REPR_MODULES:
             return
+        self._functions.append((function, _outline(function)))
         self.add_globals(space, names)
         self.used |= {name: space[name] for name in names if name in space}
         cells = {
@@ -169,6 +172,8 @@ class Excerpt:
         """Return whether the function must be pickled again. With `exactly`, values are compared at any cost."""
         if self._cell.over or sys.path != _path:
             return True
+        if exactly and any(_outline(function) != outline for function, outline in self._functions):
+            return True
         for space, name, value in self._bindings.values():
             if space.get(name, _UNDEFINED) is not value:
                 return True
@@ -184,6 +189,12 @@ class Excerpt:
                 self._changed.add(snapshot.name)
                 return True
         return False
+
+
+def _outline(function: types.FunctionType) -> tuple[Any, ...]:
+    """Return the code of a function, and which of its parts exist. Only those that do are watched."""
+    has_defaults = bool(function.__defaults__ or function.__kwdefaults__)
+    return function.__code__, has_defaults, len(vars(function)), *map(_is_set, function.__closure__ or ())
 
 
 def _is_set(cell: types.CellType) -> bool:

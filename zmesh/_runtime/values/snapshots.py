@@ -46,7 +46,7 @@ _BY_IDENTITY = (
     type(vars(collections.namedtuple("Point", "x"))["x"]),
 )
 _SCALARS = frozenset((bool, int, float, complex, str, bytes, range, object, type(None)))
-_HANDLE_MODULES = ("zmesh.actor", "zmesh.remote_function")
+_HANDLE_MODULES = ("zmesh.actor", "zmesh.dag", "zmesh.remote_function")
 _IMMUTABLE_MODULES = ("pyarrow.lib", "typing", "re", "logging")  # a logger is pickled as its name
 
 _log = Log("zmesh")
