@@ -126,7 +126,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh.train": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.train"),
     "zmesh.air": ("zmesh.air", "zmesh._runs", "zmesh.train"),
     "zmesh.data": (*PUBLIC, "zmesh.cloudpickle", "zmesh.data", "zmesh.train.torch"),
-    "zmesh.rl": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.rl"),
+    "zmesh.rl": (*PUBLIC, "zmesh._runs", "zmesh.tune", "zmesh.train", "zmesh.rl"),
     "zmesh._dashboard": (*PUBLIC, "zmesh._dashboard", "zmesh._runtime.host.processes"),
     "cli": (
         *(

@@ -271,6 +271,15 @@ def test_examples_of_learning_leave_pictures(tmp_path: pathlib.Path, command: An
     assert left == {path.name for path in tmp_path.iterdir()}
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_self_play_beats_a_random_player_without_illegal_moves(tmp_path, seed):
+    pytest.importorskip("pettingzoo", reason="in the extra `libraries`")
+    done = run_example(tmp_path, "rl_self_play.py", "--seed", str(seed))
+    assert done.returncode == 0, done.stderr
+    assert "illegal moves: 0\n" in done.stdout
+    assert float(re.search(r"won ([\d.]+)%", done.stdout)[1]) >= 85
+
+
 def test_the_pole_leaves_a_curve_a_film_and_a_checkpoint(tmp_path: pathlib.Path) -> None:
     for package in ("gymnasium", "pygame", "PIL", "matplotlib"):
         pytest.importorskip(package, reason="in the extra `libraries`")

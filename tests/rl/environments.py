@@ -119,3 +119,56 @@ class Chase:
         rewards = {one: 1.0 * len(caught) if one == "hunter" else -1.0 * (one in caught) for one in actions}
         terminated = {one: one in caught or not self.places for one in actions}
         return seen, rewards, terminated, dict.fromkeys(actions, self.steps == 5), {}
+
+
+class Drift(gymnasium.Env):
+    """Random observations, with rewards that depend on them and on the action. Masked actions raise an error."""
+
+    def __init__(self, config):
+        self.config = config
+        self.action_space = spaces.Box(-2, 3, (2,)) if config.get("continuous") else spaces.Discrete(3)
+        self.observation_space = spaces.Box(-9, 9, (2, 3))
+        if config.get("masked"):
+            self.observation_space = spaces.Dict(action_mask=spaces.MultiBinary(3), a=self.observation_space)
+
+    def observe(self):
+        self.state = self.np_random.uniform(-1, 3, (2, 3)).astype(np.float32)
+        if not self.config.get("masked"):
+            return self.state
+        self.mask = self.np_random.permutation(np.int8([0, 1, 1]))
+        return {"action_mask": self.mask, "a": self.state}
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        return self.observe(), {}
+
+    def step(self, action):
+        assert not self.config.get("masked") or self.mask[action], "illegal action"
+        reward = float(self.state[0, 0] * np.sum(action)) + self.config.get("bonus", {}).get(1, 0)
+        end = self.np_random.random()
+        return self.observe(), reward, end < 0.1, end > 0.95, {"end": end}
+
+
+class DriftInTurns:
+    """Two agents take turns in `Drift`, and each loses half of what the other wins."""
+
+    possible_agents = (0, 1)
+
+    def __init__(self, config):
+        self.env = Drift(config)
+
+    def observation_space(self, agent):
+        return self.env.observation_space
+
+    def action_space(self, agent):
+        return self.env.action_space
+
+    def reset(self, *, seed=None, options=None):
+        self.turn = 0
+        return {0: self.env.reset(seed=seed)[0]}, {}
+
+    def step(self, actions):
+        observation, reward, *flags, _ = self.env.step(actions[self.turn])
+        self.turn = 1 - self.turn
+        rewards = {self.turn: -reward / 2, 1 - self.turn: reward}
+        return {self.turn: observation}, rewards, *(dict.fromkeys((0, 1), flag) for flag in flags), {}

@@ -41,8 +41,8 @@ def test_chains_of_rllib_set_options_and_copies_are_apart() -> None:
         ("training", {"model": {}}, r"use rl_module\(model_config"),
         ("env_runners", {"num_rollout_workers": 2}, "use num_env_runners"),
         ("env_runners", {"gym_env_vectorize_mode": "async"}, "Set num_env_runners to use more cores"),
-        ("callbacks", {"on_episode_step": print}, "use a Gymnasium wrapper"),
-        ("learners", {"num_learners": 2}, "the learner always runs in the driver"),
+        ("callbacks", {"on_episode_created": print}, "use on_episode_start"),
+        ("learners", {"num_learners": -1}, "num_learners must be a non-negative integer"),
         ("rl_module", {"model_config": {"conv_filters": [16, 8, 4]}}, "conv_filters must be"),
     ],
 )

@@ -197,3 +197,36 @@ def test_steps_of_the_present_policy_are_judged_as_by_ppo_and_unlikely_ones_coun
     later = ours._postprocess(fragment)
     last = np.array([5, 11])  # rows of the last step: nothing comes after them
     assert later.advantages[last] == pytest.approx(now.advantages[last] / 4, abs=1e-5)
+
+
+def test_steps_are_replayed_in_proportion_to_their_errors():
+    replay, rng = ReplayBuffer(capacity=100, alpha=0.5, beta=1.0), np.random.default_rng(0)
+    replay.add([fragment_of(1, steps=20)])
+    replay.report_errors(-replay.sample(2000, rng, 0.9)[0][:, 0])
+    drawn = replay.sample(200_000, rng, 0.9)[0][:, 0]
+    errors, counts = np.unique(drawn, return_counts=True)
+    assert len(errors) == 40
+    assert counts / counts.sum() == pytest.approx(errors**0.5 / (errors**0.5).sum(), rel=0.1)
+    np.testing.assert_allclose(replay.weights, drawn**-0.5, rtol=1e-4)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_buffer_that_is_restored_with_another_shape_returns_only_real_steps(seed):
+    rng, state, added, survivors = np.random.default_rng(seed), None, set(), 0
+    for first in range(1000, 20_000, 1000):
+        replay = ReplayBuffer(int(rng.integers(1, 300)), alpha=rng.choice([0, 0.6]))
+        replay.load(state)
+        steps = int(rng.integers(3, 30))
+        fragments = [
+            fragment_of(first + 200 * runner, steps, rng.random((steps, 2)) < 0.8)
+            for runner in range(rng.integers(1, 4))
+        ]
+        replay.add(fragments)
+        added.update(*(fragment.rewards[fragment.real].tolist() for fragment in fragments))
+        now, actions, rewards, later, _ = replay.sample(300, rng, 0.9)
+        assert len(now) == 300
+        assert ((later == now + 1) & (actions == now)).all()
+        assert set(rewards.tolist()) <= added
+        survivors += (now < first).any()
+        state = replay.state()
+    assert survivors > 9

@@ -2,8 +2,8 @@
 
 - Train a policy: `train`
 - RLlib's API: `PPOConfig`, `DQNConfig`, `SACConfig`, `APPOConfig`, `IMPALAConfig`, `DefaultModelConfig`, `Algorithm`,
-  `RLModule`
-- Environments: `register_env`, `VecEnv`
+  `RLModule`, `RLlibCallback`
+- Environments: `register_env`, `MultiAgentEnv`, `VecEnv`
 """
 
 from typing import TYPE_CHECKING
@@ -12,6 +12,8 @@ from zmesh._base.lazy import lazy_exports
 
 if TYPE_CHECKING:  # at run time each name is imported when it is first used
     from zmesh.exceptions import DivergedError, EnvError
+    from zmesh.rl._callbacks import RLlibCallback
+    from zmesh.rl._multi_agent.env import MultiAgentEnv
     from zmesh.rl.algorithm import Algorithm
     from zmesh.rl.config import APPOConfig, DefaultModelConfig, DQNConfig, IMPALAConfig, PPOConfig, SACConfig
     from zmesh.rl.envs import register_env
@@ -21,6 +23,8 @@ if TYPE_CHECKING:  # at run time each name is imported when it is first used
 
 _EXPORTS = {
     "zmesh.exceptions": ("DivergedError", "EnvError"),
+    "zmesh.rl._callbacks": ("RLlibCallback",),
+    "zmesh.rl._multi_agent.env": ("MultiAgentEnv",),
     "zmesh.rl.algorithm": ("Algorithm",),
     "zmesh.rl.config": ("APPOConfig", "DQNConfig", "DefaultModelConfig", "IMPALAConfig", "PPOConfig", "SACConfig"),
     "zmesh.rl.envs": ("register_env",),
@@ -37,8 +41,10 @@ __all__ = [
     "DivergedError",
     "EnvError",
     "IMPALAConfig",
+    "MultiAgentEnv",
     "PPOConfig",
     "RLModule",
+    "RLlibCallback",
     "SACConfig",
     "VecEnv",
     "register_env",

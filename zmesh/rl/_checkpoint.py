@@ -20,7 +20,7 @@ from zmesh._version import __version__
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.networks import Array
 
-FORMAT = 1
+FORMAT = 2  # 1 had plain JSON options, no buffers of modules, and no replay buffer
 STATE = "state.json"
 COMMITTED = ".zmesh-next"  # the subdirectory with those files of a complete checkpoint that are not in place yet
 ABSENT = "given again"  # the stored placeholder for a value that JSON cannot represent

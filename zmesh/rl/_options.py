@@ -5,13 +5,14 @@ The config methods and error messages are driven by this table. `_types.py` repe
 
 import difflib
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, replace
 from math import inf, isfinite
 from typing import Any
 
 from zmesh._base.validation import is_integer
 from zmesh.exceptions import ConfigError
-from zmesh.tune.search._variants import parts
+from zmesh.tune.search._variants import is_grid, parts
 
 Check = Callable[[Any], bool]
 
@@ -63,6 +64,18 @@ def _is_mapping(value: Any) -> bool:
     return isinstance(value, Mapping)
 
 
+def _is_replay_config(value: Any) -> bool:
+    checks = {"type": lambda kind: True, "capacity": _count(1), "alpha": _number(0), "beta": _number(0)}
+    return _is_mapping(value) and all(key in checks and checks[key](item) for key, item in value.items())
+
+
+def is_prioritized(replay: Mapping[str, Any]) -> bool:
+    """Return whether a `replay_buffer_config` asks for prioritized replay."""
+    return (
+        "prioritized" in str(replay["type"]).lower() if replay.get("type") else bool(replay.keys() & {"alpha", "beta"})
+    )
+
+
 @dataclass(frozen=True, slots=True)
 class Option:
     """The definition of one option.
@@ -108,6 +121,16 @@ COMMON = {
         "env_runners", "auto", _one_of("auto", "NoFilter", "MeanStdFilter"), '"NoFilter", "MeanStdFilter" or "auto"'
     ),
     "sample_timeout_s": Option("env_runners", None, _or_none(_positive), "a positive number of seconds, or None"),
+    "num_learners": Option("learners", 0, _count(0), "a non-negative integer (0 learns in this process)"),
+    "num_cpus_per_learner": Option(
+        "learners", "auto", lambda value: value == "auto" or _number(0)(value), 'a non-negative number, or "auto"'
+    ),
+    "num_gpus_per_learner": Option(
+        "learners",
+        None,
+        _or_none(_number(0)),
+        "a non-negative number, or None to use a GPU of this process if it has one",
+    ),
     "lr": Option("training", 1e-3, _is_schedule, "a positive number, or [[0, number], [step, number], ...]"),
     "gamma": Option("training", 0.99, _number(0, 1), "a number between 0 and 1"),
     "grad_clip": Option("training", 0.5, _or_none(_positive), "a positive number, or None"),
@@ -154,6 +177,8 @@ COMMON = {
     ),
     "restart_failed_env_runners": Option("fault_tolerance", False, FLAG, "True or False"),
     "on_train_result": Option("callbacks", None, _or_none(callable), "a function"),
+    "on_episode_start": Option("callbacks", None, _or_none(callable), "a function"),
+    "on_episode_step": Option("callbacks", None, _or_none(callable), "a function"),
     "on_episode_end": Option("callbacks", None, _or_none(callable), "a function"),
 }
 TORCH = {  # model options that require torch
@@ -169,9 +194,6 @@ TORCH = {  # model options that require torch
     "use_lstm": Option("rl_module", False, FLAG, "True or False"),
     "rl_module_spec": Option(
         "rl_module", None, _or_none(callable), "a torch.nn.Module subclass, or a function that returns a module"
-    ),
-    "num_gpus_per_learner": Option(
-        "learners", None, _or_none(_number(0)), "0, 1, or None to use a GPU for torch networks if one is available"
     ),
 }
 PPO = {
@@ -213,8 +235,11 @@ REPLAYED = {name: one for name, one in COMMON.items() if name != "observation_fi
     "replay_buffer_config": Option(
         "training",
         {},
-        lambda value: set(value) <= {"type", "capacity", "alpha", "beta"} and _count(1)(value.get("capacity", 1)),
-        'a dict such as {"capacity": 100_000}',
+        _is_replay_config,
+        'a dict such as {"type": "PrioritizedEpisodeReplayBuffer", "capacity": 100_000, "alpha": 0.6, "beta": 0.4}',
+    ),
+    "store_buffer_in_checkpoints": Option(
+        "training", None, _one_of(True, False, None), "True, False, or None to store a buffer of up to 256 MB"
     ),
 }
 SAC = REPLAYED | {
@@ -255,7 +280,7 @@ INSTEAD = {  # {unsupported name: what to use instead}
     "num_sgd_iter": "num_epochs",
     "sgd_minibatch_size": "minibatch_size",
     **dict.fromkeys(("env_to_module_connector", "module_to_env_connector", "learner_connector"), "a Gymnasium wrapper"),
-    **dict.fromkeys(("on_episode_start", "on_episode_step", "on_episode_created"), "a Gymnasium wrapper"),
+    "on_episode_created": "on_episode_start",
     **dict.fromkeys(("on_algorithm_init", "on_environment_created"), "ordinary code after build_algo()"),
     "learning_rate": "lr",
     "gae_lambda": "lambda_",
@@ -301,6 +326,29 @@ def check(name: str, value: Any, options: Mapping[str, Option]) -> None:
         is_valid = False
     if not is_valid:
         raise ConfigError(f"{name} must be {options[name].text}; got {value!r}")
+
+
+def defaults(known: Mapping[str, Option], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the default of each option. Two follow RLlib's if an option that depends on them was given."""
+    values = {name: copy(option.default) for name, option in known.items()}
+    if given.keys() & {"kl_coeff", "kl_target"}:
+        values["use_kl_loss"] = True
+    if given.get("target_network_update_freq", 1) != 1:
+        values["tau"] = 1.0
+    return values
+
+
+def merged(base: Any, changes: Any) -> Any:
+    """Merge nested dicts without modifying them. Any other value, or a grid search, replaces the earlier one."""
+    if not all(_is_mapping(value) and not is_grid(value) for value in (base, changes)) or not base:
+        return changes
+    return {**base, **{key: merged(base.get(key), value) for key, value in changes.items()}}
+
+
+def learner_resources(options: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the CPUs and GPUs of a learner actor. As in RLlib, one with a GPU reserves no CPU by default."""
+    cpus, gpus = options["num_cpus_per_learner"], options["num_gpus_per_learner"] or 0
+    return (0 if gpus else 1) if cpus == "auto" else cpus, gpus
 
 
 def at_step(schedule: Any, step: int) -> float:

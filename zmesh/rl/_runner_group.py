@@ -1,6 +1,8 @@
 """A group of environment runners that are called together, as actors or as one runner in this process."""
 
 import logging
+import time
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,7 @@ from zmesh.rl.envs import EnvFactory
 
 TRIES_MAX = 5  # attempts per call; after that, another restart is unlikely to help
 SLOW_RUNNER_S = 30.0  # warn about a runner that takes longer than this
+CLOSE_S = 30.0  # time for a runner to finish its fragment and close its environments
 
 _log = logging.getLogger("zmesh.rl")
 
@@ -46,7 +49,7 @@ class EnvRunnerGroup:
         timeout_s: float | None = None,
         replaces_failed: bool = False,
     ) -> None:
-        self._make_arguments, self._seed = (factory, width, runner_config), seed
+        self._make_arguments, self._seed = (replace(factory, num_workers=count), width, runner_config), seed
         self._timeout_s, self._replaces_failed = timeout_s, replaces_failed
         self._kind = (
             MultiAgentEnvRunner
@@ -62,6 +65,7 @@ class EnvRunnerGroup:
         self._refs: list[ObjectRef[Any]] = []
         self._order = list(range(count))  # runner indices, least recently served by `next_result` first
         self._has_warned = False
+        self._sent_at = [0.0] * count
         self.restarts = 0
         self._runners = [self._create_runner(number) for number in range(max(1, count))]
 
@@ -94,6 +98,7 @@ class EnvRunnerGroup:
     def _send(self, number: int) -> ObjectRef[Any]:
         method, arguments = self._calls[number]
         ref: ObjectRef[Any] = getattr(self._runners[number], method).remote(*arguments)
+        self._sent_at[number] = time.monotonic()
         return ref
 
     def results(self) -> list[Any]:
@@ -113,8 +118,13 @@ class EnvRunnerGroup:
         Args:
             first: A ref to the first argument of the resubmitted call.
         """
-        ready, _ = api.wait([self._refs[number] for number in self._order])
-        number = self._refs.index(ready[0])
+        number = self._order[0]  # its call is the oldest, so it is the first to time out
+        if (timeout := self._time_left(number)) != 0:
+            refs = [self._refs[number] for number in self._order]
+            if timeout is None and not api.wait(refs, timeout=SLOW_RUNNER_S)[0]:
+                self._warn_if_slow(number, wait_s=0)
+            if ready := api.wait(refs, timeout=timeout)[0]:
+                number = self._refs.index(ready[0])
         found = self._result(number)
         method, arguments = self._calls[number]
         self._calls[number] = method, (first, *arguments[1:])
@@ -122,6 +132,11 @@ class EnvRunnerGroup:
         self._order.remove(number)
         self._order.append(number)
         return number, found
+
+    def _time_left(self, number: int) -> float | None:
+        if self._timeout_s is None:
+            return None
+        return max(0.0, self._sent_at[number] + self._timeout_s - time.monotonic())
 
     def _result(self, number: int) -> Any:
         tries = 0
@@ -139,10 +154,10 @@ class EnvRunnerGroup:
                     raise
                 self._replace(number, error)
 
-    def _warn_if_slow(self, number: int) -> None:
+    def _warn_if_slow(self, number: int, wait_s: float = SLOW_RUNNER_S) -> None:
         """Warn once about a runner that is slow to respond."""
         if not self._has_warned and self._timeout_s is None:
-            self._has_warned = not api.wait([self._refs[number]], timeout=SLOW_RUNNER_S)[0]
+            self._has_warned = not api.wait([self._refs[number]], timeout=wait_s)[0]
             if self._has_warned:
                 why = api.explain(self._refs[number])  # slow environments, or no CPU for the actor
                 _log.warning("runner %d has not responded for %.0f s: %s", number, SLOW_RUNNER_S, why)
@@ -151,17 +166,30 @@ class EnvRunnerGroup:
         """Restart a runner and resubmit its call."""
         self.restarts += 1
         _log.warning("restarting runner %d: %s", number, str(error).partition("\n")[0])
-        if self._count:
-            kill(self._runners[number])
+        self._close([self._runners[number]])
         self._runners[number] = self._create_runner(number)
         if self._count:
             self._refs[number] = self._send(number)
 
     def stop(self) -> None:
         """Close the environments and kill the actors."""
-        for one in self._runners:
-            if self._count:
-                kill(one)
-            else:
-                one.close()
-        self._runners, self._calls, self._refs = [], [], []
+        runners, self._runners, self._calls, self._refs = self._runners, [], [], []
+        self._close(runners)
+
+    def _close(self, runners: list[Any]) -> None:
+        if self._count:
+            close_and_kill(runners, min(CLOSE_S, self._timeout_s or CLOSE_S))
+        else:
+            for runner in runners:
+                runner.close()
+
+
+def close_and_kill(actors: list[Any], timeout_s: float = CLOSE_S) -> None:
+    """Call `close` on actors that hold environments, and then kill them."""
+    try:
+        refs = [actor.close.remote() for actor in actors]
+        if refs and (late := api.wait(refs, num_returns=len(refs), timeout=timeout_s)[1]):
+            _log.warning("killing %d actors that did not close their environments within %g s", len(late), timeout_s)
+    finally:
+        for actor in actors:
+            kill(actor)

@@ -83,6 +83,7 @@ class TrainingOptions(TypedDict, total=False):
     training_intensity: Float | None
     num_steps_sampled_before_learning_starts: Int
     replay_buffer_config: Mapping[str, Any] | Domain
+    store_buffer_in_checkpoints: bool | None
     # SAC
     actor_lr: Schedule | None
     critic_lr: Schedule | None
@@ -112,7 +113,7 @@ class MultiAgentOptions(TypedDict, total=False):
     """The options of `AlgorithmConfig.multi_agent`."""
 
     policies: Collection[str] | None
-    policy_mapping_fn: Callable[[Any, None], str] | None
+    policy_mapping_fn: Callable[[Any, Any], str] | None
     policies_to_train: Collection[str] | None
 
 
@@ -139,6 +140,8 @@ class CallbackOptions(TypedDict, total=False):
     """The options of `AlgorithmConfig.callbacks`."""
 
     on_train_result: Callable[..., object] | None
+    on_episode_start: Callable[..., object] | None
+    on_episode_step: Callable[..., object] | None
     on_episode_end: Callable[..., object] | None
 
 
@@ -162,4 +165,6 @@ class TrainOptions(
     vf_share_layers: bool | None
     use_lstm: bool
     rl_module_spec: Callable[..., object] | None
+    num_learners: int
+    num_cpus_per_learner: float | Literal["auto"]
     num_gpus_per_learner: float | None

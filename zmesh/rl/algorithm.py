@@ -6,38 +6,51 @@ import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from math import ceil, isfinite, nan
+from functools import partial
+from importlib.util import find_spec
+from math import ceil, floor, inf, isfinite, nan
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
 from zmesh._api import cluster
 from zmesh._api import functions as api
+from zmesh._base.extras import missing_package
 from zmesh._base.urls import redact
 from zmesh._runs.storage import is_url, plain_path
-from zmesh.exceptions import ConfigError, DivergedError
-from zmesh.rl import _checkpoint, _plots
+from zmesh.exceptions import ActorError, ConfigError, DivergedError, PlacementGroupUnschedulableError
+from zmesh.rl import _checkpoint, _plots, _stored_options
+from zmesh.rl._callbacks import split_callbacks
+from zmesh.rl._learners import masks
 from zmesh.rl._learners.actor_critic import is_image_space
 from zmesh.rl._learners.appo import APPO
 from zmesh.rl._learners.dqn import DQN
 from zmesh.rl._learners.fragment import Episode, Fragment
 from zmesh.rl._learners.ppo import PPO
 from zmesh.rl._learners.sac import SAC
+from zmesh.rl._learners.sharding import PeerLostError
+from zmesh.rl._metrics import Metrics, MetricsLogger
 from zmesh.rl._multi_agent.team import (
     DEFAULT,
     JointEnv,
     MultiAgentLearner,
+    PolicyMapping,
+    StoredMapping,
     assign_policies,
-    policy_mapping_from,
     policy_spaces,
 )
+from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
-from zmesh.rl._runner_group import EnvRunnerGroup
+from zmesh.rl._runner_group import TRIES_MAX, EnvRunnerGroup
+from zmesh.rl._seeding import GlobalGenerators
+from zmesh.rl._unused_options import check_unused, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
 
 if TYPE_CHECKING:
+    from zmesh.rl._learner_group import LearnerGroup
     from zmesh.rl._types import CheckpointLike, EnvLike
 
 ENVS = 16  # the default total number of environments over all runners
@@ -45,6 +58,7 @@ EVALUATED_ENVS = 10  # the maximum number of environments per evaluation runner
 REPLAYED_STEPS = 16  # steps sampled between updates by off-policy algorithms
 REPLAYED_MIN = 1000  # minimum steps per `train()` call for off-policy algorithms
 DIVERGED_MAX = 3  # consecutive updates with a non-finite loss before DivergedError
+STORED_REPLAY_BYTES = {True: inf, False: 0, None: 256e6}  # by the value of store_buffer_in_checkpoints
 NORM = "gradients_default_optimizer_global_norm"
 
 
@@ -72,24 +86,24 @@ class Algorithm:
         if config.env is None:
             raise ConfigError('the config has no environment. Set one, as in PPOConfig().environment("CartPole-v1")')
         self.config = config.copy()
-        self._options = options = config.to_dict()
-        self._factory = self._factory_for(options["env_config"])
-        probe = self._factory.make()
-        self._policy_agents = assign_policies(probe, options)
-        self._spaces = (
-            {DEFAULT: Spaces(probe, self._factory)}
-            if self._policy_agents is None
-            else policy_spaces(probe, self._factory, self._policy_agents)
-        )
-        if hasattr(probe, "close"):
-            probe.close()
+        self._options = options = self.config.to_dict()
+        if "train_batch_size" not in options:
+            options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
+        check_unused(options, config.known)
+        if options["num_learners"] > 1 and find_spec("torch") is None:
+            raise missing_package("num_learners above 1", "torch")
         self._entropy = np.random.SeedSequence(options["seed"]).entropy
         self._is_off_policy = "replay_buffer_config" in options  # DQN and SAC
-        self._learner: Any = (
-            self._create_learner(self._spaces[DEFAULT], self._seed(0))
-            if self._policy_agents is None
-            else MultiAgentLearner(self._create_learner, self._spaces, options["policies_to_train"], self._seed(0))
-        )
+        self._legacy_actions = False
+        self._factory = self._factory_for(options["env_config"])
+        with self._global_generators():
+            self._probe()
+        self._build_learner()
+        self._callbacks, self._runner_callbacks = split_callbacks(options)
+        self._metrics = {"env_runners": Metrics(), "result": Metrics()}
+        self._missing: set[str] = set()  # options that the checkpoint could not store
+        self._learner_restarts = 0
+        self._has_warned = False
         self.episodes: list[Episode] = []
         self.iteration = self._steps = 0
         self._seconds = 0.0
@@ -102,13 +116,50 @@ class Algorithm:
     def _factory_for(self, env_config: dict[str, Any]) -> EnvFactory:
         given = self._options
         spaces = {name: given[name] for name in ("observation_space", "action_space")}
-        return replace(env_factory(given["env"], env_config), **spaces)
+        factory = env_factory(given["env"], env_config)
+        return replace(factory, **spaces, num_workers=given["num_env_runners"], legacy_actions=self._legacy_actions)
 
-    def _create_learner(self, spaces: Spaces, seed: np.random.SeedSequence) -> Any:
-        if self.config.name == "SAC" and is_image_space(spaces.observation):
-            raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
-        given = self._options | {"observation_space": spaces.observation, "action_space": spaces.action}
-        return LEARNERS[self.config.name](given, spaces.inputs, spaces.outputs, spaces.is_discrete, seed)
+    def _global_generators(self) -> GlobalGenerators:
+        return GlobalGenerators(None if self._options["seed"] is None else self._seed(0))
+
+    def _probe(self) -> None:
+        """Find the policies and their spaces, with a temporary environment."""
+        env = self._factory.make()
+        try:
+            self._policy_agents = assign_policies(env, self._options)
+            self._spaces = (
+                {DEFAULT: Spaces(env, self._factory)}
+                if self._policy_agents is None
+                else policy_spaces(env, self._factory, self._policy_agents)
+            )
+        finally:
+            if hasattr(env, "close"):
+                env.close()
+        for spaces in self._spaces.values():
+            if self.config.name == "SAC" and is_image_space(spaces.observation):
+                raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
+            has_mask = masks.KEY in getattr(spaces.observation, "spaces", ()) and not self._options.get(
+                "rl_module_spec"
+            )
+            if has_mask and masks.mask_columns(spaces.observation, spaces.action) is None:
+                warn_unused(masks.KEY, "masking requires Discrete(n) actions and a Box or MultiBinary mask of size n")
+
+    def _build_learner(self) -> None:
+        count = self._options["num_learners"]
+        # Callbacks and environments may be impossible to pickle, and learner actors do not need them.
+        unneeded = ("on_", "env", "evaluation_", "policy_mapping_fn")
+        options = {name: value for name, value in self._options.items() if not name.startswith(unneeded)}
+        create = partial(
+            _create_learner, self.config.name, options, self._spaces, bool(self._policy_agents), self._seed(0)
+        )
+        with self._global_generators():
+            self._learner: Any = create("cpu" if count else None)
+        self._learner_group: LearnerGroup | None = None
+        if count:
+            from zmesh.rl import _learner_group  # imports Train
+
+            with_torch = count > 1 or getattr(self._learner.policy(), "net", None) is not None
+            self._learner_group = _learner_group.LearnerGroup(self._learner, create, count, with_torch)
 
     def _seed(self, purpose: int) -> np.random.SeedSequence:
         """Return a seed for the current step count. `purpose` is 0 for the learner, 1 for runners, 2 for evaluation."""
@@ -121,39 +172,49 @@ class Algorithm:
         env: "EnvLike | None" = None,
         env_config: dict[str, Any] | None = None,
         rl_module_spec: Callable[..., object] | None = None,
+        **options: Any,
     ) -> "Algorithm":
         """Load an algorithm saved by `save_to_path`.
 
         Args:
             path: The checkpoint directory, or a `Checkpoint`.
             env, env_config, rl_module_spec: The original values. Required only if the checkpoint could not store them,
-                which is the case for anything but IDs, classes from imported modules, and JSON values.
+                which is the case for anything but IDs, classes from imported modules, and plain data.
+            options: Options that replace the stored ones, such as `num_learners`, or that could not be stored, such as
+                `policy_mapping_fn`. Methods that need a missing option raise ConfigError.
 
         Raises:
             ConfigError: There is no checkpoint at `path`, or the environment must be passed explicitly.
         """
-        facts, _ = _checkpoint.read(path)
-        config = config_of(facts["algo"])
-        options = {name: value for name, value in facts["options"].items() if value != _checkpoint.ABSENT}
+        facts, arrays = _checkpoint.read(path)
         found = _checkpoint.environment_of(facts["env"]) if env is None else env
         if found is None or (env_config is None and facts["options"].get("env_config") == _checkpoint.ABSENT):
             raise ConfigError(
                 f"cannot recreate the environment {facts['env_name']} from the checkpoint. Import its module first, "
                 "or pass it: Algorithm.from_checkpoint(path, env=..., env_config=...)"
             )
-        if "rl_module_spec" in facts["options"]:
-            options["rl_module_spec"] = rl_module_spec or _checkpoint.module_of(facts["options"]["rl_module_spec"])
-        if facts.get("seats"):
-            options["policy_mapping_fn"] = policy_mapping_from(facts["seats"])
-        config.environment(found).set(**options)
-        made = cls(config if env_config is None else config.environment(env_config=env_config))
-        made.restore_from_path(path)
+        is_instance = hasattr(env, "step") and not isinstance(env, type) and getattr(env, "spec", None) is None
+        if is_instance and env_config is None:
+            env_config = {}  # the caller has configured it
+        named = {"env_config": env_config, "rl_module_spec": rl_module_spec}
+        options |= {name: value for name, value in named.items() if value is not None}
+        options, missing = _stored_options.load_options(facts, options)
+        made = cls(config_of(facts["algo"]).environment(found).set(**options))
+        made._missing = missing
+        if facts["format"] == 1 and options.get("rl_module_spec"):  # the original seed recreates its random buffers
+            made._entropy = facts["entropy"]
+            made._build_learner()
+        made._restore(facts, arrays)
         return made
 
     @property
     def threshold(self) -> float | None:
         """The return at which the environment is considered solved, or None if it does not define one."""
         return self._factory.threshold
+
+    @property
+    def _runner_restarts(self) -> int:
+        return self._restarts + (self._runners.restarts if self._runners else 0)
 
     def train(self) -> dict[str, Any]:
         """Run one training iteration: sample a batch and learn from it.
@@ -166,7 +227,10 @@ class Algorithm:
             DivergedError: The loss was not finite in several consecutive updates.
             Exception: An environment raised an exception. A note identifies the environment and the step.
         """
+        self._check_trainable()
         begun = time.perf_counter()
+        if self._learner_group is not None:
+            self._with_learners(lambda group: None)  # before the runners, which might take the CPUs of a GPU's host
         every = self._options["evaluation_interval"]
         evaluates = bool(every) and (self.iteration + 1) % every == 0
         evaluates_beside = evaluates and self._options["evaluation_parallel_to_training"]
@@ -174,8 +238,9 @@ class Algorithm:
             self._ask_evaluators()
         steps_before = self._steps
         before, timers = len(self.episodes), {"sample_s": 0.0, "learn_s": 0.0}
+        learned: dict[str, dict[str, float]] = {}
         while True:
-            learned = self._train_once(timers)
+            learned |= {name: stats or learned.get(name, {}) for name, stats in self._train_once(timers).items()}
             has_enough = not self._is_off_policy or self._steps - steps_before >= REPLAYED_MIN
             if has_enough and time.perf_counter() - begun >= (self._options["min_time_s_per_iteration"] or 0):
                 break
@@ -192,25 +257,78 @@ class Algorithm:
             "env_runners": _episode_metrics(window)
             | {"num_episodes": len(self.episodes) - before, "num_episodes_lifetime": len(self.episodes)},
             "learners": learned,
-            "num_runner_restarts": self._restarts + (self._runners.restarts if self._runners else 0),
+            "num_runner_restarts": self._runner_restarts,
+            "num_learner_restarts": self._learner_restarts,
             "num_env_steps_dropped_lifetime": self._dropped,
             "timers": timers,
         }
-        if self._options["on_train_result"] is not None:
-            self._options["on_train_result"](algorithm=self, result=result)
+        self._metrics["env_runners"].report(result["env_runners"])
+        logger = MetricsLogger()
+        self._callbacks.call("on_train_result", algorithm=self, result=result, metrics_logger=logger)
+        self._metrics["result"].add(logger.take())
+        self._metrics["result"].report(result)
         return result
+
+    def _check_trainable(self) -> None:
+        """Reject what prevents training. The policy of such a checkpoint can still be loaded and used."""
+        callbacks = {name for name in self._missing if name.startswith("on_")}
+        _stored_options.require(self._missing - callbacks - {"evaluation_config"})
+        for name in sorted(callbacks):
+            _log.warning("training without %s, which a checkpoint cannot store. Pass it to from_checkpoint()", name)
+        self._missing -= callbacks
+        if self.config.name == "SAC" and not self._legacy_actions:
+            for spaces in self._spaces.values():
+                if not spaces.action.is_bounded("both"):
+                    raise ConfigError(
+                        f"SAC requires finite bounds for every action; got {spaces.action}. Set them, or use PPO"
+                    )
+
+    def _with_learners(self, call: Callable[["LearnerGroup"], Any]) -> Any:
+        """Call a function with the running learner actors. If one dies, restart them and try again."""
+        group, tries = self._learner_group, 0
+        assert group is not None
+        while True:
+            try:
+                if not group.is_running:
+                    self._start_learners(group)
+                return call(group)
+            except BaseException as error:
+                group.stop()  # some actors may be in the middle of the update
+                tries += 1
+                if tries == TRIES_MAX or not isinstance(error, ActorError | PeerLostError):
+                    raise
+                self._learner_restarts += 1
+                _log.warning("restarting the learners: %s", str(error).partition("\n")[0])
+
+    def _start_learners(self, group: "LearnerGroup") -> None:
+        """Start the learner actors. If the loss of a host becomes known meanwhile, start them with fewer CPUs."""
+        cpus, gpus = learner_resources(self._options)
+        if cpus and self._options["num_env_runners"]:
+            self._stop_runners()  # they may hold all the CPUs that are left
+        while True:
+            share = self._cpu_share()
+            try:
+                group.start(cpus * share, gpus)
+                if self._cpu_share() >= share:
+                    return
+            except PlacementGroupUnschedulableError:
+                if self._cpu_share() >= share:
+                    raise
+            group.stop()
 
     def _train_once(self, timers: dict[str, float]) -> dict[str, dict[str, float]]:
         """Sample and learn once, and return the learner metrics of each policy."""
         begun = time.perf_counter()
         fragments = self._sample()
-        for fragment in fragments:
-            self._note_episodes(fragment)
         sampled = time.perf_counter()
-        learned = self._learner.learn(fragments, self._steps)
+        if self._learner_group is None:
+            learned = self._learner.learn(fragments, self._steps)
+        else:
+            learned = self._with_learners(lambda group: group.learn(fragments, self._steps))
         self._updates += 1
         learned = {DEFAULT: learned} if self._policy_agents is None else learned
-        self._check(list(learned.values()))
+        if updated := [stats for stats in learned.values() if stats]:
+            self._check(updated)
         timers["sample_s"] += sampled - begun
         timers["learn_s"] += time.perf_counter() - sampled
         return learned
@@ -233,7 +351,7 @@ class Algorithm:
             self._runners = self._create_runners(
                 self._factory, actors, width, runner_config, self._seed(1), self._cpus()
             )
-        batch = REPLAYED_STEPS if self._is_off_policy else self._options["train_batch_size_per_learner"]
+        batch = REPLAYED_STEPS if self._is_off_policy else self._options["train_batch_size"]
         steps = -(-batch // (width * max(1, actors)))
         if self._options["rollout_fragment_length"] != "auto":
             piece = self._options["rollout_fragment_length"]
@@ -243,10 +361,10 @@ class Algorithm:
             self._asked_at = [self._updates] * actors
         if actors and "max_lag" in self._options:
             return self._first_fragments(batch)
-        fragments = self._runners.results()
+        samples = self._runners.results()
         if actors:
             self._runners.submit("sample", self._learner.policy(), steps)
-        return fragments
+        return [self._note_sample(sample) for sample in samples]
 
     def _first_fragments(self, batch: int) -> list[Fragment]:
         """Collect fragments as they arrive until they total `batch` steps, dropping those from stale policies.
@@ -256,20 +374,31 @@ class Algorithm:
         assert self._runners is not None
         policy = api.put(self._learner.policy())
         found: list[Fragment] = []
-        while sum(one.rewards.size for one in found) < batch:
-            number, fragment = self._runners.next_result(policy)
+        while sum(one.real.size for one in found) < batch:
+            number, sample = self._runners.next_result(policy)
+            fragment = self._note_sample(sample)
             if self._updates - self._asked_at[number] <= self._options["max_lag"]:
                 found.append(fragment)
             else:
-                self._note_episodes(fragment)
                 self._dropped += fragment.size
             self._asked_at[number] = self._updates
         return found
 
     def _needs(self) -> dict[str, Any]:
-        """Return the `RunnerConfig` fields that depend on the policies and agents."""
+        """Return the `RunnerConfig` fields that training and evaluation share."""
         policy = self._learner.policy()
-        return {"with_torch": getattr(policy, "net", None) is not None, "policy_agents": self._policy_agents}
+        return {
+            "with_torch": getattr(policy, "net", None) is not None,
+            "policy_agents": self._policy_agents,
+            "policy_mapping": self._mapping(),
+            "callbacks": self._runner_callbacks or None,
+            "is_seeded": self._options["seed"] is not None,
+        }
+
+    def _mapping(self) -> PolicyMapping | None:
+        _stored_options.require(self._missing & {"policy_mapping_fn"})
+        function = self._options["policy_mapping_fn"]
+        return None if function is None else PolicyMapping(function, list(self._spaces))
 
     def _create_runners(
         self,
@@ -287,24 +416,46 @@ class Algorithm:
             factory, count, width, runner_config, seed, resources, given["sample_timeout_s"], restarts
         )
 
-    def _cpus(self) -> float:
-        """Return the CPUs to reserve per actor, reduced if the cluster cannot fit all actors otherwise."""
+    def _cpu_share(self) -> float:
+        """Return the fraction of its CPUs that each actor reserves: less than 1 if not all would fit otherwise."""
         given = self._options
         beside = given["evaluation_num_env_runners"] if given["evaluation_parallel_to_training"] else 0
-        count, cpus = int(given["num_env_runners"] + beside), float(given["num_cpus_per_env_runner"])
-        there = float(cluster.cluster_resources().get("CPU", 0)) if count else 0.0
-        if not there or count * cpus <= there:
-            return cpus
-        _log.warning("%d runner actors are sharing %g CPUs; fewer runners would be just as fast", count, there)
-        return cpus / ceil(count * cpus / there)
+        needed = (given["num_env_runners"] + beside) * given["num_cpus_per_env_runner"]
+        needed += given["num_learners"] * learner_resources(given)[0]
+        there = float(cluster.cluster_resources().get("CPU", 0)) if needed else 0.0
+        if not there or needed <= there:
+            return 1.0
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning("actors that need %g CPUs are sharing %g; fewer actors would be just as fast", needed, there)
+        return floor(1000 / ceil(needed / there)) / 1000  # rounding up could leave no room for the last actor
 
-    def _note_episodes(self, fragment: Fragment) -> None:
+    def _cpus(self) -> float:
+        """Return the CPUs to reserve per runner actor."""
+        return float(self._options["num_cpus_per_env_runner"] * self._cpu_share())
+
+    def _note_sample(self, sample: Any) -> Any:
+        """Record the episodes and metrics of a runner's result, and return its fragment."""
+        fragment, entries = sample if self._runner_callbacks else (sample, ())
         taken = np.cumsum(fragment.real.sum(1))  # by all environments of the runner, after each of its steps
+        metrics, logger = self._metrics["env_runners"], MetricsLogger()
         for one in fragment.episodes:
-            self.episodes.append(replace(one, step=self._steps + int(taken[one.step])))
-            if self._options["on_episode_end"] is not None:
-                self._options["on_episode_end"](episode=self.episodes[-1], algorithm=self)
+            self.episodes.append(Episode(self._steps + int(taken[one.step]), one.total, one.length, one.agents))
+            metrics.add(one.metrics)
+            if one.policies:
+                self._note_policies(one, logger, self._options["metrics_num_episodes_for_smoothing"])
+            self._callbacks.call("on_episode_end", episode=self.episodes[-1], algorithm=self, metrics_logger=logger)
+        metrics.add([*entries, *logger.take()])
         self._steps += fragment.size
+        return fragment
+
+    def _note_policies(self, episode: Episode, logger: MetricsLogger, window: int | None) -> None:
+        """Log the return of each policy, and remember its agents, which tells whether the mapping varies."""
+        for agent, name in (episode.policies or {}).items():
+            if self._policy_agents and agent not in self._policy_agents[name]:
+                self._policy_agents[name] += (agent,)
+            if episode.agents and agent in episode.agents:
+                logger.log_value(("module_episode_returns_mean", name), episode.agents[agent], window=window)
 
     def _check(self, learned: list[dict[str, float]]) -> None:
         is_finite = all(isfinite(value) for one in learned for value in one.values())
@@ -324,6 +475,7 @@ class Algorithm:
         return self._take_evaluation()
 
     def _ask_evaluators(self) -> None:
+        _stored_options.require(self._missing & {"evaluation_config"})
         given, changes = self._options, self._options["evaluation_config"] or {}
         actors, count = given["evaluation_num_env_runners"], given["evaluation_duration"]
         runners = max(1, actors)
@@ -332,7 +484,7 @@ class Algorithm:
             width = 1 if by_steps else min(EVALUATED_ENVS, -(-count // runners))
             runner_config = RunnerConfig(changes.get("explore", False), **self._needs())
             factory = (
-                self._factory_for(given["env_config"] | changes["env_config"])
+                self._factory_for(merged(given["env_config"], changes["env_config"]))
                 if "env_config" in changes
                 else self._factory
             )
@@ -346,7 +498,13 @@ class Algorithm:
     def _take_evaluation(self) -> dict[str, Any]:
         assert self._evaluators is not None
         episodes = [one for part in self._evaluators.results() for one in part]
-        return {"env_runners": _episode_metrics(episodes) | {"num_episodes": len(episodes)}}
+        result = _episode_metrics(episodes) | {"num_episodes": len(episodes)}
+        metrics, logger = Metrics(), MetricsLogger()
+        for episode in episodes:
+            self._note_policies(episode, logger, None)
+            metrics.add([*episode.metrics, *logger.take()])
+        metrics.report(result)
+        return {"env_runners": result}
 
     def get_module(self, module_id: str = DEFAULT) -> RLModule:
         """Return a snapshot of the current policy, or of the policy named `module_id`.
@@ -378,7 +536,7 @@ class Algorithm:
         modules = {name: self.get_module(name) for name in self._spaces}
         try:
             if self._policy_agents is not None:
-                joint = JointEnv(env, modules, self._policy_agents)
+                joint = JointEnv(env, modules, self._mapping() or StoredMapping(self._policy_agents))
                 return _plots.record(joint, joint.act, path)
             remembered = modules[DEFAULT].get_initial_state()
             return _plots.record(env, lambda observation: modules[DEFAULT].action(observation, remembered), path)
@@ -403,14 +561,22 @@ class Algorithm:
                 "upload the directory"
             )
         target = plain_path(path or tempfile.mkdtemp(prefix="zmesh-algorithm-"))
-        given = {name: value for name, value in self.config.items() if name != "env" and not name.startswith("on_")}
-        learner, arrays = self._learner.state()
+        options = _stored_options.store_options(self.config)
+        if self.config._is_batch_total and "train_batch_size_per_learner" in options:  # num_learners may change
+            options["train_batch_size"] = options.pop("train_batch_size_per_learner")
+        learner, arrays = self._learner.state(STORED_REPLAY_BYTES[self._options.get("store_buffer_in_checkpoints")])
+        seats = {name: list(map(str, agents)) for name, agents in (self._policy_agents or {}).items()}
+        recent = self.episodes[-self._options["metrics_num_episodes_for_smoothing"] :] if seats else []
         facts = {
             "algo": self.config.name,
             "env": _checkpoint.as_json(self.config.env),
             "env_name": self._factory.name,
-            "options": {name: _checkpoint.as_json(value) for name, value in given.items()},
-            "seats": _checkpoint.as_json(self._policy_agents),
+            "options": options | dict.fromkeys(self._missing, _checkpoint.ABSENT),
+            "seats": seats or None,
+            "legacy_actions": self._legacy_actions,
+            "counters": [self._dropped, self._runner_restarts, self._learner_restarts],
+            "metrics": {name: metrics.state() for name, metrics in self._metrics.items()},
+            "agent_returns": _stored_options.encode_or_absent([episode.agents for episode in recent]),
             "entropy": self._entropy,
             "iteration": self.iteration,
             "steps": self._steps,
@@ -430,27 +596,75 @@ class Algorithm:
         facts, arrays = _checkpoint.read(path)
         if facts["algo"] != self.config.name:
             raise ConfigError(f"the checkpoint in {path} is for {facts['algo']}, not {self.config.name}")
+        self._restore(facts, arrays)
+
+    def _restore(self, facts: dict[str, Any], arrays: _checkpoint.Arrays) -> None:
+        if bool(facts.get("seats")) != bool(self._policy_agents):
+            raise ConfigError(
+                f"the checkpoint is for a {'multi' if facts.get('seats') else 'single'}-agent environment"
+            )
+        self.stop()
         self._learner.load(facts["learner"], arrays)
+        for name in self._options.keys() & {"fcnet_activation", "observation_filter"}:
+            if (stored := facts["options"].get(name, self.config.known[name].default)) != self._options[name]:
+                _log.warning("the checkpoint was trained with %s=%r, not %r", name, stored, self._options[name])
+        self._legacy_actions = facts.get("legacy_actions", True)
+        self._factory = replace(self._factory, legacy_actions=self._legacy_actions)
+        for name, spaces in self._spaces.items():
+            env = SimpleNamespace(observation_space=spaces.observation, action_space=spaces.action)
+            self._spaces[name] = Spaces(env, self._factory)
         self._entropy, self.iteration = facts["entropy"], facts["iteration"]
         self._steps, self._seconds = facts["steps"], facts["seconds"]
+        self._dropped, self._restarts, self._learner_restarts = facts.get("counters", (0, 0, 0))
+        self._diverged = 0
+        self._metrics = {name: Metrics(facts.get("metrics", {}).get(name, ())) for name in self._metrics}
         self.episodes = [
             Episode(int(step), total, int(length)) for step, total, length in arrays["history"]["episodes"].tolist()
         ]
-        self.stop()
+        if isinstance(returns := facts.get("agent_returns"), list):
+            for index, agents in enumerate(_stored_options.decode(returns), -len(returns)):
+                self.episodes[index] = replace(self.episodes[index], agents=agents)
 
     def stop(self) -> None:
         """Close the environments and stop the actors. A later `train()` call recreates them."""
-        for one in (self._runners, self._evaluators):
-            if one is not None:
-                one.stop()
-        self._restarts += self._runners.restarts if self._runners else 0
-        self._runners = self._evaluators = None
+        try:
+            self._stop_runners()
+        finally:
+            evaluators, self._evaluators = self._evaluators, None
+            for group in (self._learner_group, evaluators):
+                if group is not None:
+                    group.stop()
+
+    def _stop_runners(self) -> None:
+        runners, self._runners = self._runners, None
+        if runners is not None:
+            self._restarts += runners.restarts
+            runners.stop()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.stop()
+
+
+def _create_learner(
+    algo: str,
+    options: dict[str, Any],
+    spaces: dict[str, Spaces],
+    is_multi_agent: bool,
+    seed: np.random.SeedSequence,
+    device: str | None,
+) -> Any:
+    """Create the learner of all policies. If `device` is None, `num_gpus_per_learner` selects it."""
+
+    def create(spaces: Spaces, seed: np.random.SeedSequence) -> Any:
+        given = options | {"observation_space": spaces.observation, "action_space": spaces.action, "device": device}
+        return LEARNERS[algo](given, spaces.inputs, spaces.outputs, spaces.is_discrete, seed)
+
+    if is_multi_agent:
+        return MultiAgentLearner(create, spaces, options["policies_to_train"], seed)
+    return create(spaces[DEFAULT], seed)
 
 
 def _episode_metrics(episodes: list[Episode]) -> dict[str, Any]:

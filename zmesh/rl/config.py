@@ -1,12 +1,15 @@
 """Algorithm configs with RLlib's builder methods: `PPOConfig().environment("CartPole-v1").build_algo()`."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, Unpack
+import functools
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar, Unpack, cast
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
+from zmesh.rl._callbacks import methods_of
 from zmesh.rl._options import Option
+from zmesh.rl._unused_options import warn_unused
 from zmesh.rl.envs import portable_env
 from zmesh.rl.trainable import APPO, DQN, IMPALA, PPO, SAC, AlgorithmTrainable
 from zmesh.tune.trainables import register_trainable
@@ -16,13 +19,34 @@ if TYPE_CHECKING:
     from zmesh.rl.algorithm import Algorithm
 
 
+class _Default(str):
+    """A default that can be told from the same value given explicitly, also after pickling."""
+
+    __slots__ = ()
+
+
+_TANH: Any = b"tanh".decode()  # not interned, so `is` distinguishes it from a caller's "tanh"
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _keeps_omitted(method: _Method) -> _Method:
+    """Make `learners` use the config's current values for omitted arguments, instead of its signature's defaults."""
+
+    @functools.wraps(method)
+    def call(self: "AlgorithmConfig", *arguments: Any, **given: Any) -> Any:
+        omitted = ("num_learners", "num_cpus_per_learner")[len(arguments) :]
+        return method(self, *arguments, **{name: getattr(self, name) for name in omitted} | given)
+
+    return cast("_Method", call)
+
+
 @dataclass
 class DefaultModelConfig:
     """The architecture of the default networks.
 
     Attributes:
         fcnet_hiddens: The sizes of the hidden layers.
-        fcnet_activation: "tanh" or "relu".
+        fcnet_activation: "tanh" or "relu". If it is not given, DQN uses "relu".
         conv_filters: Convolutions for image observations, as [[channels, kernel size, stride], ...]. Requires torch.
         vf_share_layers: Whether the policy and value function share layers. If None, they do only for images. Sharing
             requires torch.
@@ -30,10 +54,14 @@ class DefaultModelConfig:
     """
 
     fcnet_hiddens: tuple[int, ...] | list[int] = (64, 64)
-    fcnet_activation: Literal["tanh", "relu"] = "tanh"
+    fcnet_activation: Literal["tanh", "relu"] = _TANH
     conv_filters: Sequence[Sequence[int]] | None = None
     vf_share_layers: bool | None = None
     use_lstm: bool = False
+
+    def __post_init__(self) -> None:
+        if self.fcnet_activation is _TANH:
+            self.fcnet_activation = cast("Any", _Default(_TANH))
 
 
 class AlgorithmConfig(Mapping[str, Any]):
@@ -51,6 +79,7 @@ class AlgorithmConfig(Mapping[str, Any]):
     name: ClassVar[str]
     algo_class: ClassVar[type[AlgorithmTrainable]]
     known: ClassVar[dict[str, Option]]
+    _is_batch_total = True  # False if the batch size was given as `train_batch_size_per_learner`
 
     def __init__(self) -> None:
         self._env: Any = None
@@ -59,7 +88,9 @@ class AlgorithmConfig(Mapping[str, Any]):
     def _set(self, method: str, given: Mapping[str, Any]) -> Self:
         mine = [name for name, option in self.known.items() if option.method == method]
         for name, value in given.items():
-            self.set(**{self._name_of(name, mine): value})
+            self._name_of(name, mine)
+            is_merged = name in ("env_config", "evaluation_config", "replay_buffer_config")
+            self.set(**{name: _options.merged(self._given.get(name), value) if is_merged else value})
         return self
 
     def _name_of(self, given: str, among: Iterable[str]) -> str:
@@ -79,12 +110,19 @@ class AlgorithmConfig(Mapping[str, Any]):
                 continue
             known = self._name_of(name, self.known)
             plain = value.item() if getattr(value, "ndim", None) == 0 else value  # of a number of NumPy
+            if isinstance(plain, KeysView | Iterator):  # such as policy names; an iterator could be read only once
+                plain = list(plain)
             _options.check(known, plain, self.known)
             self._given[known] = plain
+            if known == "train_batch_size_per_learner":
+                self._is_batch_total = name != known
         return self
 
     def environment(self, env: "_types.EnvLike | None" = None, **given: "Unpack[_types.EnvironmentOptions]") -> Self:
-        """Set the environment: a Gymnasium ID, a name from `register_env`, a class, a function or an instance."""
+        """Set the environment: a Gymnasium ID, a name from `register_env`, a class, a function or an instance.
+
+        `env_config` is merged recursively into an earlier one. Assign to `config.env_config` to replace it.
+        """
         self._env = self._env if env is None else env
         return self._set("environment", given)
 
@@ -100,15 +138,22 @@ class AlgorithmConfig(Mapping[str, Any]):
         """Set the training hyperparameters."""
         return self._set("training", given)
 
+    @_keeps_omitted
     def learners(
-        self, num_learners: int = 0, num_cpus_per_learner: float | Literal["auto"] = 1, **given: float | None
+        self,
+        num_learners: "_types.Int" = 0,
+        num_cpus_per_learner: float | Literal["auto"] = 1,
+        **given: float | None,
     ) -> Self:
-        """Set `num_gpus_per_learner` to 0 or 1. There is always exactly one learner, which runs in the driver."""
-        if num_learners not in (0, 1):
-            raise ConfigError(
-                f"num_learners must be 0 or 1, because the learner always runs in the driver; got {num_learners!r}. "
-                "Set num_env_runners to use more cores"
-            )
+        """Set where the policy is trained. Omitted options keep their values.
+
+        Args:
+            num_learners: The number of learner actors, which share each batch. The default, 0, learns in this process.
+            num_cpus_per_learner: The CPUs of each actor. The default, "auto", is 1 without a GPU and 0 with one.
+            given: `num_gpus_per_learner`, which may be a fraction.
+        """
+        counts = {"num_learners": num_learners, "num_cpus_per_learner": num_cpus_per_learner}
+        self.set(**{name: value for name, value in counts.items() if value not in (None, getattr(self, name))})
         return self._set("learners", {name: value for name, value in given.items() if value or name in self.known})
 
     def evaluation(self, **given: "Unpack[_types.EvaluationOptions]") -> Self:
@@ -129,17 +174,23 @@ class AlgorithmConfig(Mapping[str, Any]):
                 the action distribution's inputs (n, actions) and the values (n,).
         """
         if isinstance(model_config, DefaultModelConfig):
-            standard = asdict(DefaultModelConfig())
-            model_config = {name: value for name, value in asdict(model_config).items() if value != standard[name]}
+            standard = vars(DefaultModelConfig())
+            model_config = {
+                name: value
+                for name, value in vars(model_config).items()
+                if value != standard[name] or name in self._given or name == "fcnet_activation"
+            }
         given = dict(model_config or {})
+        if isinstance(given.get("fcnet_activation"), _Default):
+            del given["fcnet_activation"]
         return self._set("rl_module", given | ({"rl_module_spec": rl_module_spec} if rl_module_spec else {}))
 
     def multi_agent(self, **given: "Unpack[_types.MultiAgentOptions]") -> Self:
-        """Assign policies to the agents of an environment that follows PettingZoo's parallel API.
+        """Assign policies to the agents of a `MultiAgentEnv` or a PettingZoo environment.
 
         `policies` lists the policy names, `policy_mapping_fn(agent, episode)` returns an agent's policy, and
-        `policies_to_train` lists the policies to update. The mapping function is called once per agent when the
-        algorithm is built, with None as the episode.
+        `policies_to_train` lists the policies to update. The mapping function is called once per agent and episode, in
+        the env runners. Building the algorithm also calls it with trial episodes, to find each policy's spaces.
         """
         if isinstance(policies := given.get("policies"), Mapping):
             if any(policies.values()):
@@ -165,29 +216,37 @@ class AlgorithmConfig(Mapping[str, Any]):
     def callbacks(
         self, callbacks_class: Callable[[], object] | None = None, **given: "Unpack[_types.CallbackOptions]"
     ) -> Self:
-        """Set the callbacks `on_train_result(algorithm=, result=)` and `on_episode_end(episode=, algorithm=)`.
+        """Set `on_episode_start`, `on_episode_step`, `on_episode_end` and `on_train_result`. See `RLlibCallback`.
 
-        `on_train_result` may add entries to the result. An episode has the attributes `total` and `length`, and
-        supports RLlib's `get_return()` and `len(episode)`.
+        An `on_episode_end` that takes `algorithm`, or needs nothing from an env runner, runs in the driver. Its episode
+        then has only `total`, `length`, `get_return()` and `len(episode)`.
 
         Args:
             callbacks_class: A class that defines the callbacks as methods.
             given: Individual callback functions, by name.
         """
         made = None if callbacks_class is None else callbacks_class()
-        methods = {name: getattr(made, name) for name in dir(made) if name.startswith("on_")}
-        return self._set("callbacks", {**methods, **given})
+        return self._set("callbacks", {**methods_of(made), **given})
 
-    def framework(self, framework: str = "torch", **_: Any) -> Self:
-        """Do nothing. Accepted for compatibility with RLlib."""
+    def framework(self, framework: str = "torch", **given: Any) -> Self:
+        """Accept RLlib's `framework("torch")`, and warn about anything else."""
+        for name, value in {f"framework={framework!r}": framework not in ("torch", None), **given}.items():
+            if value:
+                warn_unused(name, "the networks use NumPy or uncompiled torch")
         return self
 
-    def resources(self, **_: Any) -> Self:
-        """Do nothing. Accepted for compatibility with RLlib; set the runners' resources with `env_runners`."""
+    def resources(self, **given: Any) -> Self:
+        """Warn about RLlib's older resource options. Set resources with `env_runners` and `learners`."""
+        for name, value in given.items():
+            if value:
+                warn_unused(name, "resources are set with env_runners() and learners(), as in num_gpus_per_learner=1")
         return self
 
-    def api_stack(self, **_: Any) -> Self:
-        """Do nothing. Accepted for compatibility with RLlib."""
+    def api_stack(self, **given: Any) -> Self:
+        """Accept RLlib's flags for its new API stack, and warn about a request for the old one."""
+        for name, value in given.items():
+            if not value or name not in ("enable_rl_module_and_learner", "enable_env_runner_and_connector_v2"):
+                warn_unused(f"{name}={value!r}", "only RLlib's new API stack is supported")
         return self
 
     @staticmethod
@@ -198,16 +257,19 @@ class AlgorithmConfig(Mapping[str, Any]):
     def copy(self, copy_frozen: bool = False) -> Self:
         """Return a copy that can be modified independently."""
         made = type(self)()
-        made._env, made._given = self._env, dict(self._given)
+        made._env, made._is_batch_total = self._env, self._is_batch_total
+        made._given = {name: dict(value) if type(value) is dict else value for name, value in self._given.items()}
         return made
 
     def to_dict(self) -> dict[str, Any]:
         """Return `env` and all options, including defaults."""
-        return {
-            "env": portable_env(self._env),
-            **{name: one.default for name, one in self.known.items()},
-            **self._given,
-        }
+        options = _options.defaults(self.known, self._given) | self._given
+        return {"env": portable_env(self._env), **{self._key(name): value for name, value in options.items()}}
+
+    def _key(self, name: str) -> str:
+        """Return an option's key in the mapping. The batch size's two names differ only for several learners."""
+        is_shared = self._is_batch_total and self._given.get("num_learners", 0) not in (0, 1)
+        return "train_batch_size" if name == "train_batch_size_per_learner" and is_shared else name
 
     def build_algo(self) -> "Algorithm":
         """Build the algorithm.
@@ -234,7 +296,10 @@ class AlgorithmConfig(Mapping[str, Any]):
             return self._env
         if known not in self.known:
             raise AttributeError(f"{type(self).__name__} has no option {name!r}")
-        return self._given.get(known, self.known[known].default)
+        default = _options.defaults(self.known, self._given)[known]
+        if isinstance(default, dict):  # so that `config.env_config[key] = value` changes this config, and no other
+            return self._given.setdefault(known, default)
+        return self._given.get(known, default)
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):
@@ -245,10 +310,10 @@ class AlgorithmConfig(Mapping[str, Any]):
             self.set(**{name: value})
 
     def __getitem__(self, name: str) -> Any:
-        return self.to_dict()[_options.ALIASES.get(name, name)]
+        return self.to_dict()[self._key(_options.ALIASES.get(name, name))]
 
     def __iter__(self) -> Iterator[str]:
-        return iter([*(["env"] if self._env is not None else []), *self._given])
+        return iter([*(["env"] if self._env is not None else []), *map(self._key, self._given)])
 
     def __len__(self) -> int:
         return len(list(iter(self)))

@@ -14,6 +14,8 @@ import numpy as np
 
 from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._learners.networks import Array
+from zmesh.rl._multi_agent.adapters import TurnBasedEnv, is_multi_agent
+from zmesh.rl._pickling import extensible
 
 COMBINATIONS_MAX = 4096  # the most action combinations of a MultiDiscrete or MultiBinary space
 CONFIG_NAMES = ("config", "env_config", "ctx")  # a parameter with one of these names receives env_config as a dict
@@ -50,6 +52,19 @@ def _arrived(name: str, creator: Callable[..., Any]) -> Registered:
     return Registered(name)
 
 
+class _EnvContext(dict[str, Any]):
+    """`env_config` as an environment receives it, with RLlib's attributes.
+
+    Attributes:
+        worker_index: The number of the runner actor, starting at 1, or 0 in the driver.
+        vector_index: The index of the environment within its runner.
+        num_workers: The number of runner actors.
+    """
+
+    worker_index = vector_index = num_workers = 0
+
+
+@extensible
 @dataclass(frozen=True, slots=True)
 class EnvFactory:
     """A picklable factory for environments.
@@ -60,6 +75,9 @@ class EnvFactory:
         arguments: Keyword arguments for the class or function.
         threshold: The return at which the environment is considered solved, if it defines one.
         observation_space, action_space: If set, override the environment's spaces or supply missing ones.
+        config_name: The argument that holds `env_config` as a dict, if any.
+        worker_index, vector_index, num_workers: The attributes of that dict.
+        legacy_actions: Convert Box actions as the policies in checkpoints of format 1 expect.
     """
 
     name: str
@@ -68,6 +86,11 @@ class EnvFactory:
     threshold: float | None = None
     observation_space: Any = None
     action_space: Any = None
+    config_name: str | None = None
+    worker_index: int = 0
+    vector_index: int = 0
+    num_workers: int = 0
+    legacy_actions: bool = False
 
     def make(self, render_mode: str | None = None) -> Any:
         """Create an environment.
@@ -78,6 +101,10 @@ class EnvFactory:
         shown = {} if render_mode is None else {"render_mode": render_mode}
         # Some environments take options out of their config.
         given = {name: copy.copy(one) if isinstance(one, dict) else one for name, one in self.arguments.items()}
+        if self.config_name is not None:
+            context = given[self.config_name] = _EnvContext(given[self.config_name])
+            context.worker_index, context.vector_index = self.worker_index, self.vector_index
+            context.num_workers = self.num_workers
         if hasattr(self.source, "entry_point"):
             made = self.source.make(disable_env_checker=True, **given, **shown)
         elif callable(self.source):
@@ -92,16 +119,19 @@ class EnvFactory:
         for name in ("observation_space", "action_space"):
             if getattr(self, name) is not None:
                 setattr(made, name, getattr(self, name))
+                if is_multi_agent(made) and (per_agent := getattr(made, f"{name}s", None)):
+                    setattr(made, f"{name}s", dict.fromkeys(per_agent, getattr(self, name)))
         if isinstance(made, type):
             raise ConfigError(
                 f"{self.name} returned the class {made.__name__} instead of an instance. Return {made.__name__}()"
             )
-        missing = [name for name in ("observation_space", "action_space", "reset", "step") if not hasattr(made, name)]
+        spaces = () if is_multi_agent(made) else ("observation_space", "action_space")
+        missing = [name for name in (*spaces, "reset", "step") if not hasattr(made, name)]
         if missing:
             raise ConfigError(
                 f"{self.name} has no attribute {missing[0]}. An environment must implement the gymnasium.Env interface"
             )
-        return made
+        return TurnBasedEnv(made) if hasattr(made, "agent_iter") else made
 
 
 def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFactory:
@@ -119,7 +149,7 @@ def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFac
 
     given = dict(env_config or {})
     if isinstance(env, str) and env in _registered:
-        return EnvFactory(env, _registered[env], _arguments(_registered[env], given))
+        return _of_function(env, _registered[env], given)
     if isinstance(env, str):
         try:
             spec = gymnasium.spec(env)
@@ -129,13 +159,18 @@ def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFac
             ) from None
         return _of_spec(spec, given)
     if isinstance(env, type) or (callable(env) and not hasattr(env, "step")):
-        return EnvFactory(getattr(env, "__name__", type(env).__name__), env, _arguments(env, given))
+        return _of_function(getattr(env, "__name__", type(env).__name__), env, given)
     if not hasattr(env, "step"):
         raise ConfigError(f'env must be an ID such as "CartPole-v1", a class or a function; got {env!r}')
     if hasattr(env, "num_envs"):
         raise ConfigError(f"{env} is a vector environment. Pass a single environment and set num_envs_per_env_runner")
     if getattr(env, "spec", None) is not None:
         return _of_spec(env.spec, given)
+    if given:
+        raise ConfigError(
+            f"env_config cannot be applied to an existing instance of {type(env).__name__}. Pass its class or a "
+            "function instead"
+        )
     return EnvFactory(type(env).__name__, env, {})
 
 
@@ -145,16 +180,16 @@ def _of_spec(spec: Any, given: dict[str, Any]) -> EnvFactory:
     return EnvFactory(spec.id, spec, given, spec.reward_threshold)
 
 
-def _arguments(function: Callable[..., Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Convert env_config to the keyword arguments that the function expects."""
+def _of_function(name: str, function: Callable[..., Any], given: dict[str, Any]) -> EnvFactory:
+    """Return a factory that passes env_config in the form that the function expects."""
     try:
         parameters = list(inspect.signature(function).parameters.values())
     except ValueError:  # some built-in functions have no signature
-        return given
+        parameters = []
     named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
     if named and (named[0].name in CONFIG_NAMES or (named[0].default is named[0].empty and named[0].name not in given)):
-        return {named[0].name: given}
-    return given
+        return EnvFactory(name, function, {named[0].name: given}, config_name=named[0].name)
+    return EnvFactory(name, function, given)
 
 
 def _takes(function: Callable[..., Any], name: str) -> bool:
@@ -183,6 +218,8 @@ class Spaces:
         dtype: The dtype in which observations are stored. uint8 images need a quarter of the memory of float32.
     """
 
+    _rounds = False
+
     def __init__(self, env: Any, factory: EnvFactory) -> None:
         from gymnasium import spaces
 
@@ -198,8 +235,11 @@ class Spaces:
         self.is_discrete = not isinstance(self.action, spaces.Box)
         if not self.is_discrete:
             self.outputs = math.prod(self.action.shape)
-            self._middle, self._half = np.float32(0), np.float32(1)
-            if self.action.is_bounded("both"):  # -1 to 1 of the policy is low to high
+            self._middle: Any = np.float32(0)
+            self._half: Any = np.float32(1)
+            if not factory.legacy_actions:
+                self._scale_actions()
+            elif self.action.is_bounded("both"):
                 self._middle = (self.action.high + self.action.low) / 2
                 self._half = (self.action.high - self.action.low) / 2
             return
@@ -219,6 +259,17 @@ class Spaces:
                 f"{factory.name}: the action space {self.action} has {self.outputs:,} combinations, but the limit is "
                 f"{COMBINATIONS_MAX:,}. Use a Box and round the actions in the environment instead"
             )
+
+    def _scale_actions(self) -> None:
+        """Map a policy's range of -1 to 1 onto each bounded dimension, and 0 to a valid value of the others."""
+        space = self.action
+        bounded = space.bounded_below & space.bounded_above
+        low, high = (np.where(bounded, limit, 0).astype(np.float64) / 2 for limit in (space.low, space.high))
+        self._rounds = space.dtype.kind != "f"
+        dtype = np.float32 if space.dtype == np.float32 else np.float64
+        self._middle = np.where(bounded, high + low, np.clip(0.0, space.low, space.high)).astype(dtype)
+        # Each integer, including the first and the last, gets an equal share of the range.
+        self._half = np.where(bounded, high - low + 0.5 * self._rounds, 1).astype(dtype)
 
     def row(self, observation: Any) -> Array:
         """Flatten an observation.
@@ -262,4 +313,6 @@ class Spaces:
             combined = np.stack(np.unravel_index(chosen, self._choices), axis=1).reshape(-1, *self.action.shape)
             return (combined + self._start).astype(self.action.dtype)
         shaped = chosen.reshape(-1, *self.action.shape) * self._half + self._middle
+        if self._rounds:
+            shaped = np.rint(shaped)
         return np.clip(shaped, self.action.low, self.action.high).astype(self.action.dtype)

@@ -33,7 +33,7 @@ class RLModule:
         from zmesh.rl.algorithm import Algorithm
 
         folder, _, name = str(getattr(path, "path", path)).partition("/learner_group/learner/rl_module/")
-        algorithm = Algorithm.from_checkpoint(folder)
+        algorithm = Algorithm.from_checkpoint(folder, num_learners=1)  # so the driver needs no GPU; none is started
         return algorithm.get_module(name) if name else algorithm.get_module()
 
     def get_initial_state(self) -> Array:

@@ -2,6 +2,7 @@
 
 from typing import Any, ClassVar
 
+from zmesh.rl._options import learner_resources
 from zmesh.tune._execution.resources import PlacementGroupFactory
 from zmesh.tune.trainables import Trainable
 
@@ -13,15 +14,18 @@ class AlgorithmTrainable(Trainable):
 
     @classmethod
     def default_resource_request(cls, config: dict[str, Any]) -> PlacementGroupFactory | dict[str, float]:
-        """Return a trial's resources: one CPU, plus the resources of its runner actors."""
+        """Return a trial's resources: one CPU, plus the resources of its learners and runners."""
         from zmesh.rl.config import config_of
 
         full = config_of(cls.algo).set(**{name: value for name, value in config.items() if name != "env"}).to_dict()
         actor = {"CPU": full["num_cpus_per_env_runner"], "GPU": full["num_gpus_per_env_runner"]}
         evaluator = actor if full["evaluation_parallel_to_training"] else actor | {"CPU": 0}
         actors = [actor] * full["num_env_runners"] + [evaluator] * full["evaluation_num_env_runners"]
+        cpus, gpus = learner_resources(full)
+        actors = [{"CPU": cpus, "GPU": gpus}] * full["num_learners"] + actors  # in the order in which they start
+        own = {"CPU": 1, "GPU": gpus} if gpus and not full["num_learners"] else {"CPU": 1.0}
         booked = [{kind: number for kind, number in one.items() if number} for one in actors if any(one.values())]
-        return PlacementGroupFactory([{"CPU": 1}, *booked]) if booked else {"cpu": 1}
+        return PlacementGroupFactory([own, *booked]) if booked else {kind.lower(): own[kind] for kind in own}
 
     def setup(self, config: dict[str, Any], *_: Any, **parameters: Any) -> None:
         """Build the algorithm."""
@@ -43,7 +47,7 @@ class AlgorithmTrainable(Trainable):
         self._algorithm.restore_from_path(checkpoint)
 
     def cleanup(self) -> None:
-        """Stop the runner actors."""
+        """Stop the actors."""
         self._algorithm.stop()
 
 

@@ -17,11 +17,13 @@ class ActorCritic(Weights, Protocol):
         memory: The size of the recurrent state, or 0.
         log_std: (actions,) float32. The state-independent log standard deviations of continuous actions.
         log_std_gradient: The gradient of `log_std`. The caller sets it before `backward`.
+        gradient: The gradient of all parameters, as a flat array or tensor.
     """
 
     memory: int
     log_std: Array
     log_std_gradient: Array
+    gradient: Any
 
     def values(self, observations: Array, memory: Array) -> Array:
         """Return value estimates (n,) for observations (n, size) and the preceding recurrent states."""
@@ -96,6 +98,7 @@ class MLPActorCritic:
         self._actor = MLP(shapes[0], self._parameters, self._activation, rng, gain=0.01)
         self.critic = MLP(shapes[1], self._parameters, self._activation, rng, gain=1.0)
         self.log_std, self.log_std_gradient = self._parameters.take(spread)
+        self.gradient = self._parameters.gradient
         self.update, self.follow = self._parameters.update, self._parameters.follow
         self.state, self.load = self._parameters.state, self._parameters.load
 

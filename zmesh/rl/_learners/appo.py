@@ -7,6 +7,7 @@ clipped around the present policy, not around the one that acted).
 import numpy as np
 
 from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.masks import blocked_actions
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.ppo import PPO, discounted_sums
 
@@ -24,7 +25,8 @@ class APPO(PPO):
             observations[:rows], fragment.memory[:-1].reshape(rows, -1), np.ones(rows, bool)
         )
         actions = fragment.actions.reshape(rows, *fragment.actions.shape[2:])
-        log_probs = self._drawn(outputs, actions).log_probs.reshape(steps, width)
+        blocked = blocked_actions(fragment.observations[:-1].reshape(rows, -1), self._mask)
+        log_probs = self._drawn(outputs, actions, blocked).log_probs.reshape(steps, width)
         weights = np.exp(log_probs - fragment.log_probs)
         errors = np.minimum(most, weights) * self._errors(fragment, values)
         keeps = gamma * np.float32(self._config["lambda_"]) * np.minimum(1, weights) * ~fragment.ended

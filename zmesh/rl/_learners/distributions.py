@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from zmesh.rl._learners.masks import IMPOSSIBLE
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import HALF_LOG_2_PI
 
@@ -19,6 +20,7 @@ class Categorical:
     """
 
     def __init__(self, logits: Array, actions: Array) -> None:
+        np.maximum(logits, IMPOSSIBLE, out=logits)
         logits -= logits.max(1, keepdims=True)
         self._probabilities = np.exp(logits)
         sums = self._probabilities.sum(1, keepdims=True)

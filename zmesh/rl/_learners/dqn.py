@@ -11,9 +11,11 @@ from typing import Any
 import numpy as np
 
 from zmesh.exceptions import ConfigError
+from zmesh.rl._learners.masks import IMPOSSIBLE, blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Weights
-from zmesh.rl._learners.policy import Policy
-from zmesh.rl._learners.replay import OffPolicyLearner
+from zmesh.rl._learners.off_policy import OffPolicyLearner
+from zmesh.rl._learners.policy import Policy, with_mask
+from zmesh.rl._learners.sharding import Peers, ShardedNetwork
 from zmesh.rl._learners.values import create_q_network
 from zmesh.rl._options import at_step
 
@@ -41,35 +43,44 @@ class DQN(OffPolicyLearner):
         super().__init__(config, seed)
         self._net, self._target = (create_q_network(config, inputs, outputs, self._rng) for _ in range(2))
         self._target.weights.load(*self._net.weights.state())
-        self._uncopied = 0.0  # environment steps learned from since the last target update
+        self._mask = mask_columns(config["observation_space"], config["action_space"])
+
+    def distribute(self, peers: Peers) -> None:
+        """See `PPO.distribute`."""
+        self._net, self._target = ShardedNetwork(self._net, peers), ShardedNetwork(self._target, peers)
+        self._replay.peers = peers
 
     def policy(self) -> Policy:
         """Return the policy of the target network, whose weights are a moving average.
 
         The online network sometimes regresses: with its policy, 1 of 3 runs fell back from the best return.
         """
-        return replace(self._target.policy(), epsilon=at_step(self._config["epsilon"], self._steps))
+        epsilon = at_step(self._config["epsilon"], self._steps)
+        return with_mask(replace(self._target.policy(), epsilon=epsilon), self._mask)
 
     def _update(self) -> tuple[float, float, float]:
         config = self._config
         now, actions, returns, later, counts = self._replay.sample(
-            config["train_batch_size_per_learner"], self._rng, config["gamma"], config["n_step"]
+            config["train_batch_size"], self._rng, config["gamma"], config["n_step"]
         )
         rows = np.arange(len(actions))
         scale = REWARD / max(math.sqrt(self._squares / self._steps), 1e-6)
         worth = self._target.forward(later)
-        best = (self._net.forward(later) if config["double_q"] else worth).argmax(1)
+        ranked = self._net.forward(later) if config["double_q"] else worth
+        best = masked(ranked, blocked_actions(later, self._mask)).argmax(1)
         values = self._net.forward(now)
         errors = values[rows, actions] - returns * np.float32(scale) - counts * worth[rows, best]
         grad = np.zeros_like(values)
-        grad[rows, actions] = np.clip(errors, -1, 1) / len(rows)  # of Huber's loss
+        grad[rows, actions] = self._replay.weights * np.clip(errors, -1, 1) / len(rows)  # of Huber's loss
+        self._replay.report_errors(errors)
         self._net.backward(grad)
         norm = self._net.weights.update(at_step(config["lr"], self._steps), config["grad_clip"])
         self._uncopied += 1 / self._rate
         if self._uncopied >= config["target_network_update_freq"]:
             self._uncopied = 0.0
             self._target.weights.follow(self._net.weights.state()[0]["values"], config["tau"])
-        return float(0.5 * errors @ errors / len(rows)), float(values.mean()) / scale, norm
+        mean = float(values.mean(where=~(values <= IMPOSSIBLE)))
+        return float(0.5 * errors @ errors / len(rows)), mean / scale, norm
 
     def _numbers(self) -> dict[str, Weights]:
         return {"net": self._net.weights, "target": self._target.weights}

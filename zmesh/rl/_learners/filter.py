@@ -35,7 +35,7 @@ class Filter:
 
         Source: Chan et al. 1979, "Updating formulae and a pairwise algorithm for computing sample variances".
         """
-        if not self._is_on:
+        if not self._is_on or not len(observations):
             return
         new = observations.astype(np.float64)
         count, mean = len(new), new.mean(0)
@@ -60,4 +60,5 @@ class Filter:
     def load(self, arrays: dict[str, Array]) -> None:
         """Restore the state returned by `state`."""
         self._count = float(arrays["seen"])
+        self._is_on |= self._count > 0  # the weights were trained on normalized observations
         self._mean, self._squares = arrays["seen_mean"].copy(), arrays["seen_squares"].copy()

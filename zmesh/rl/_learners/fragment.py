@@ -6,10 +6,12 @@ from typing import Any, Protocol
 import numpy as np
 
 from zmesh.rl._learners.networks import Array
+from zmesh.rl._pickling import extensible
 
 MAX_EPISODE_STEPS = 10_000  # evaluation and recording truncate episodes here if they have no limit of their own
 
 
+@extensible
 @dataclass(frozen=True, slots=True)
 class Episode:
     """A finished episode. It supports `len(episode)` and `episode.get_return()`, as RLlib callbacks expect.
@@ -19,12 +21,16 @@ class Episode:
         total: The sum of its rewards.
         length: Its number of steps.
         agents: The return of each agent, in a multi-agent environment.
+        policies: The policy of each agent. Not kept in `Algorithm.episodes`.
+        metrics: The values that callbacks logged. Not kept in `Algorithm.episodes`.
     """
 
     step: int
     total: float
     length: int
     agents: dict[Any, float] | None = None
+    policies: dict[Any, str] | None = field(default=None, repr=False)
+    metrics: tuple[Any, ...] = field(default=(), repr=False)
 
     def __len__(self) -> int:
         return self.length

@@ -62,18 +62,19 @@ class Parameters:
 
     Attributes:
         values, gradient: (size,) float32. Networks hold views of both.
+        taken: The number of parameters allocated so far.
     """
 
     def __init__(self, size: int) -> None:
         self.values, self.gradient = np.zeros(size, np.float32), np.zeros(size, np.float32)
         self._mean, self._square, self._scratch = (np.zeros(size, np.float32) for _ in range(3))
         self._updates = 0
-        self._taken = 0
+        self.taken = 0
 
     def take(self, *shape: int) -> tuple[Array, Array]:
         """Allocate the next block of parameters, and return views of its values and its gradient."""
-        begin, self._taken = self._taken, self._taken + math.prod(shape)
-        return tuple(one[begin : self._taken].reshape(shape) for one in (self.values, self.gradient))  # type: ignore[return-value]
+        begin, self.taken = self.taken, self.taken + math.prod(shape)
+        return tuple(one[begin : self.taken].reshape(shape) for one in (self.values, self.gradient))  # type: ignore[return-value]
 
     def state(self) -> tuple[dict[str, Array], dict[str, Array]]:
         """See Weights."""
@@ -120,7 +121,7 @@ def weights_state(numbers: Mapping[str, Weights]) -> dict[str, dict[str, Array]]
     optimizer: dict[str, Array] = {}
     for name, one in numbers.items():
         values, more = one.state()
-        weights[name] = values["values"]
+        weights |= {name if key == "values" else f"{name}.{key}": value for key, value in values.items()}
         optimizer |= {f"{name}_{key}": value for key, value in more.items()}
     return {"weights": weights, "optimizer": optimizer}
 
@@ -129,7 +130,9 @@ def load_weights(numbers: Mapping[str, Weights], arrays: dict[str, dict[str, Arr
     """Restore the arrays returned by `weights_state`."""
     for name, one in numbers.items():
         more = {key: arrays["optimizer"][f"{name}_{key}"] for key in ("mean", "square", "updates")}
-        one.load({"values": arrays["weights"][name]}, more)
+        weights, prefix = arrays["weights"], f"{name}."
+        buffers = {key.removeprefix(prefix): value for key, value in weights.items() if key.startswith(prefix)}
+        one.load({"values": weights[name], **buffers}, more)
 
 
 def check_size(values: Array, size: int) -> None:
@@ -161,6 +164,7 @@ class MLP:
     ) -> None:
         self._is_tanh = activation == TANH
         self._inputs: list[Array] = []  # of each layer, in the last `forward`
+        self.gradient = parameters.gradient[parameters.taken :][: self.size(sizes)]
         taken = [(parameters.take(rows, columns), parameters.take(columns)) for rows, columns in _pairs(sizes)]
         self.layers: Layers = tuple((weights[0], bias[0]) for weights, bias in taken)
         self._gradients: Layers = tuple((weights[1], bias[1]) for weights, bias in taken)

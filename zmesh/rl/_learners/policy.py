@@ -1,11 +1,12 @@
 """Policies, which turn network outputs into actions. A `Policy` is an immutable snapshot that is sent to runners."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Protocol
 
 import numpy as np
 
+from zmesh.rl._learners.masks import IMPOSSIBLE, blocked_actions, masked
 from zmesh.rl._learners.networks import Array, Layers, mlp_forward
 
 CATEGORICAL, GAUSSIAN, SQUASHED, VALUES = "categorical", "gaussian", "squashed", "values"
@@ -80,13 +81,16 @@ class Policy:
             best = outputs.argmax(1)
             actions = best.copy()
             strays = rng.random(len(actions)) < self.epsilon * explore
-            actions[strays] = rng.integers(0, outputs.shape[1], int(strays.sum()))
+            if strays.any():
+                allowed = outputs[strays] > IMPOSSIBLE
+                actions[strays] = (rng.random(allowed.shape) + allowed).argmax(1)
             return actions, -(actions != best).astype(np.float32)
         if self.kind == CATEGORICAL:
+            outputs = np.maximum(outputs, IMPOSSIBLE)
             outputs -= outputs.max(1, keepdims=True)
             sums = np.exp(outputs).cumsum(1)
             total = sums[:, -1]
-            drawn = (sums < (rng.random(len(outputs)) * total)[:, None]).sum(1)
+            drawn = (sums <= (rng.random(len(outputs)) * total)[:, None]).sum(1)
             actions = drawn if explore else outputs.argmax(1)
             return actions, outputs[np.arange(len(outputs)), actions] - np.log(total)
         assert self.log_std is not None
@@ -96,8 +100,25 @@ class Policy:
 
     def _squashed(self, outputs: Array, rng: np.random.Generator, explore: bool) -> Array:
         means, log_std = np.split(outputs, 2, axis=1)
-        if self.is_random:
+        if self.is_random and explore:
             return rng.uniform(-1, 1, means.shape)
         noise = rng.standard_normal(means.shape, np.float32) * np.float32(explore)
         drawn: Array = np.tanh(means + noise * np.exp(np.clip(log_std, LOG_STD_MIN, LOG_STD_MAX)))
         return drawn
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedPolicy(Policy):
+    """A policy that takes only the actions that the columns `mask` of an observation allow."""
+
+    mask: slice | None = None
+
+    def _forward(self, observations: Array, memory: Array | None) -> Array:
+        return masked(Policy._forward(self, observations, memory), blocked_actions(observations, self.mask))
+
+
+def with_mask(policy: Policy, mask: slice | None) -> Policy:
+    """Return a policy that obeys the action mask, if there is one."""
+    if mask is None:
+        return policy
+    return MaskedPolicy(**{field.name: getattr(policy, field.name) for field in fields(Policy)}, mask=mask)

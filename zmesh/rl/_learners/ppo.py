@@ -13,8 +13,10 @@ from zmesh.rl._learners.actor_critic import ActorCritic, MLPActorCritic, create_
 from zmesh.rl._learners.distributions import Categorical, Gaussian
 from zmesh.rl._learners.filter import Filter
 from zmesh.rl._learners.fragment import Fragment
+from zmesh.rl._learners.masks import blocked_actions, mask_columns, masked
 from zmesh.rl._learners.networks import Array, one_thread
-from zmesh.rl._learners.policy import Policy
+from zmesh.rl._learners.policy import Policy, with_mask
+from zmesh.rl._learners.sharding import Peers, ShardedActorCritic
 from zmesh.rl._options import at_step
 
 SCALE_MEMORY = 0.9  # per-batch decay of the running scale of returns
@@ -30,6 +32,7 @@ class Batch:
 
     Attributes:
         memory, begins: See `ActorCritic.forward`.
+        blocked: See `blocked_actions`.
     """
 
     observations: Array
@@ -39,6 +42,7 @@ class Batch:
     log_probs: Array
     advantages: Array
     returns: Array
+    blocked: Array
 
     def rows(self, which: Array) -> "Batch":
         """Return some of the steps."""
@@ -66,12 +70,25 @@ class PPO:
         self._is_discrete = is_discrete
         self._scale = 1.0  # the critic predicts returns divided by this scale
         self._square_sum = self._weight_sum = 0.0
-        self._kl_coeff = config["kl_coeff"] if config["use_kl_loss"] else 0.0
+        self._mask = mask_columns(config["observation_space"], config["action_space"])
+        self._kl_coeff = self._initial_kl_coeff = config["kl_coeff"] if config["use_kl_loss"] else 0.0
         self._filter = Filter(inputs, is_on=_is_filtered(config, inputs))
 
     def policy(self) -> Policy:
         """Return a snapshot of the current policy."""
-        return self._nets.policy(self._filter)
+        return with_mask(self._nets.policy(self._filter), self._mask)
+
+    def distribute(self, peers: Peers) -> None:
+        """Share the work of each update with other learners, which must have the same state and get the same calls."""
+        self._nets = ShardedActorCritic(self._nets, peers)
+
+    def changes(self) -> Any:
+        """Return what the last `learn` call changed."""
+        return self.state()
+
+    def apply(self, fragments: list[Fragment], changes: Any) -> None:
+        """Catch up with a copy of this learner that has learned from `fragments`, given its `changes`."""
+        self.load(*changes)
 
     def learn(self, fragments: list[Fragment], steps: int) -> dict[str, float]:
         """Update the weights, and return the learner metrics under RLlib's names.
@@ -80,6 +97,8 @@ class PPO:
             fragments: One fragment per runner, in runner order.
             steps: The total number of steps sampled so far.
         """
+        if not any(fragment.size for fragment in fragments):
+            return {}
         with one_thread():
             return self._learn(fragments, at_step(self._config["lr"], steps))
 
@@ -117,13 +136,14 @@ class PPO:
         parts = np.array_split(order, min(pieces, len(order)))
         return [np.concatenate([sequences[one] for one in part]) for part in parts]
 
-    def state(self) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
+    def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
         """Return the state to save in a checkpoint: JSON values, and arrays grouped by file."""
         weights, optimizer = self._nets.state()
         facts = {
             "rng": self._rng.bit_generator.state,
             "scale": [self._scale, self._square_sum, self._weight_sum],
             "kl_coeff": self._kl_coeff,
+            "initial_kl_coeff": self._initial_kl_coeff,
         }
         return facts, {"weights": weights | self._filter.state(), "optimizer": optimizer}
 
@@ -133,7 +153,9 @@ class PPO:
         self._filter.load(arrays["weights"])
         self._rng.bit_generator.state = facts["rng"]
         self._scale, self._square_sum, self._weight_sum = facts["scale"]
-        self._kl_coeff = facts["kl_coeff"]
+        initial = self._initial_kl_coeff  # a changed option, as after a PBT mutation, replaces the adapted value
+        is_same = facts.get("initial_kl_coeff", initial if facts["kl_coeff"] else 0.0) == initial
+        self._kl_coeff = facts["kl_coeff"] if initial and is_same else initial
 
     def _batch(self, fragments: list[Fragment]) -> Batch:
         """Return all real steps, with their advantages and scaled returns."""
@@ -162,6 +184,7 @@ class PPO:
             log_probs,
             advantages,
             returns,
+            blocked_actions(fragment.observations[:-1], self._mask),
         )
         return Batch(*(one.swapaxes(0, 1)[fragment.real.T] for one in columns))
 
@@ -186,9 +209,9 @@ class PPO:
         found: Array = fragment.rewards + gamma * values[1:] * ~fragment.terminated - values[:-1]
         return found
 
-    def _drawn(self, outputs: Array, actions: Array) -> Categorical | Gaussian:
+    def _drawn(self, outputs: Array, actions: Array, blocked: Array) -> Categorical | Gaussian:
         if self._is_discrete:
-            return Categorical(outputs, actions)
+            return Categorical(masked(outputs, blocked), actions)
         return Gaussian(outputs, actions, self._nets.log_std, self._nets.log_std_gradient)
 
     def _rescale(self, returns: Array) -> None:
@@ -212,7 +235,7 @@ class PPO:
         advantages = batch.advantages - batch.advantages.mean()
         advantages /= advantages.std() + 1e-8
         outputs, values = self._nets.forward(batch.observations, batch.memory, batch.begins)
-        drawn = self._drawn(outputs, batch.actions)
+        drawn = self._drawn(outputs, batch.actions, batch.blocked)
         changes = drawn.log_probs - batch.log_probs
         ratios = np.exp(changes)
         clip = config["clip_param"]
@@ -252,4 +275,4 @@ def _is_filtered(config: dict[str, Any], inputs: int) -> bool:
         return bool(given == "MeanStdFilter")
     kind = getattr(getattr(space, "dtype", None), "kind", "")
     is_wide = kind == "f" or np.max(getattr(space, "high", 0), initial=0) > WIDE
-    return inputs > FEW and bool(is_wide) and not is_image_space(space)
+    return inputs > FEW and bool(is_wide) and not is_image_space(space) and config["rl_module_spec"] is None

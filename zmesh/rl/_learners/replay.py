@@ -1,27 +1,44 @@
-"""The replay buffer, a ring of arrays indexed by (time, environment), and the base class of off-policy learners."""
-
-from collections.abc import Mapping
-from typing import Any, ClassVar
+"""The replay buffer, a ring of arrays indexed by (time, environment)."""
 
 import numpy as np
 
 from zmesh.rl._learners.fragment import Fragment
-from zmesh.rl._learners.networks import Array, Weights, load_weights, one_thread, weights_state
+from zmesh.rl._learners.networks import Array
+from zmesh.rl._learners.priorities import Priorities
+from zmesh.rl._learners.sharding import Peers
 
 SPARE = 1.25  # sample extra steps, because those that only reset are discarded
+PRIORITY_MIN = 1e-6  # so that a step without an error can still be replayed
+COLUMNS = ("observations", "actions", "rewards", "terminated", "ended", "real", "log_probs")
 
 
 class ReplayBuffer:
-    """A ring buffer of the most recent steps.
+    """A ring buffer of the most recent steps. The row after the newest step holds only an observation.
 
     Args:
         capacity: The number of steps, summed over all environments.
+        alpha: Steps are drawn in proportion to this power of their last error. 0 draws uniformly.
+        beta: The exponent of the importance weights. 1 fully corrects the bias of prioritization.
+
+    Attributes:
+        weights: The importance weights of the last sample.
+        priority_updates: The arguments of the `set_priorities` calls since the last `add`.
+        peers: The learners that must draw the same steps from their copies of the buffer, if any.
     """
 
-    def __init__(self, capacity: int) -> None:
-        self._capacity = capacity
+    def __init__(self, capacity: int, alpha: float = 0.0, beta: float = 0.0) -> None:
+        self._capacity, self._alpha, self._beta = capacity, alpha, beta
         self._columns: dict[str, Array] = {}  # {name of Fragment's: (rows, environments, ...)}; made by the first `add`
         self._rows = self._time = 0
+        self._priorities, self._highest = Priorities(0), 1.0
+        self.weights: Array | float = 1.0
+        self.priority_updates: list[tuple[Array, Array]] = []
+        self.peers: Peers | None = None
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the stored steps in bytes."""
+        return sum(column[: self._time + 1].nbytes for column in self._columns.values())
 
     @property
     def size(self) -> int:
@@ -34,28 +51,118 @@ class ReplayBuffer:
 
     def add(self, fragments: list[Fragment]) -> None:
         """Store one fragment per runner. The fragments must have equal length."""
-        names = ("observations", "actions", "rewards", "terminated", "ended", "real", "log_probs")
-        given = {name: np.concatenate([getattr(one, name) for one in fragments], axis=1) for name in names}
+        self.priority_updates = []
+        given = {name: np.concatenate([getattr(one, name) for one in fragments], axis=1) for name in COLUMNS}
         steps, width = given["rewards"].shape
+        if not steps:
+            return
+        rows = max(self._capacity // width, 4 * steps)
         if not self._columns:
-            self._rows = max(self._capacity // width, 4 * steps)
-            self._columns = {name: np.zeros((self._rows, *one.shape[1:]), one.dtype) for name, one in given.items()}
-        elif steps >= self._rows:
-            raise ValueError(f"{steps} steps do not fit into {self._rows} rows")
+            self._allocate(given, rows)
+        elif width != self._columns["real"].shape[1] or steps >= self._rows:
+            self._rearrange(rows, width)
+        self._append(given)
+
+    def _allocate(self, like: dict[str, Array], rows: int) -> None:
+        self._rows, self._time = rows, 0
+        self._columns = {name: np.zeros((rows, *like[name].shape[1:]), like[name].dtype) for name in COLUMNS}
+        self._priorities = Priorities(self._columns["real"].size if self._alpha else 0)
+
+    def _append(self, given: dict[str, Array]) -> None:
+        real = self._columns["real"]
+        steps, width = given["real"].shape
         # A recreated environment does not continue from its last observation.
         is_new = (self._columns["observations"][self._time % self._rows] != given["observations"][0]).any(1)
-        if self._time:
-            self._columns["real"][(self._time - 1) % self._rows] &= ~is_new
+        previous = (self._time - 1) % self._rows
+        real[previous] &= ~is_new
         rows = np.arange(self._time, self._time + steps + 1) % self._rows
-        self._columns["observations"][rows] = given.pop("observations")
-        for name, one in given.items():
-            self._columns[name][rows[:-1]] = one
+        for name, column in given.items():
+            self._columns[name][rows[: len(column)]] = column
+        real[rows[-1]] = False
         self._time += steps
+        if self._alpha:
+            self._priorities.set(previous * width + np.flatnonzero(is_new), 0.0)
+            self._priorities.set((rows[:, None] * width + np.arange(width)).ravel(), real[rows].ravel() * self._highest)
+
+    def _rearrange(self, rows: int, width: int) -> None:
+        """Change the buffer's shape, keeping the newest steps that fit. Their priorities are reset."""
+        old_width = self._columns["real"].shape[1]
+        kept = min(self._time + 1, self._rows, max(1, rows * width // old_width))
+        order = np.arange(self._time + 1 - kept, self._time + 1) % self._rows
+        length = min(rows, kept * old_width // width)
+        given = {}
+        for name, column in self._columns.items():
+            shape = column.shape[2:]
+            chained = column[order].swapaxes(0, 1).reshape(-1, *shape)  # each environment's last row is not real
+            split = chained[: length * width].reshape(width, length, *shape).swapaxes(0, 1)
+            given[name] = split if name == "observations" else split[:-1]
+        self._allocate(given, rows)
+        if length:
+            self._append(given)
+
+    def state(self) -> dict[str, Array]:
+        """Return the arrays to save in a checkpoint. The buffer must not be empty."""
+        columns = {name: column[: self._time + 1] for name, column in self._columns.items()}
+        return columns | {
+            "priorities": self._priorities.values[: columns["real"].size],
+            "highest": np.array(self._highest),
+            "layout": np.array([self._capacity, self._rows, self._time]),
+        }
+
+    def load(self, arrays: dict[str, Array] | None) -> None:
+        """Restore the result of `state`, or empty the buffer."""
+        self._columns, self._rows, self._time, self._highest = {}, 0, 0, 1.0
+        if arrays is None:
+            return
+        capacity, rows, time = arrays["layout"].tolist()
+        self._allocate(arrays, rows)
+        self._time, self._highest = time, float(arrays["highest"])
+        for name, column in self._columns.items():
+            column[: time + 1] = arrays[name]
+        if self._alpha:
+            priorities = arrays["priorities"] if len(arrays["priorities"]) else arrays["real"].ravel()
+            self._priorities.set(np.arange(len(priorities)), priorities)
+        if capacity != self._capacity:
+            width = arrays["real"].shape[1]
+            self._rearrange(max(self._capacity // width, 2), width)
+
+    def report_errors(self, errors: Array) -> None:
+        """Set the priorities of the last sample's steps from their temporal-difference errors."""
+        if self._alpha and np.isfinite(errors).all():
+            self.set_priorities(self._drawn, (np.abs(errors, dtype=float) + PRIORITY_MIN) ** self._alpha)
+
+    def set_priorities(self, indices: Array, priorities: Array) -> None:
+        """Set the priorities of some steps. New steps get the highest priority so far."""
+        self._priorities.set(indices, priorities)
+        self._highest = max(self._highest, float(priorities.max()))
+        self.priority_updates.append((indices, priorities))
+
+    def _draw_uniformly(self, count: int, rng: np.random.Generator) -> tuple[Array, Array]:
+        """Return the times and environments of `count` real steps."""
+        real, drawn = self._columns["real"], count
+        while True:
+            drawn = int(drawn * SPARE) + 1
+            times = rng.integers(max(0, self._time + 1 - self._rows), self._time, drawn)
+            places = rng.integers(0, real.shape[1], drawn)
+            kept = np.flatnonzero(real[times % self._rows, places])[:count]
+            if len(kept) == count:
+                return times[kept], places[kept]
+
+    def _draw_by_priority(self, count: int, rng: np.random.Generator) -> tuple[Array, Array]:
+        """Return the times and environments of `count` real steps, and set `weights`."""
+        self._drawn = self._priorities.draw(count, rng)
+        if self.peers is not None:  # hosts may round priorities differently, so the first learner decides
+            self._drawn *= self.peers.rank == 0
+            self.peers.sum(self._drawn)
+        priorities = self._priorities.values[self._drawn]
+        self.weights = ((priorities.min() / priorities) ** self._beta).astype(np.float32)
+        rows, places = np.divmod(self._drawn, self._columns["real"].shape[1])
+        return self._time - (self._time - rows) % self._rows, places
 
     def sample(
         self, count: int, rng: np.random.Generator, gamma: float, n_step: int = 1
     ) -> tuple[Array, Array, Array, Array, Array]:
-        """Sample about `count` transitions, each with a return over up to `n_step` steps.
+        """Sample `count` transitions, each with a return over up to `n_step` steps.
 
         A return is cut off before a non-greedy action, whose cost says nothing about the earlier step. Source: Watkins
         1989, "Learning from delayed rewards".
@@ -65,12 +172,7 @@ class ReplayBuffer:
             next observations' values, which is 0 after a terminal state.
         """
         columns = self._columns
-        drawn = int(count * SPARE) + 1
-        # The row after the newest holds an observation only: with it the oldest step is gone.
-        times = rng.integers(max(0, self._time + 1 - self._rows), self._time, drawn)
-        places = rng.integers(0, columns["real"].shape[1], drawn)
-        real = np.flatnonzero(columns["real"][times % self._rows, places])[:count]
-        times, places = times[real], places[real]
+        times, places = (self._draw_by_priority if self._alpha else self._draw_uniformly)(count, rng)
         first = times % self._rows, places
         returns, counts = columns["rewards"][first], np.full(len(times), gamma, np.float32)
         for _ in range(n_step - 1):
@@ -83,64 +185,3 @@ class ReplayBuffer:
         counts *= ~columns["terminated"][times % self._rows, places]
         seen, actions = columns["observations"], columns["actions"]
         return seen[first], actions[first], returns, seen[(times + 1) % self._rows, places], counts
-
-
-class OffPolicyLearner:
-    """Base class of DQN and SAC, which make a fixed number of updates per sampled step.
-
-    Args:
-        config, seed: See `PPO`.
-
-    Attributes:
-        default_update_rate: Updates per sampled step if `training_intensity` is not set.
-        metric_names: The result keys for the values that `_update` returns.
-    """
-
-    default_update_rate: ClassVar[float]
-    metric_names: ClassVar[tuple[str, ...]]
-
-    def __init__(self, config: dict[str, Any], seed: np.random.SeedSequence) -> None:
-        self._config, self._rng = config, np.random.default_rng(seed)
-        self._replay = ReplayBuffer(config["replay_buffer_config"].get("capacity", 100_000))
-        intensity = config["training_intensity"]
-        self._rate = (
-            self.default_update_rate if intensity is None else intensity / config["train_batch_size_per_learner"]
-        )
-        self._steps = 0
-        self._due = 0.0  # updates that new steps allow
-        self._squares = 0.0  # of all rewards, summed
-
-    def learn(self, fragments: list[Fragment], steps: int) -> dict[str, float]:
-        """Store the steps and make the updates that are due. See `PPO.learn`."""
-        self._steps = steps
-        self._replay.add(fragments)
-        self._squares += sum(float(np.square(one.rewards, dtype=float).sum()) for one in fragments)
-        if not self._replay.has(self._config["num_steps_sampled_before_learning_starts"]):
-            return {}
-        self._due += sum(one.size for one in fragments) * self._rate
-        stats = []
-        with one_thread():
-            while self._due >= 1:
-                self._due -= 1
-                stats.append(self._update())
-        means = [sum(column) / len(stats) for column in zip(*stats, strict=True)]
-        return dict(zip(self.metric_names, means, strict=False))  # none, if there was no update
-
-    def _update(self) -> tuple[float, ...]:
-        """Learn from one batch."""
-        raise NotImplementedError
-
-    def _numbers(self) -> Mapping[str, Weights]:
-        """Return the weights by their names in checkpoints."""
-        raise NotImplementedError
-
-    def state(self) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
-        """Return the state to save in a checkpoint. The replay buffer is not saved."""
-        facts = {"rng": self._rng.bit_generator.state, "steps": self._steps, "squares": self._squares}
-        return facts, weights_state(self._numbers())
-
-    def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
-        """Restore the state returned by `state`."""
-        load_weights(self._numbers(), arrays)
-        self._rng.bit_generator.state = facts["rng"]
-        self._steps, self._squares = facts["steps"], facts["squares"]

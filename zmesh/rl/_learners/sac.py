@@ -4,15 +4,18 @@ Source: Haarnoja et al. 2018, arXiv:1812.05905.
 """
 
 import math
+from functools import partial
 from typing import Any
 
 import numpy as np
 
+from zmesh._base.extras import missing_package
 from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.fragment import Fragment
 from zmesh.rl._learners.networks import MLP, Array, Parameters
+from zmesh.rl._learners.off_policy import OffPolicyLearner
 from zmesh.rl._learners.policy import HALF_LOG_2_PI, LOG_STD_MAX, LOG_STD_MIN, SQUASHED, Policy
-from zmesh.rl._learners.replay import OffPolicyLearner
+from zmesh.rl._learners.sharding import Peers, ShardedNetwork
 from zmesh.rl._options import at_step
 
 
@@ -63,11 +66,12 @@ class SAC(OffPolicyLearner):
         super().__init__(config, seed)
         hidden, activation = config["fcnet_hiddens"], config["fcnet_activation"]
         shapes = [inputs, *hidden, 2 * outputs], [inputs + outputs, *hidden, 1]
-        self._actor_numbers = Parameters(MLP.size(shapes[0]))
-        self._actor = MLP(shapes[0], self._actor_numbers, activation, self._rng, gain=0.01)
-        self._critic_numbers, self._target_numbers = (Parameters(2 * MLP.size(shapes[1])) for _ in range(2))
+        parameters, mlp = _network_classes(config)
+        self._actor_numbers = parameters(MLP.size(shapes[0]))
+        self._actor = mlp(shapes[0], self._actor_numbers, activation, self._rng, gain=0.01)
+        self._critic_numbers, self._target_numbers = (parameters(2 * MLP.size(shapes[1])) for _ in range(2))
         self._critics, self._targets = (
-            [MLP(shapes[1], numbers, activation, self._rng, gain=1.0) for _ in range(2)]
+            [mlp(shapes[1], numbers, activation, self._rng, gain=1.0) for _ in range(2)]
             for numbers in (self._critic_numbers, self._target_numbers)
         )
         self._target_numbers.values[:] = self._critic_numbers.values
@@ -76,6 +80,13 @@ class SAC(OffPolicyLearner):
         given = config["target_entropy"]
         self._entropy = float(-outputs if given == "auto" else given)
         self._inputs = inputs
+
+    def distribute(self, peers: Peers) -> None:
+        """See `PPO.distribute`."""
+        self._actor = ShardedNetwork(self._actor, peers)
+        self._critics = [ShardedNetwork(net, peers) for net in self._critics]
+        self._targets = [ShardedNetwork(net, peers) for net in self._targets]
+        self._replay.peers = peers
 
     def policy(self) -> Policy:
         """Return a snapshot of the current policy. Until learning starts, it samples uniformly."""
@@ -92,9 +103,7 @@ class SAC(OffPolicyLearner):
         """Take one gradient step for the critics, the policy and the temperature."""
         config, rng = self._config, self._rng
         alpha = math.exp(float(self._log_alpha.values[0]))
-        now, actions, rewards, later, counts = self._replay.sample(
-            config["train_batch_size_per_learner"], rng, config["gamma"]
-        )
+        now, actions, rewards, later, counts = self._replay.sample(config["train_batch_size"], rng, config["gamma"])
         scale = max(math.sqrt(self._squares / self._steps), 1e-6)  # so that the temperature fits any rewards
         count = len(rewards)
 
@@ -103,11 +112,13 @@ class SAC(OffPolicyLearner):
         worth = np.minimum(*(one.forward(seen)[:, 0] for one in self._targets)) - alpha * next_drawn.log_probs
         goals = rewards / np.float32(scale) + counts * worth
         taken = np.concatenate([now, actions], axis=1)
-        loss = 0.0
+        loss, mean_errors = 0.0, np.zeros(count)
         for critic in self._critics:
             errors = critic.forward(taken)[:, 0] - goals
-            critic.backward((2 / count * errors)[:, None].astype(np.float32))
+            critic.backward((2 / count * self._replay.weights * errors)[:, None].astype(np.float32))
             loss += float(errors @ errors) / count
+            mean_errors += np.abs(errors) / 2
+        self._replay.report_errors(mean_errors)
         norm = self._critic_numbers.update(self._lr("critic_lr"), config["grad_clip"])
 
         drawn = SquashedGaussian(self._actor.forward(now), rng)
@@ -136,3 +147,14 @@ class SAC(OffPolicyLearner):
             "targets": self._target_numbers,
             "log_alpha": self._log_alpha,
         }
+
+
+def _network_classes(config: dict[str, Any]) -> tuple[Any, Any]:
+    """Return `Parameters` and `MLP`, or their torch counterparts if the config asks for a GPU."""
+    if not config["num_gpus_per_learner"]:
+        return Parameters, MLP
+    try:
+        from zmesh.rl._pytorch.networks import TorchMLP, TorchParameters, learner_device
+    except ImportError:
+        raise missing_package("num_gpus_per_learner", "torch") from None
+    return partial(TorchParameters, device=learner_device(config)), TorchMLP

@@ -7,6 +7,7 @@ import numpy as np
 
 from zmesh.rl._learners.actor_critic import ActorCritic, create_torch_networks
 from zmesh.rl._learners.filter import Filter
+from zmesh.rl._learners.masks import IMPOSSIBLE, masked
 from zmesh.rl._learners.networks import MLP, Array, Parameters, Weights
 from zmesh.rl._learners.policy import VALUES, Policy
 
@@ -47,6 +48,7 @@ class MLPQNetwork:
         numbers = Parameters(MLP.size(shape))
         self.weights: Weights = numbers
         self._net = MLP(shape, numbers, self._activation, rng, gain=GAIN)
+        self.gradient = numbers.gradient
 
     def forward(self, observations: Array) -> Array:
         """See QNetwork."""
@@ -71,16 +73,21 @@ class TorchQNetwork:
     def __init__(self, nets: ActorCritic, is_dueling: bool) -> None:
         self._nets, self._is_dueling = nets, is_dueling
         self.weights: Weights = nets
+        self.gradient = nets.gradient
         nets.rescale(GAIN)
 
     def forward(self, observations: Array) -> Array:
         """See QNetwork."""
         outputs, common = self._nets.forward(observations, observations[:, :0], np.ones(len(observations), bool))
-        return _dueling_q_values(np.concatenate([common[:, None], outputs], axis=1)) if self._is_dueling else outputs
+        self._blocked = outputs <= IMPOSSIBLE  # masked by a custom module; they must not enter the dueling mean
+        outputs[self._blocked] = 0
+        values = _dueling_q_values(np.concatenate([common[:, None], outputs], axis=1)) if self._is_dueling else outputs
+        return masked(values, self._blocked & ~self._blocked.all(1, keepdims=True))
 
     def backward(self, grad: Array) -> None:
         """See QNetwork."""
         parts = _dueling_grad(grad)
+        parts[:, 1:][self._blocked] = 0
         self._nets.backward(*((parts[:, 1:], parts[:, 0]) if self._is_dueling else (grad, 0 * parts[:, 0])))
 
     def policy(self) -> Policy:

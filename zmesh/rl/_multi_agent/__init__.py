@@ -1,1 +1,1 @@
-"""Multi-agent training for environments that follow PettingZoo's parallel API."""
+"""Multi-agent training for `MultiAgentEnv` and PettingZoo environments."""

@@ -1,150 +1,196 @@
-"""The runner for multi-agent environments. An environment with k agents occupies k fragment columns."""
+"""The runner for multi-agent environments."""
 
+import logging
+from collections.abc import Mapping
+from math import isfinite
 from typing import Any
 
 import numpy as np
 
-from zmesh.exceptions import EnvError
-from zmesh.rl._learners.fragment import Episode, Fragment
+from zmesh.exceptions import ConfigError, EnvError
+from zmesh.rl._episodes import MultiAgentEpisode, episode_id
+from zmesh.rl._learners.fragment import Episode
 from zmesh.rl._learners.networks import Array
-from zmesh.rl._multi_agent.team import MultiAgentFragment, policy_spaces
+from zmesh.rl._multi_agent.adapters import agent_spaces, possible_agents
+from zmesh.rl._multi_agent.team import MultiAgentFragment, StoredMapping, policy_spaces
+from zmesh.rl._multi_agent.trajectory import Step, Trajectory, take_fragment
+from zmesh.rl._multi_agent.turns import ALL, Turns
 from zmesh.rl._runner import EnvRunner
+from zmesh.rl.module import RLModule
+
+_log = logging.getLogger("zmesh.rl")
 
 
 class MultiAgentEnvRunner(EnvRunner):
-    """Steps environments in which several agents act simultaneously. See `EnvRunner`.
+    """Steps environments in which agents act simultaneously or in turns. See `EnvRunner`."""
 
-    Once an agent is done, its steps are marked as not real until the next episode.
-    """
+    _policy: Any  # {name: policy}
+    _has_warned = False
 
-    def _make(self) -> None:
-        assert self._runner_config.policy_agents is not None
-        self._envs = [
-            self._factory.make(None if at else self._runner_config.render_mode) for at in range(len(self._seeds))
-        ]
-        self._policy_spaces = policy_spaces(self._envs[0], self._factory, self._runner_config.policy_agents)
-        self._places = {  # {agent: (policy, index among the policy's agents, number of those agents)}
-            agent: (name, place, len(agents))
-            for name, agents in self._runner_config.policy_agents.items()
-            for place, agent in enumerate(agents)
-        }
-        self._begin(self._seeds)
+    def _read_spaces(self) -> None:
+        env, policy_agents = self._envs[0], self._runner_config.policy_agents
+        assert policy_agents is not None
+        self._mapping = self._runner_config.policy_mapping or StoredMapping(policy_agents)
+        self._policy_spaces = policy_spaces(env, self._factory, policy_agents)
+        self._fitting: dict[Any, list[str]] = {}  # {agent: the policies that have its spaces}
+        for agent in possible_agents(env):
+            own = agent_spaces(env, agent)
+            self._fitting[agent] = [
+                name for name, spaces in self._policy_spaces.items() if (spaces.observation, spaces.action) == own
+            ]
+            if not self._fitting[agent]:
+                raise ConfigError(f"{self._factory.name}: no policy has the spaces of the agent {agent!r}")
+
+    def _module(self) -> Any:
+        return {name: RLModule(self._policy[name], spaces) for name, spaces in self._policy_spaces.items()}
 
     def _begin(self, seeds: list[np.random.SeedSequence]) -> None:
         """Begin an episode in each environment."""
-        width = len(seeds)
-        self._returns: list[dict[Any, float]] = [{} for _ in seeds]
-        self._live: list[list[Any]] = [[] for _ in seeds]  # the agents that act, of each environment
-        self._last = {  # {policy: a fragment whose last row is the present}
-            name: Fragment.empty(0, width * len(agents), self._policy_spaces[name], 0)
-            for name, agents in (self._runner_config.policy_agents or {}).items()
-        }
-        for part in self._last.values():
-            part.observations[:] = 0  # for absent agents
+        self._turns: dict[int, Turns] = {}
+        self._agents: dict[int, dict[Any, Trajectory]] = {}
+        self._unsent: dict[str, list[Trajectory]] = {name: [] for name in self._policy_spaces}
         for at, seed in enumerate(seeds):
-            self._see(self._last, 0, at, self._reset(at, int(seed.generate_state(1)[0]) >> 1))
-            self._lengths[at], self._has_ended[at] = 0, False
+            self._begin_episode(at, int(seed.generate_state(1)[0]) >> 1)
+
+    def _begin_episode(self, at: int, seed: int | None = None) -> None:
+        rows = self._reset(at, seed)
+        self._turns[at], self._agents[at], self._lengths[at] = Turns(self._fitting, rows), {}, 0
+        self._observe(at, rows)
+
+    def _on_reset(self, at: int, observation: Any, info: Any) -> None:
+        self._running[at] = MultiAgentEpisode(episode_id(self._id_rng), self._mapping)
+        if self._callbacks is not None:
+            self._running[at].add_observation(observation, info)
+            self._notify("on_episode_start", at)
 
     def _row(self, observation: Any, is_first: bool) -> dict[Any, Array]:
-        """Flatten each agent's observation."""
+        """Return a flattened copy of each agent's observation."""
         if not isinstance(observation, dict):
             raise EnvError(f"observations must be a dict keyed by agent; got {observation!r}")
-        found = {}
-        for agent, one in observation.items():
-            if agent not in self._places:
+        rows = {}
+        for agent, value in observation.items():
+            if agent not in self._fitting:
                 raise EnvError(f"got an observation for {agent!r}, which is not in possible_agents")
-            spaces = self._policy_spaces[self._places[agent][0]]
+            spaces = self._policy_spaces[self._fitting[agent][0]]
             try:
                 if is_first:
-                    spaces.check(one)
-                found[agent] = spaces.row(one)
+                    spaces.check(value)
+                rows[agent] = row = spaces.row(value).astype(spaces.dtype)
             except EnvError as error:
                 raise EnvError(f"{agent}: {error}") from None
-        return found
+            if not np.isfinite(row).all():
+                raise EnvError(f"observation for {agent!r} is {row[~np.isfinite(row)][0]}")
+        return rows
 
-    def _column(self, at: int, agent: Any) -> tuple[str, int]:
-        """Return the policy of an agent, and its column there."""
-        name, place, count = self._places[agent]
-        return name, at * count + place
-
-    def _see(self, parts: dict[str, Fragment], row: int, at: int, seen: dict[Any, Array]) -> None:
-        """Record the observations of agents that have just joined the episode."""
-        for agent, one in seen.items():
-            name, column = self._column(at, agent)
-            parts[name].observations[row, column], parts[name].memory[row, column] = one, 0
-        self._live[at] += seen
+    def _observe(self, at: int, rows: dict[Any, Array]) -> None:
+        """Complete the last step of each observed agent, and choose policies for those that are new."""
+        agents, episode = self._agents[at], self._running[at]
+        for agent in self._turns[at].acting:
+            if agent not in agents:
+                name = episode.module_for(agent)
+                if name not in self._fitting[agent]:
+                    raise ConfigError(f"policy_mapping_fn maps {agent!r} to {name!r}, which has different spaces")
+                agents[agent] = Trajectory(name, rows[agent], np.zeros(self._policy[name].memory, np.float32), [])
+                self._unsent[name].append(agents[agent])
+                episode.agents.setdefault(agent, 0.0)
+        for agent, row in rows.items():
+            if agent in agents and not agents[agent].is_finished:
+                agents[agent].observation, agents[agent].is_waiting = row, False
 
     def _sample(self, policy: Any, steps: int) -> Any:
         """Run `steps` steps with {name: policy}, and return a MultiAgentFragment."""
-        width = len(self._envs)
-        parts = {
-            name: Fragment.empty(steps, one.observations.shape[1], self._policy_spaces[name], policy[name].memory)
-            for name, one in self._last.items()
-        }
-        found = MultiAgentFragment(parts, np.ones((steps, width), bool), np.zeros((steps, width), bool))
-        for name, part in parts.items():
-            last = self._last[name]
-            part.observations[0], part.real[:] = last.observations[-1], False
-            if part.memory.shape[2] == last.memory.shape[2]:
-                part.memory[0] = last.memory[-1]
+        shape = steps, len(self._envs)
+        fragment = MultiAgentFragment({}, np.ones(shape, bool), np.zeros(shape, bool))
         for step in range(steps):
-            chosen: list[dict[Any, Any]] = [{} for _ in self._envs]
-            for name, part in parts.items():
-                part.observations[step + 1], part.memory[step + 1] = part.observations[step], part.memory[step]
-                part.actions[step], part.log_probs[step] = policy[name].sample(
-                    part.observations[step], self._rng, self._runner_config.explore, part.memory[step + 1]
-                )
-                actions = self._policy_spaces[name].actions(part.actions[step])
-                agents = self._runner_config.policy_agents[name]  # type: ignore[index]
-                for column, action in enumerate(actions):
-                    at, place = divmod(column, len(agents))
-                    if agents[place] in self._live[at]:
-                        chosen[at][agents[place]] = action
-            for at in range(width):
-                if self._has_ended[at]:
-                    self._see(parts, step + 1, at, self._reset(at))
-                    self._has_ended[at] = found.real[step, at] = False
-                else:
-                    self._act(found, step, at, chosen[at])
+            for at in range(len(self._envs)):
+                if self._turns[at].is_over:
+                    self._begin_episode(at)
+            for at, actions in enumerate(self._choose_actions()):
+                self._act(at, actions)
+                if self._turns[at].is_over:
+                    fragment.ended[step, at] = True
+                    fragment.episodes.append(self._episode(at, step))
             self._is_checked = True
             self._steps += 1
-        self._last = parts
-        for name, part in parts.items():
-            arrays = {"reward": part.rewards, "observation": part.observations, "action": part.actions}
-            columns = part.real.shape[1] // width
-            self._check_finite({f"{kind} for {name}": one for kind, one in arrays.items()}, steps, columns)
+        for name, trajectories in self._unsent.items():
+            part = fragment.parts[name] = take_fragment(trajectories, self._policy_spaces[name], policy[name].memory)
             part.rewards = self._clipped(part.rewards)
-        return found
+            trajectories[:] = [trajectory for trajectory in trajectories if not trajectory.is_finished]
+        return fragment
 
-    def _act(self, found: MultiAgentFragment, step: int, at: int, chosen: dict[Any, Any]) -> None:
+    def _choose_actions(self) -> list[dict[Any, Any]]:
+        """Return the actions for each environment, with one forward pass per policy."""
+        chosen = [dict.fromkeys(turns.acting) for turns in self._turns.values()]
+        acting: dict[str, list[tuple[int, Any]]] = {}
+        for at, agents in enumerate(chosen):
+            for agent in agents:
+                acting.setdefault(self._agents[at][agent].policy, []).append((at, agent))
+        for name, places in acting.items():
+            trajectories = [self._agents[at][agent] for at, agent in places]
+            rows = np.array([trajectory.observation for trajectory in trajectories])
+            memory = np.array([trajectory.memory for trajectory in trajectories])
+            actions, log_probs = self._policy[name].sample(rows, self._rng, self._runner_config.explore, memory)
+            if not np.isfinite(actions).all():
+                raise EnvError(f"{self._factory.name}: an action of the policy {name!r} is not finite")
+            for trajectory, action, log_prob, state in zip(trajectories, actions, log_probs, memory, strict=True):
+                trajectory.steps.append(Step(trajectory.observation, trajectory.memory, action, log_prob))
+                trajectory.memory, trajectory.is_waiting = state, True
+            for (at, agent), action in zip(places, self._policy_spaces[name].actions(actions), strict=True):
+                chosen[at][agent] = action
+        return chosen
+
+    def _act(self, at: int, actions: dict[Any, Any]) -> None:
         """Take a step in an environment."""
-        seen, rewards, terminated, truncated = self._step(at, chosen)
+        rows, (observations, rewards, terminated, truncated, infos) = self._step(at, dict(actions))
+        turns = self._turns[at]
         self._lengths[at] += 1
-        for agent in chosen:
-            name, column = self._column(at, agent)
-            part = found.parts[name]
-            try:
-                reward, is_over, is_cut = float(rewards[agent]), terminated[agent], truncated[agent]
-            except (KeyError, TypeError, ValueError) as error:
-                raise EnvError(
-                    f"{self._location(at)}: step() must return dicts with the reward, terminated and truncated values "
-                    f"for {agent!r}: {error!r}"
-                ) from None
-            part.real[step, column], part.rewards[step, column] = True, reward
-            part.terminated[step, column], part.ended[step, column] = is_over, is_over or is_cut
-            if agent in seen:
-                part.observations[step + 1, column] = seen.pop(agent)
-            self._returns[at][agent] = self._returns[at].get(agent, 0.0) + reward
-            if is_over or is_cut:
-                self._live[at].remove(agent)
-        self._see(found.parts, step + 1, at, seen)
-        if not self._live[at]:
-            found.ended[step, at] = self._has_ended[at] = True
-            found.episodes.append(self._episode(at, step))
+        try:
+            for values in (rewards, terminated, truncated):
+                if not isinstance(values, dict | Mapping):
+                    raise EnvError(f"rewards, terminateds and truncateds must be dicts keyed by agent; got {values!r}")
+            for agent, reward in rewards.items():
+                if agent != ALL:
+                    self._reward(at, agent, reward)
+            ended = turns.advance(rows, terminated, truncated)
+        except EnvError as error:
+            raise EnvError(f"{self._location(at)}: {error}") from None
+        self._observe(at, rows)
+        for agent, is_terminated in ended.items():
+            if trajectory := self._agents[at].get(agent):
+                trajectory.is_waiting, trajectory.is_finished, trajectory.is_terminated = False, True, is_terminated
+        if self._callbacks is not None:
+            is_cut = turns.is_over and not terminated.get(ALL) and any(truncated.values())
+            self._running[at].add_step(actions, observations, rewards, turns.is_over and not is_cut, is_cut, infos)
+            self._notify("on_episode_step", at)
+
+    def _reward(self, at: int, agent: Any, value: Any) -> None:
+        """Add a reward to an agent's return, and credit it to the agent's latest action, if it has acted."""
+        if agent not in self._fitting:
+            raise EnvError(f"got a reward for {agent!r}, which is not in possible_agents")
+        try:
+            reward = float(value)
+        except (TypeError, ValueError):
+            raise EnvError(f"reward for {agent!r} must be a number; got {value!r}") from None
+        if not isfinite(reward):
+            raise EnvError(f"reward for {agent!r} is {reward}")
+        returns, trajectory = self._running[at].agents, self._agents[at].get(agent)
+        returns[agent] = returns.get(agent, 0.0) + reward
+        if trajectory is None:
+            return
+        if trajectory.steps:
+            trajectory.steps[-1].reward += reward
+        elif reward and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "%s: %r received a reward after it had finished, too late to learn from it. To reward an inactive "
+                "agent, omit its observations instead of terminating it",
+                self._location(at),
+                agent,
+            )
 
     def _episode(self, at: int, step: int) -> Episode:
         """Finish and return an environment's current episode."""
-        returns = self._returns[at]
-        found = Episode(step, sum(returns.values()), self._lengths[at], returns)
-        self._returns[at], self._lengths[at] = {}, 0
-        return found
+        self._notify("on_episode_end", at)
+        episode, length = self._running[at], self._lengths[at]
+        self._lengths[at] = 0
+        return Episode(step, episode.total, length, dict(episode.agents), episode.policies, self._loggers[at].take())

@@ -1,8 +1,4 @@
-"""Assigns policies to agents, and combines the policies' learners into one.
-
-The environment must follow PettingZoo's parallel API: it has `possible_agents`, `observation_space(agent)` and
-`action_space(agent)`, and its `reset` and `step` use dicts keyed by agent.
-"""
+"""Assigns policies to agents, and combines the policies' learners into one."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -12,15 +8,21 @@ from typing import Any
 import numpy as np
 
 from zmesh.exceptions import ConfigError
+from zmesh.rl._episodes import MultiAgentEpisode, episode_id
 from zmesh.rl._learners.fragment import Episode, Fragment
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._learners.policy import Policy
+from zmesh.rl._learners.sharding import Peers
+from zmesh.rl._multi_agent.adapters import agent_spaces, is_multi_agent, possible_agents
+from zmesh.rl._multi_agent.turns import Turns
 from zmesh.rl.envs import EnvFactory, Spaces
 from zmesh.rl.module import RLModule
 
 DEFAULT = "default_policy"
+PROBED_EPISODES = 64  # trial calls of policy_mapping_fn per agent, to learn which policies the agent can have
+PROBED_EPISODES_MAX = 10_000  # if a policy's spaces are still unknown
 
-PolicyAgents = dict[str, tuple[Any, ...]]  # {policy: the agents for which it acts}
+PolicyAgents = dict[str, tuple[Any, ...]]  # {policy: the agents for which it is known to act}
 
 
 @dataclass(slots=True)
@@ -28,7 +30,7 @@ class MultiAgentFragment:
     """Steps of multi-agent environments.
 
     Attributes:
-        parts: One fragment per policy, with a column for each of its agents in each environment.
+        parts: One fragment per policy, with the trajectories of its agents one after another in a single column.
         real, ended, episodes: Per environment. See `Fragment`.
     """
 
@@ -43,51 +45,97 @@ class MultiAgentFragment:
         return int(self.real.sum())
 
 
+@dataclass(frozen=True)
+class PolicyMapping:
+    """A `policy_mapping_fn` whose results are validated."""
+
+    function: Callable[[Any, Any], str]
+    names: list[str]
+
+    def __call__(self, agent: Any, episode: Any) -> str:
+        """Return the name of an agent's policy."""
+        name = self.function(agent, episode)
+        if name not in self.names:
+            raise ConfigError(
+                f"policy_mapping_fn maps {agent!r} to the unknown policy {name!r}; the policies are {self.names}"
+            )
+        return self.names[self.names.index(name)]  # np.random.choice returns a subclass of str
+
+
+class StoredMapping:
+    """A `policy_mapping_fn` that gives each agent a fixed policy. Checkpoints identify agents by their `str`."""
+
+    def __init__(self, policy_agents: dict[str, Any]) -> None:
+        self.policy_agents = {name: set(map(str, agents)) for name, agents in policy_agents.items()}
+
+    def __call__(self, agent: Any, episode: Any) -> str:
+        """Return the name of an agent's policy."""
+        for name, agents in self.policy_agents.items():
+            if str(agent) in agents:
+                return name
+        raise ConfigError(f"the checkpoint has no policy for the agent {agent!r}. Pass policy_mapping_fn")
+
+
 def assign_policies(env: Any, options: dict[str, Any]) -> PolicyAgents | None:
-    """Return the agents of each policy, or None for a single-agent environment.
+    """Return the agents that each policy is seen to get, or None for a single-agent environment.
 
     Raises:
-        ConfigError: An agent is mapped to an unknown policy, or a policy has no agents.
+        ConfigError: A policy is unknown.
     """
-    if not hasattr(env, "possible_agents"):
-        if options["policies"] or options["policy_mapping_fn"] or options["policies_to_train"]:
+    function = options["policy_mapping_fn"]
+    if not is_multi_agent(env):
+        if options["policies"] or function or options["policies_to_train"]:
             raise ConfigError(
-                "multi_agent() requires an environment with PettingZoo's parallel API, but this one has no "
+                "multi_agent() requires a MultiAgentEnv or a PettingZoo environment, but this one has no "
                 "possible_agents"
             )
         return None
-    names = list(options["policies"] or [DEFAULT])
-    choose = options["policy_mapping_fn"] or (lambda agent, episode: names[0])
-    if options["policy_mapping_fn"] is None and len(names) > 1:
-        raise ConfigError(f"policy_mapping_fn(agent, episode) is required to assign agents to the policies {names}")
-    chosen = {agent: choose(agent, None) for agent in env.possible_agents}
-    for agent, name in chosen.items():
+    agents, given = possible_agents(env), options["policies"] or [DEFAULT]
+    names = sorted(given) if isinstance(given, set | frozenset) else list(given)  # the order determines the seeds
+    for name in options["policies_to_train"] or ():
         if name not in names:
-            raise ConfigError(
-                f"policy_mapping_fn maps {agent!r} to the unknown policy {name!r}; the policies are {names}"
-            )
-    policy_agents = {name: tuple(agent for agent, one in chosen.items() if one == name) for name in names}
-    for name in [*names, *(options["policies_to_train"] or ())]:
-        if not policy_agents.get(name):
-            raise ConfigError(f"no agent is mapped to the policy {name!r}; the agents are {list(chosen)}")
-    return policy_agents
+            raise ConfigError(f"policies_to_train contains the unknown policy {name!r}; the policies are {names}")
+    if function is None:
+        if len(names) > 1:
+            raise ConfigError(f"policy_mapping_fn(agent, episode) is required to assign agents to the policies {names}")
+        return {names[0]: agents}
+    if isinstance(function, StoredMapping):
+        stored = function.policy_agents
+        return {name: tuple(agent for agent in agents if str(agent) in stored.get(name, ())) for name in names}
+    seen: dict[str, dict[Any, None]] = {name: {} for name in names}
+    rng, is_uniform = np.random.default_rng(0), _has_uniform_spaces(env)
+    for count in range(PROBED_EPISODES_MAX):
+        if count >= PROBED_EPISODES and (is_uniform or all(seen.values())):
+            break
+        episode = MultiAgentEpisode(episode_id(rng), PolicyMapping(function, names))
+        try:
+            for agent in agents:
+                seen[episode.module_for(agent)][agent] = None
+        except LookupError as error:  # the function may read what only a real episode has, such as its infos
+            if is_uniform:
+                return dict.fromkeys(names, agents)
+            error.add_note("the agents have different spaces, so policy_mapping_fn must also accept an empty episode")
+            raise
+    return {name: tuple(agents) for name, agents in seen.items()}
 
 
-def policy_mapping_from(policy_agents: dict[str, list[Any]]) -> Callable[[Any, Any], str]:
-    """Rebuild a `policy_mapping_fn` from a checkpoint, in which agent IDs are JSON values."""
-    chosen = {str(agent): name for name, agents in policy_agents.items() for agent in agents}
-    return lambda agent, episode: chosen[str(agent)]
+def _has_uniform_spaces(env: Any) -> bool:
+    first, *others = (agent_spaces(env, agent) for agent in possible_agents(env))
+    return all(spaces == first for spaces in others)
 
 
 def policy_spaces(env: Any, factory: EnvFactory, policy_agents: PolicyAgents) -> dict[str, Spaces]:
     """Return the spaces of each policy.
 
     Raises:
-        ConfigError: Agents that share a policy have different spaces.
+        ConfigError: Agents that share a policy have different spaces, or a policy's spaces are unknown.
     """
     found = {}
-    for name, agents in policy_agents.items():
-        each = [(env.observation_space(agent), env.action_space(agent)) for agent in agents]
+    for name, known in policy_agents.items():
+        agents = known or possible_agents(env)
+        if not known and not _has_uniform_spaces(env):
+            raise ConfigError(f"no agent is mapped to the policy {name!r}; the agents are {list(agents)}")
+        each = [agent_spaces(env, agent) for agent in agents]
         for agent, one in zip(agents, each, strict=True):
             if one != each[0]:
                 raise ConfigError(
@@ -102,29 +150,36 @@ class JointEnv:
     """Presents a multi-agent environment as a single-agent one for recording, with the sum of the rewards.
 
     Args:
-        env: An environment with PettingZoo's parallel API.
+        env: A multi-agent environment.
         modules: The RLModule of each policy.
-        policy_agents: The agents of each policy.
+        mapping: Chooses an agent's policy.
     """
 
-    def __init__(self, env: Any, modules: dict[str, RLModule], policy_agents: PolicyAgents) -> None:
+    def __init__(self, env: Any, modules: dict[str, RLModule], mapping: Callable[[Any, Any], str]) -> None:
         self._env, self.metadata, self.render = env, getattr(env, "metadata", {}), env.render
-        self._modules = {agent: modules[name] for name, agents in policy_agents.items() for agent in agents}
-        self._states = {agent: one.get_initial_state() for agent, one in self._modules.items()}
+        self._modules, self._episode = modules, MultiAgentEpisode(episode_id(np.random.default_rng(0)), mapping)
+        self._states: dict[Any, Array] = {}
 
     def reset(self, seed: int) -> Any:
-        """Begin an episode."""
-        return self._env.reset(seed=seed)
+        """Begin the episode."""
+        observations, infos = self._env.reset(seed=seed)
+        self._turns = Turns(possible_agents(self._env), observations)
+        return observations, infos
 
     def act(self, observations: dict[Any, Any]) -> dict[Any, Any]:
-        """Return the best action for each active agent."""
-        return {agent: self._modules[agent].action(one, self._states[agent]) for agent, one in observations.items()}
+        """Return the best action for each agent whose turn it is."""
+        actions = {}
+        for agent in self._turns.acting:
+            module = self._modules[self._episode.module_for(agent)]
+            state = self._states.setdefault(agent, module.get_initial_state())
+            actions[agent] = module.action(observations[agent], state)
+        return actions
 
     def step(self, actions: dict[Any, Any]) -> tuple[Any, ...]:
-        """Take a step. The episode ends when all agents are done."""
+        """Take a step."""
         seen, rewards, terminated, truncated, info = self._env.step(actions)
-        left = {agent: one for agent, one in seen.items() if not terminated[agent] and not truncated[agent]}
-        return left, sum(rewards.values()), not left, False, info
+        self._turns.advance(seen, terminated, truncated)
+        return seen, sum(rewards.values()), self._turns.is_over, False, info
 
 
 class MultiAgentLearner:
@@ -147,7 +202,7 @@ class MultiAgentLearner:
         self._learners = {
             name: make(one, part) for (name, one), part in zip(spaces.items(), seed.spawn(len(spaces)), strict=True)
         }
-        self._trained = list(spaces if trained is None else trained)
+        self._trained = [name for name in spaces if trained is None or name in trained]
 
     def policy(self) -> dict[str, Policy]:
         """Return a snapshot of each policy."""
@@ -155,23 +210,59 @@ class MultiAgentLearner:
 
     def learn(self, fragments: list[MultiAgentFragment], steps: int) -> dict[str, dict[str, float]]:
         """Update the policies that are being trained. See `PPO.learn`."""
-        return {
-            name: self._learners[name].learn([one.parts[name] for one in fragments], steps) for name in self._trained
-        }
+        return {name: self._learners[name].learn([_chained(fragments, name)], steps) for name in self._trained}
 
-    def state(self) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
+    def distribute(self, peers: Peers) -> None:
+        """See `PPO.distribute`."""
+        for learner in self._learners.values():
+            learner.distribute(peers)
+
+    def changes(self) -> Any:
+        """See `PPO.changes`."""
+        return {name: self._learners[name].changes() for name in self._trained}
+
+    def apply(self, fragments: list[MultiAgentFragment], changes: Any) -> None:
+        """See `PPO.apply`."""
+        for name in self._trained:
+            self._learners[name].apply([_chained(fragments, name)], changes[name])
+
+    def state(self, replay_bytes: float = 0) -> tuple[dict[str, Any], dict[str, dict[str, Array]]]:
         """Return the state to save in a checkpoint, with separate array files for each policy."""
         facts: dict[str, Any] = {}
         arrays: dict[str, dict[str, Array]] = {}
         for name, one in self._learners.items():
-            facts[name], found = one.state()
+            facts[name], found = one.state(replay_bytes)
             arrays |= {f"{kind}-{name}": content for kind, content in found.items()}
         return facts, arrays
 
     def load(self, facts: dict[str, Any], arrays: dict[str, dict[str, Array]]) -> None:
         """Restore the state returned by `state`."""
+        if missing := [name for name in self._learners if name not in facts]:
+            raise ConfigError(f"the checkpoint does not contain the policies {missing}")
         for name, one in self._learners.items():
             mine = {
                 kind.removesuffix(f"-{name}"): content for kind, content in arrays.items() if kind.endswith(f"-{name}")
             }
             one.load(facts[name], mine)
+
+
+def _chained(fragments: list[MultiAgentFragment], policy: str) -> Fragment:
+    """Return a policy's steps from all runners in a single column, because their numbers differ."""
+    parts = [fragment.parts[policy] for fragment in fragments]
+    parts = [part for part in parts if part.size] or parts[:1]
+    if len(parts) == 1 and parts[0].real.shape[1] == 1:
+        return parts[0]
+    columns: dict[str, Any] = {}
+    for name in ("observations", "memory", "actions", "log_probs", "rewards", "terminated", "ended", "real"):
+        pieces = []
+        for part in parts:
+            array = getattr(part, name)
+            # A step that is not real follows each column, and holds its last observation.
+            padded = np.zeros((len(part.observations), *array.shape[1:]), array.dtype)
+            padded[: len(array)] = array
+            if name == "ended":
+                padded[-2:] = True
+            pieces += list(padded.swapaxes(0, 1))
+        last = [pieces[-1][-1:]] if name in ("observations", "memory") else []
+        columns[name] = np.concatenate(pieces + last)[:, None]
+    return Fragment(**columns)

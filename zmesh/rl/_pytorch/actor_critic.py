@@ -10,19 +10,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from zmesh.exceptions import ConfigError
 from zmesh.rl._learners.filter import Filter
-from zmesh.rl._learners.networks import ADAM_EPSILON, ADAM_MEAN, ADAM_SQUARE, TANH, Array, check_size
+from zmesh.rl._learners.networks import TANH, Array
 from zmesh.rl._learners.policy import CATEGORICAL, GAUSSIAN, Policy
+from zmesh.rl._pytorch.buffers import read_buffers, write_buffers
 from zmesh.rl._pytorch.modules import Own, Standard
+from zmesh.rl._pytorch.networks import TorchParameters, learner_device, select_device
 
 LARGE = 100_000  # networks with at least this many weights train faster with several threads
 ROWS = 1024  # rows per inference call; a whole batch of images would need gigabytes
-
-
-def select_device(gpus: float | None) -> torch.device:
-    """Return a GPU if this process has one and `gpus` is not 0, otherwise the CPU."""
-    return torch.device("cuda" if gpus != 0 and torch.cuda.is_available() else "cpu")
 
 
 def tensor_of(observations: Array, shape: tuple[int, ...], device: torch.device) -> Tensor:
@@ -112,9 +108,7 @@ class TorchActorCritic:
         self, config: dict[str, Any], inputs: int, outputs: int, is_discrete: bool, rng: np.random.Generator
     ) -> None:
         self._gpus, self._is_discrete = config["num_gpus_per_learner"], is_discrete
-        self._device = select_device(self._gpus)
-        if self._gpus and self._device.type == "cpu":
-            raise ConfigError(f"num_gpus_per_learner is {self._gpus}, but torch cannot find a GPU on this host")
+        self._device = learner_device(config)
         spaces = config["observation_space"], config["action_space"]
         self._shape = getattr(spaces[0], "shape", None) or (inputs,)
         with torch.random.fork_rng(devices=[]):
@@ -132,11 +126,12 @@ class TorchActorCritic:
         self._bare = copy.deepcopy(self._module)
         for one in self._bare.parameters():
             one.data = torch.empty(0)
-        self._flat = torch.cat([*weights, torch.zeros(spread)]).to(self._device)
-        self._gradient, self._mean, self._square = (torch.zeros_like(self._flat) for _ in range(3))
-        self._updates = 0
+        self._parameters = TorchParameters(self._size + spread, self._device)
+        self._flat, self.gradient = self._parameters.values, self._parameters.gradient
+        self._flat[: self._size] = torch.cat(weights)
+        self._initial_buffers = read_buffers(self._module)
         self._module.to(self._device)  # its buffers
-        place(self._module, self._shapes, self._flat[: self._size], self._gradient)
+        place(self._module, self._shapes, self._flat[: self._size], self.gradient)
         self.log_std, self.log_std_gradient = np.zeros(spread, np.float32), np.zeros(spread, np.float32)
         self._answers: tuple[Tensor, Tensor] | None = None
 
@@ -166,36 +161,23 @@ class TorchActorCritic:
         """See ActorCritic."""
         assert self._answers is not None
         grads = [torch.from_numpy(one.astype(np.float32, copy=False)).to(self._device) for one in (grad, value_grad)]
-        self._gradient.zero_()
+        self.gradient.zero_()
         with threads(self._threads):
-            torch.autograd.backward(self._answers, grads)
-        self._gradient[self._size :] = torch.from_numpy(self.log_std_gradient)
+            # Passing the gradients to `backward` would import sympy, which takes seconds in each new learner.
+            ((self._answers[0] * grads[0]).sum() + (self._answers[1] * grads[1]).sum()).backward()
+        self.gradient[self._size :] = torch.from_numpy(self.log_std_gradient)
         self._answers = None
 
     def update(self, lr: float, grad_clip: float | None) -> float:
         """See ActorCritic."""
         with threads(self._threads):
-            return self._update(lr, grad_clip)
-
-    def _update(self, lr: float, grad_clip: float | None) -> float:
-        """Take one Adam step. This avoids torch.optim.Adam, whose first use takes seconds."""
-        gradient = self._gradient
-        norm = float(gradient.norm())
-        if not math.isfinite(norm):
-            return norm
-        if grad_clip is not None and norm > grad_clip:
-            gradient *= grad_clip / norm
-        self._updates += 1
-        self._mean.lerp_(gradient, 1 - ADAM_MEAN)
-        self._square.mul_(ADAM_SQUARE).addcmul_(gradient, gradient, value=1 - ADAM_SQUARE)
-        deviation = (self._square / (1 - ADAM_SQUARE**self._updates)).sqrt_().add_(ADAM_EPSILON)
-        self._flat.addcdiv_(self._mean, deviation, value=-lr / (1 - ADAM_MEAN**self._updates))
+            norm = self._parameters.update(lr, grad_clip)
         self.log_std = self._flat[self._size :].cpu().numpy()
         return norm
 
     def follow(self, values: Array, part: float) -> None:
         """See ActorCritic."""
-        self._flat.lerp_(torch.from_numpy(values).to(self._device), part)
+        self._parameters.follow(values, part)
 
     def rescale(self, factor: float) -> None:
         """See ActorCritic."""
@@ -204,14 +186,18 @@ class TorchActorCritic:
     def policy(self, seen: Filter) -> Policy:
         """See ActorCritic."""
         weights = self._flat[: self._size].cpu().numpy().copy()
-        net = TorchNet(self._bare, self._shapes, weights, copy.deepcopy(seen), self._shape, self._gpus)
+        bare = self._bare
+        if self._initial_buffers:
+            bare = copy.deepcopy(bare)  # earlier snapshots keep their buffers
+            write_buffers(bare, read_buffers(self._module))
+        net = TorchNet(bare, self._shapes, weights, copy.deepcopy(seen), self._shape, self._gpus)
         kind, log_std = (CATEGORICAL, None) if self._is_discrete else (GAUSSIAN, self.log_std.copy())
         return Policy(kind, (), TANH, log_std, net=net, memory=self.memory)
 
     def state(self) -> tuple[dict[str, Array], dict[str, Array]]:
         """See ActorCritic."""
-        values, mean, square = (one.cpu().numpy() for one in (self._flat, self._mean, self._square))
-        return {"values": values}, {"mean": mean, "square": square, "updates": np.array(self._updates)}
+        weights, optimizer = self._parameters.state()
+        return weights | (read_buffers(self._module) if self._initial_buffers else {}), optimizer
 
     def load(self, weights: dict[str, Array], optimizer: dict[str, Array]) -> None:
         """See ActorCritic.
@@ -219,9 +205,6 @@ class TorchActorCritic:
         Raises:
             ConfigError: The weights belong to networks of a different shape.
         """
-        check_size(weights["values"], len(self._flat))
-        given = weights["values"], optimizer["mean"], optimizer["square"]
-        for mine, one in zip((self._flat, self._mean, self._square), given, strict=True):
-            mine.copy_(torch.from_numpy(one))
-        self._updates = int(optimizer["updates"])
+        self._parameters.load(weights, optimizer)
+        write_buffers(self._module, self._initial_buffers | weights)  # checkpoints of format 1 have no buffers
         self.log_std = self._flat[self._size :].cpu().numpy()

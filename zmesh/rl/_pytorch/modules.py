@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from gymnasium.spaces import Box, Dict, MultiBinary, flatdim
 from torch import Tensor, nn
 
 from zmesh.exceptions import ConfigError
@@ -120,6 +121,8 @@ class Own(nn.Module):  # type: ignore[misc]
         ConfigError: The module or its outputs have the wrong form.
     """
 
+    dict_space: Any = None  # the observation space, if the module takes a dict of tensors
+
     def __init__(self, make: Callable[..., Any], spaces: tuple[Any, Any], shape: tuple[int, ...], outputs: int) -> None:
         super().__init__()
         if isinstance(make, nn.Module):
@@ -128,7 +131,7 @@ class Own(nn.Module):  # type: ignore[misc]
         if not isinstance(self.module, nn.Module):
             raise ConfigError(f"rl_module_spec must return a torch.nn.Module; got {self.module!r}")
         self.eval()  # the probability of an action must be the same when it is learned from
-        found = self.module(torch.zeros(2, *shape))
+        found = self._probe(spaces[0], torch.zeros(2, *shape))
         shapes = [tuple(getattr(one, "shape", ())) for one in found] if isinstance(found, tuple | list) else found
         if shapes not in ([(2, outputs), (2,)], [(2, outputs), (2, 1)]):
             raise ConfigError(
@@ -136,13 +139,32 @@ class Own(nn.Module):  # type: ignore[misc]
                 f"(n,) for the values; for n=2 it returned {shapes}"
             )
 
+    def _probe(self, space: Any, rows: Tensor) -> Any:
+        """Call the module once, and find out whether it takes dict observations as a dict or flattened."""
+        if not isinstance(space, Dict):
+            return self.module(rows)
+        try:
+            outputs = self.module(_unflattened(space, rows))
+        except Exception:  # if this call fails too, the traceback shows both errors
+            return self.module(rows)
+        self.dict_space = space
+        return outputs
+
     def forward(self, observations: Tensor, memory: Tensor, begins: Any) -> tuple[Tensor, Tensor, Tensor]:
         """See Standard."""
-        outputs, values = self.module(observations)
+        outputs, values = self.module(_unflattened(self.dict_space, observations))
         return outputs, values.reshape(-1), memory
 
     def rescale(self, factor: float) -> None:
         """Do nothing, because the value head is unknown. The module adapts to the new scale in a few updates."""
+
+
+def _unflattened(space: Any, rows: Tensor) -> Any:
+    """Restore the dicts and array shapes of flattened observations. Discrete values stay one-hot."""
+    if isinstance(space, Dict):
+        parts = rows.split([flatdim(part) for part in space.values()], 1)
+        return {key: _unflattened(space[key], part) for key, part in zip(space, parts, strict=True)}
+    return rows.reshape(len(rows), *space.shape) if isinstance(space, Box | MultiBinary) else rows
 
 
 def _unrolled(cell: nn.LSTMCell, features: Tensor, memory: Tensor, begins: Any) -> Tensor:

@@ -8,6 +8,7 @@ import itertools
 import logging
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import gymnasium
@@ -20,10 +21,10 @@ from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh._base.validation import check_integer
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
 from zmesh.remote_function import remote
 from zmesh.rl._learners.networks import Array
+from zmesh.rl._runner_group import close_and_kill
 from zmesh.rl.envs import EnvFactory, env_factory
 
 if TYPE_CHECKING:
@@ -71,6 +72,11 @@ class EnvShard:
     def set_attr(self, name: str, values: list[Any]) -> None:
         """Set an attribute of each environment."""
         self._made().set_attr(name, values)
+
+    def close(self) -> None:
+        """Close the environments."""
+        if self._envs is not None:
+            self._envs.close()
 
 
 class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may be absent, and is Any
@@ -128,7 +134,13 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         bounds = [num_envs * number // workers for number in range(workers + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(bounds)]
         actor: Any = remote(EnvShard)
-        self._parts = [actor.remote(factories[one], mode.value, render_mode) for one in self._slices]
+        self._parts = []
+        for number, part in enumerate(self._slices, 1):
+            own = [
+                replace(factory, worker_index=number, vector_index=index, num_workers=workers)
+                for index, factory in enumerate(factories[part])
+            ]
+            self._parts.append(actor.remote(own, mode.value, render_mode))
         self._seed = seed
         self._seen: list[Any] = [None] * workers  # the last observations of each part
         self._asked: list[ObjectRef[Any]] = []
@@ -222,10 +234,9 @@ class VecEnv(gymnasium.vector.VectorEnv):  # type: ignore[misc]  # gymnasium may
         return self.call("render")
 
     def close_extras(self, **_: Any) -> None:
-        """Stop the actors. Called by `close`."""
-        for part in self._parts:
-            kill(part)
-        self._parts = []
+        """Close the environments and stop the actors. Called by `close`."""
+        parts, self._parts = self._parts, []
+        close_and_kill(parts)
 
     def sb3(self) -> "SB3VecEnv":
         """Return these environments as a Stable-Baselines3 `VecEnv`.

@@ -1,0 +1,137 @@
+"""Stores options as JSON without changing their values or types. What cannot be stored is recorded as missing."""
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from gymnasium import spaces
+
+from zmesh.exceptions import ConfigError
+from zmesh.rl import _checkpoint
+from zmesh.rl._multi_agent.team import StoredMapping
+
+TYPE = "__type__"  # marks a dict that stands for a value of another type
+
+# {type: (a function that returns a value's parts, a function that rebuilds it from them)}
+CODECS: dict[type, tuple[Callable[[Any], Any], Callable[..., Any]]] = {
+    **{kind: (lambda value: [list(value)], kind) for kind in (tuple, set, frozenset, bytes)},
+    **{kind: (lambda value: [list(map(list, value.items()))], kind) for kind in (dict, OrderedDict)},
+    range: (lambda value: [value.start, value.stop, value.step], range),
+    type(Path()): (lambda value: [str(value)], Path),
+    np.generic: (lambda value: [value.item(), value.dtype.str], lambda item, dtype: np.array(item, dtype)[()]),
+    np.ndarray: (
+        lambda value: [value.ravel().tolist(), value.dtype.str, value.shape],
+        lambda items, dtype, shape: np.array(items, dtype).reshape(shape),
+    ),
+    spaces.Box: (lambda box: [*_bounds(box), box.shape, box.dtype.str], spaces.Box),
+    spaces.Discrete: (lambda space: [int(space.n), None, int(space.start)], spaces.Discrete),
+    spaces.MultiDiscrete: (lambda space: [space.nvec, space.dtype.str, None, space.start], spaces.MultiDiscrete),
+    spaces.MultiBinary: (lambda space: [space.n], spaces.MultiBinary),
+    spaces.Tuple: (lambda space: [space.spaces], spaces.Tuple),
+    spaces.Dict: (lambda space: [list(space.spaces.items())], spaces.Dict),
+}
+DECODERS = {kind.__name__: rebuild for kind, (_, rebuild) in CODECS.items()}
+ARRAY_ITEMS_MAX = 100_000  # a larger array is data, which should not be copied into every checkpoint
+
+_log = logging.getLogger("zmesh.rl")
+
+
+def _bounds(box: Any) -> list[Any]:
+    """Return `low` and `high` as the constructor got them: an integer Box replaces infinite bounds."""
+    pairs = (box.low, box.bounded_below, -np.inf), (box.high, box.bounded_above, np.inf)
+    bounds = [limit if finite.all() else np.where(finite, limit, infinite) for limit, finite, infinite in pairs]
+    return [bound.flat[0].item() if len(np.unique(bound)) == 1 else bound for bound in bounds]
+
+
+def encode(value: Any) -> Any:
+    """Convert a value to JSON values.
+
+    Raises:
+        TypeError: The value cannot be restored exactly. That includes subclasses of the supported types.
+    """
+    kind = np.generic if isinstance(value, np.generic) else type(value)
+    if value is None or kind in (bool, int, float, str):
+        return value
+    if kind is list:
+        return [encode(item) for item in value]
+    if kind is dict and all(type(key) is str and key != TYPE for key in value):
+        return {key: encode(item) for key, item in value.items()}
+    is_array = kind in (np.generic, np.ndarray)
+    if kind not in CODECS or (is_array and (value.dtype.kind not in "biufU" or value.size > ARRAY_ITEMS_MAX)):
+        raise TypeError(f"cannot store a {kind.__name__}")
+    return {TYPE: kind.__name__, "parts": encode(CODECS[kind][0](value))}
+
+
+def decode(value: Any) -> Any:
+    """Reverse `encode`."""
+    if isinstance(value, list):
+        return [decode(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if TYPE in value:
+        return DECODERS[value[TYPE]](*decode(value["parts"]))
+    return {key: decode(item) for key, item in value.items()}
+
+
+def encode_or_absent(value: Any) -> Any:
+    """Return `encode(value)`, or ABSENT if that fails."""
+    try:
+        return encode(value)
+    except (TypeError, RecursionError):
+        return _checkpoint.ABSENT
+
+
+def store_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the entry "options" of a checkpoint."""
+    return {
+        name: _checkpoint.as_json(value) if name == "rl_module_spec" else encode_or_absent(value)
+        for name, value in options.items()
+        if name != "env"
+    }
+
+
+def load_options(facts: dict[str, Any], overrides: dict[str, Any]) -> tuple[dict[str, Any], set[str]]:
+    """Return a checkpoint's options with the overrides, and the names of those that are still missing.
+
+    Raises:
+        ConfigError: The policy cannot be built without a missing option.
+    """
+    stored = {name: value for name, value in facts["options"].items() if name not in overrides}
+    missing = {name for name, value in stored.items() if value == _checkpoint.ABSENT}
+    options = {name: value for name, value in stored.items() if name not in missing}
+    if facts["format"] > 1:
+        options = decode(options)
+    if stored.get("rl_module_spec") is not None:
+        options["rl_module_spec"] = _checkpoint.module_of(stored["rl_module_spec"])
+    if isinstance(seats := facts.get("seats"), dict):
+        options["policies"] = list(seats)
+        missing.discard("policies")
+        if "policy_mapping_fn" in missing and len(seats) > 1:
+            options["policy_mapping_fn"] = StoredMapping(seats)
+        agents = [str(agent) for assigned in seats.values() for agent in assigned]
+        if len(set(agents)) == len(agents) and all(seats.values()):  # the function has never varied
+            missing.discard("policy_mapping_fn")
+    if facts["format"] == 1:
+        # These defaults did not depend on other options then.
+        if options.keys() & {"kl_coeff", "kl_target"}:
+            options.setdefault("use_kl_loss", False)
+        if "target_network_update_freq" in options:
+            options.setdefault("tau", 0.005)
+        for name in sorted(missing):
+            _log.warning("the checkpoint lacks %s, so the default is used. You can pass it to from_checkpoint()", name)
+        missing.clear()
+    require(missing & {"observation_space", "action_space", "fcnet_hiddens", "conv_filters"})
+    return options | overrides, missing
+
+
+def require(missing: set[str]) -> None:
+    """Raise ConfigError if there are missing options."""
+    if missing:
+        arguments = ", ".join(f"{name}=..." for name in sorted(missing))
+        raise ConfigError(
+            f"the checkpoint could not store {', '.join(sorted(missing))}. Pass the original value: "
+            f"Algorithm.from_checkpoint(path, {arguments})"
+        )
