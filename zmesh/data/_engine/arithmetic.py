@@ -90,7 +90,7 @@ def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
         with contextlib.suppress(pa.ArrowInvalid):
             return function(*(value.cast(pa.decimal256(76, scale)) for value in (one, two)))
         return _like(pa.array(_row_by_row(_EXACT[function.__name__], one, two), pa.bool_()), one, two)
-    # Rounding keeps the order of values that stay different. In the other rows, the float is a whole number.
+    # Rounding keeps the order of values that stay different. In the other rows, the float is an integer.
     rounded = _float64(one), _float64(two)
     is_tie, zero = pc.equal(*rounded), arrow_numpy.scalar(0.0)
     exact = (
@@ -338,7 +338,7 @@ def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
     if sign in _CHECKED:
         with contextlib.suppress(pa.ArrowInvalid):  # Arrow's type for the result would have too many digits
             kind = _apply(sign, pa.nulls(0, one.type), pa.nulls(0, two.type)).type
-            result = _in_slices(decimals.calculate_small, sign, one, two, kind)
+            result = _in_128_bits(sign, one, two, kind)
             return _apply(sign, one, two) if result is None else _like(result, one, two)
     scales = [getattr(value.type, "scale", 0) for value in (one, two)]
     scale = {"*": sum(scales), "/": max(*scales, QUOTIENT_SCALE_MIN), "//": 0}.get(sign, max(scales))
@@ -347,13 +347,19 @@ def _decimal_arithmetic(sign: str, one: Any, two: Any) -> Any:
     return _exactly(sign, one, two, kind)
 
 
-def _in_slices(method: Callable[..., Any], sign: str, one: Any, two: Any, kind: Any) -> Any:
-    """Call a function of `decimals` on slices whose temporary arrays fit the cache. None if it declines one."""
+def _in_128_bits(sign: str, one: Any, two: Any, kind: Any) -> Any:
+    one, two = (_column(value) if isinstance(value, pa.Scalar) else value for value in (one, two))
+    return decimals.calculate_small(sign, one, two, kind)
+
+
+def _in_256_bits(sign: str, one: Any, two: Any, kind: Any) -> Any:
+    """Call `decimals.calculate` on slices whose temporary arrays fit the cache. None if it declines one."""
     rows = next((len(value) for value in (one, two) if not isinstance(value, pa.Scalar)), 1)
     results = []
     for start in range(0, max(1, rows), SLICE_ROWS):
         parts = (value if isinstance(value, pa.Scalar) else value.slice(start, SLICE_ROWS) for value in (one, two))
-        results.append(method(sign, *map(_column, parts), kind))
+        left, right = map(_column, parts)
+        results.append(decimals.calculate(sign, left, right, kind))
         if results[-1] is None:
             return None
     return results[0] if len(results) == 1 else pa.chunked_array(results)
@@ -361,8 +367,8 @@ def _in_slices(method: Callable[..., Any], sign: str, one: Any, two: Any, kind: 
 
 def _exactly(sign: str, one: Any, two: Any, kind: Any) -> Any:
     """Return the result for integers or decimals, as decimals of the given type."""
-    for method in (decimals.calculate_small, decimals.calculate):
-        result = _in_slices(method, sign, one, two, kind)
+    for method in (_in_128_bits, _in_256_bits):
+        result = method(sign, one, two, kind)
         if result is not None:
             return _like(result, one, two)
     scale = kind.scale

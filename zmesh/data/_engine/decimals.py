@@ -4,7 +4,7 @@ The operands are treated as their unscaled integers. Arrow computes in 256 bits 
 viewing them in a narrow type lifts its limit on the result. Estimates in floats rule out that 256 bits overflow.
 """
 
-from collections.abc import Callable
+from collections.abc import Iterable
 from decimal import Decimal
 from typing import Any
 
@@ -12,12 +12,12 @@ import numpy as np
 import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy
-from zmesh.data._engine.lazy_modules import pc
+from zmesh.data._engine.aliases import Column
+from zmesh.data._engine.lazy_modules import pc, pl
 
 _DIGITS = pa.decimal256(1, 0)
-_INT64_MAX = 2**63 - 1
 _INT256_SAFE = 9.9e74
-_NUMPY: dict[str, Callable[[Any, Any], Any]] = {"+": np.add, "-": np.subtract, "*": np.multiply}
+_KERNELS = {"+": "add", "-": "subtract", "*": "multiply"}
 
 
 def scale_of(kind: pa.DataType) -> int:
@@ -34,39 +34,44 @@ def _shifts(sign: str, one: pa.Array, two: pa.Array, scale: int) -> tuple[int, i
     return max(0, difference), max(0, -difference)
 
 
-def small_integers(values: pa.Array) -> tuple[Any, int] | None:
-    """Return the unscaled values as int64 and their largest magnitude; None if they do not fit, or have nulls."""
-    if values.null_count or not len(values):
+def calculate_small(sign: str, one: Column, two: Column, kind: pa.DataType) -> pa.ChunkedArray | None:
+    """Return `calculate` if the operands are too small to overflow, which is several times faster; otherwise None."""
+    are_native = all(pa.types.is_decimal128(own.type) or pa.types.is_integer(own.type) for own in (one, two))
+    if sign not in _KERNELS or not (are_native and pa.types.is_decimal128(kind) and len(one) and len(two)):
         return None
-    if pa.types.is_signed_integer(values.type):
-        low = arrow_numpy.to_numpy(values).astype("int64", copy=False)
-    elif pa.types.is_decimal128(values.type):
-        words = np.frombuffer(values.buffers()[1], "<i8", 2 * len(values), 16 * values.offset)
-        low = words[::2].copy()
-        if not np.array_equal(words[1::2], low >> 63):
-            return None
-    else:
+    operands = [_integers(one), _integers(two)]
+    factors = [10**shift for shift in _shifts(sign, one, two, kind.scale)]
+
+    def fits(bounds: Iterable[int]) -> bool:
+        left, right = (max(1, bound) * factor for bound, factor in zip(bounds, factors, strict=True))
+        return bool((left * right if sign == "*" else left + right) < 10**kind.precision)
+
+    declared = (
+        10**own.type.precision if pa.types.is_decimal(own.type) else 2**own.type.bit_width for own in (one, two)
+    )
+    if not (fits(declared) or fits(map(magnitude, operands))):
         return None
-    return low, max(int(low.max()), -int(low.min()))
+    left, right = (
+        values * pl.Series([factor], dtype=pl.Int128) if factor > 1 else values
+        for values, factor in zip(operands, factors, strict=True)
+    )
+    result = left * right if sign == "*" else left + right if sign == "+" else left - right
+    return _view(result.cast(pl.Decimal(38, 0)).to_frame().to_arrow()[0], kind)
 
 
-def calculate_small(sign: str, one: pa.Array, two: pa.Array, kind: pa.DataType) -> pa.Array | None:
-    """Return `calculate` if everything fits 64 bits, as money does, which is several times faster; otherwise None."""
-    if sign not in _NUMPY or not pa.types.is_decimal128(kind):
-        return None
-    operands, bounds = [], []
-    for values, shift in zip((one, two), _shifts(sign, one, two, kind.scale), strict=True):
-        found = small_integers(values)
-        if found is None or max(1, found[1]) * 10**shift > _INT64_MAX:
-            return None
-        operands.append(found[0] * 10**shift if shift else found[0])
-        bounds.append(found[1] * 10**shift)
-    if (bounds[0] * bounds[1] if sign == "*" else sum(bounds)) > min(_INT64_MAX, 10**kind.precision - 1):
-        return None
-    low = _NUMPY[sign](*operands)
-    words = np.empty((len(low), 2), "<i8")
-    words[:, 0], words[:, 1] = low, low >> 63
-    return pa.Array.from_buffers(kind, len(low), [None, pa.py_buffer(words)])
+def magnitude(integers: Any) -> int:
+    """Return the largest absolute value in a polars series."""
+    return int(max(integers.max() or 0, -(integers.min() or 0)))
+
+
+def _integers(values: Column) -> Any:
+    """Return the unscaled values as a polars series of 128-bit integers."""
+    values = _view(values, pa.decimal128(38, 0)) if pa.types.is_decimal(values.type) else values
+    return pl.from_arrow(pa.table({"values": values}), rechunk=False).to_series().to_physical().cast(pl.Int128)
+
+
+def _view(values: Column, kind: pa.DataType) -> pa.ChunkedArray:
+    return pa.chunked_array([chunk.view(kind) for chunk in getattr(values, "chunks", [values])], kind)
 
 
 def calculate(sign: str, one: pa.Array, two: pa.Array, kind: pa.DataType) -> pa.Array | None:
@@ -91,7 +96,7 @@ def calculate(sign: str, one: pa.Array, two: pa.Array, kind: pa.DataType) -> pa.
         _call("multiply", values, _constant(10**shift, rows)) if shift else values
         for values, shift in zip((left, right), shifts, strict=True)
     )
-    result = _call(_NUMPY[sign].__name__, left, right) if sign in _NUMPY else _divide(sign, left, right)
+    result = _call(_KERNELS[sign], left, right) if sign in _KERNELS else _divide(sign, left, right)
     whole = result.view(pa.decimal256(76, 0))
     is_large = pc.greater(pc.abs(whole), pa.scalar(Decimal(10**kind.precision - 1), whole.type))
     for row in pc.indices_nonzero(is_large)[:1].to_pylist():
