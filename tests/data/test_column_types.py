@@ -246,3 +246,12 @@ def test_a_column_of_the_last_of_many_files(tmp_path):
     pq.write_table(pa.table({"late": [5]}), tmp_path / "last.parquet")
     source = data.read_parquet(tmp_path)
     assert (source.columns(), source.sum("late")) == (["id", "late"], 5)
+
+
+@pytest.mark.parametrize("block_bytes", [1, 1 << 20])
+def test_a_null_struct_matches_nothing_in_a_join(block_bytes, monkeypatch):
+    keys = [None, {"a": 1}, {"a": None}]
+    rows = data.from_arrow(pa.table({"key": keys, "n": range(3)}))
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", block_bytes)
+    joined = rows.join(rows, "left_outer", on="key", right_suffix="2").sort("n")
+    assert joined.take_all() == [{"key": key, "n": n, "n2": n or None} for n, key in enumerate(keys)]

@@ -13,6 +13,7 @@ from zmesh.data._engine.aliases import Frame, Table
 from zmesh.data._engine.batch_formats import to_batch
 from zmesh.data._engine.block_builder import align, build_column, from_series
 from zmesh.data._engine.grouping import aggregate_block
+from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Block
 from zmesh.data._engine.schemas import unify_schemas
 from zmesh.data._engine.sorting import Order
@@ -75,7 +76,7 @@ def where(expression: Any, table: Table, task: TaskContext) -> Table:
 def select(names: Sequence[str], table: Table | Frame, task: TaskContext) -> Table | Frame:
     """Return these columns."""
     blocks.check_columns(table, names)
-    return table.select(list(names))
+    return table.select(list(names)) if isinstance(table, pa.Table) else pl.DataFrame([table[name] for name in names])
 
 
 def reorder(names: Sequence[str], table: Table, task: TaskContext) -> Table:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from zmesh.data._engine import allocators, blocks, kernels, polars_types
+from zmesh.data._engine import allocators, arrow_numpy, blocks, kernels, polars_types
 from zmesh.data._engine.aliases import Column, Frame, Table
 from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan
 from zmesh.data._engine.lazy_modules import pl
@@ -94,11 +94,19 @@ class _Operands:
         pairs = list(zip(sides, names, strict=True))
         if not any(isinstance(table, pa.Table) for table in sides):
             series = [table[name].alias(key) for table, name in pairs]
-            if series[0].dtype == series[1].dtype and not series[0].dtype.is_float():
+            if series[0].dtype == series[1].dtype and not (series[0].dtype.is_float() or series[0].dtype == pl.Struct):
                 yield from series
                 return
         kind = key_type(names[0], *(kernels.column(table.slice(0, 0), name).type for table, name in pairs))
         tables = [pa.table({key: key_column(table, name, kind)}) for table, name in pairs]
+        if pa.types.is_struct(kind):  # polars 1.34 matches null structs, so each key becomes its first row number
+            both = concat_tables(tables)
+            self._decoders[key] = blocks.single_chunk(both[0]).take
+            self.hidden_bytes += allocators.size_of(both) // max(1, len(both))
+            frame = as_frame(both).with_row_index("row").with_columns(valid=pl.col(key).is_not_null())
+            rows = frame.select(pl.when("valid").then(pl.first("row").over(key, "valid")).alias(key))[key]
+            yield from (rows[: len(tables[0])], rows[len(tables[0]) :])
+            return
         if not polars_types.is_native(kind):
             both = concat_tables(tables)  # categories get one dictionary
             self._decoders[key] = functools.partial(polars_types.decode, original=both[0])
@@ -110,9 +118,11 @@ class _Operands:
         if source not in blocks.column_names(table):  # other blocks have it
             return pl.repeat(None, len(table), eager=True).alias(name)
         if not isinstance(table, pa.Table):
-            return table[source].alias(name)
+            if table[source].dtype != pl.Struct:
+                return table[source].alias(name)
+            table = as_table(table[source].to_frame())
         values = kernels.without_unordered_categories(pa.table({name: table[source]}))
-        if kernels.fits_frame(values):
+        if kernels.fits_frame(values) and not pa.types.is_struct(values[0].type):  # polars 1.34 damages null structs
             return as_frame(values).to_series()
         self._decoders[name] = blocks.single_chunk(values[0]).take
         self.hidden_bytes += allocators.size_of(values) // max(1, len(values))
@@ -147,7 +157,7 @@ class DenseIndex:
 
     @classmethod
     def of(cls, frame: Frame, key: str, lookups: int = 0) -> "DenseIndex | None":
-        """Build the index of a frame, or return None if its keys are unsuitable for so many lookups."""
+        """Build the index of a frame, or return None if its keys are unsuitable, or too sparse for `lookups` rows."""
         keys = frame[key]
         if keys.dtype not in (pl.Int32, pl.Int64) or keys.null_count() or not 0 < len(keys) < 2**31:
             return None
@@ -245,7 +255,9 @@ class Join:
             one, other = (other, one) if self.how.startswith("right_") else (one, other)
             found = _is_among(one[keys[0]], other[keys[0]]) if len(keys) == 1 else None
             yield operands.result(
-                _joined(one, other, keys, how) if found is None else one.filter(found if how == "semi" else ~found)
+                _joined(one, other, keys, how)
+                if found is None
+                else _rows_where(one, found if how == "semi" else ~found)
             )
             return
         if only_pairs:
@@ -253,7 +265,7 @@ class Join:
             other = _joined(other, one, keys, "semi")
         if how == "inner":
             one = _prefiltered(one, other, keys)
-        if how in ("inner", "left"):
+        if how in ("inner", "left") and len(other) * SPREAD_MAX > len(one):
             other = _prefiltered(other, one, keys)
         ids = DenseIndex.of(other, keys[0], len(one)) if how in ("inner", "left") and len(keys) == 1 else None
         if not self._is_small(one, other, operands, has_ids=ids is not None):
@@ -320,19 +332,23 @@ def _is_among(keys: Any, others: Any) -> Any:
         return None
 
     def places(chunk: Any) -> Any:
-        return np.clip(chunk.to_numpy().astype("int64", copy=False), least, most) - least
+        return np.subtract(chunk.to_numpy(), least, dtype="int64")  # a difference that wraps around is outside too
 
     bitmap = np.zeros(most - least + 1, bool)
     for chunk in others.get_chunks():
-        bitmap[places(chunk)] = True
+        bitmap.put(places(chunk), True, mode="clip")
     bitmap[[0, -1]] = False
-    return pl.Series(np.concatenate([bitmap.take(places(chunk)) for chunk in keys.get_chunks()]))
+    return np.concatenate([bitmap.take(places(chunk), mode="clip") for chunk in keys.get_chunks()])
 
 
 def _prefiltered(frame: Frame, other: Frame, keys: Sequence[str]) -> Frame:
     """Drop rows that cannot have a partner, if that is cheap and worth a copy. Fewer then need to be hashed."""
     found = _is_among(frame[keys[0]], other[keys[0]])
-    return frame if found is None or 2 * found.sum() > len(frame) else frame.filter(found)
+    return frame if found is None or 2 * np.count_nonzero(found) > len(frame) else _rows_where(frame, found)
+
+
+def _rows_where(frame: Frame, is_wanted: Any) -> Frame:
+    return kernels.filter_rows(frame, arrow_numpy.array(is_wanted))
 
 
 def _joined(one: Frame, other: Frame, keys: Sequence[str], how: str) -> Frame:
@@ -358,7 +374,8 @@ def _streamed(query: Any) -> Iterator[Any]:
 def _lengths(frame: Frame) -> tuple[int, list[Any]]:
     """Return the bytes that each row has, with lists as they are on average, and those of its texts and bytes."""
     texts = [one for one in frame.get_columns() if one.dtype in (pl.String, pl.Binary)]
-    usual = frame.drop([one.name for one in texts]).estimated_size() // max(1, len(frame)) + 4 * len(texts) + 1
+    fixed = sum(one.estimated_size() for one in frame.get_columns() if one.dtype not in (pl.String, pl.Binary))
+    usual = fixed // max(1, len(frame)) + 4 * len(texts) + 1
     return usual, [one.str.len_bytes() if one.dtype == pl.String else one.bin.size() for one in texts]
 
 

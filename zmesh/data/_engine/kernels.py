@@ -94,7 +94,10 @@ def distinct(table: Table | Frame, keys: Sequence[str]) -> Table | Frame:
 
 def filter_rows(table: Table | Frame, wanted: Any) -> Table | Frame:
     """Return the rows for which an array of Arrow is true."""
-    return table.filter(wanted if isinstance(table, pa.Table) else pl.Series(wanted))
+    if isinstance(table, pa.Table):
+        return table.filter(wanted)
+    mask = pl.Series(wanted)
+    return pl.DataFrame([one.filter(mask) for one in table.get_columns()])  # without the fixed cost of a query
 
 
 def read_parquet(
