@@ -5,10 +5,11 @@ into blocks. Arrow has no such integers: between the steps they are decimals, be
 the type of the result. Blocks may have different types; their totals are widened as any other columns are.
 """
 
-from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
 
+from zmesh.data._engine.aliases import Frame
+from zmesh.data._engine.decimals import magnitude
 from zmesh.data._engine.lazy_modules import pl
 
 DIGITS_MAX = 38  # of a decimal in polars
@@ -34,12 +35,9 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
     if kind == "abs_max":
         return {"max": value.abs().max()}
     if dtype.is_decimal():
-        digits, unscaled = value.to_physical(), series.to_physical()
-        largest = (
-            10**dtype.precision if dtype.precision < DIGITS_MAX else max(unscaled.max() or 0, -(unscaled.min() or 0))
-        )
-        if largest * len(series) < 10**DIGITS_MAX:
-            exact = _as_decimal(digits.sum(), dtype.scale)
+        digits = value.to_physical()
+        if _sum_fits(series):
+            exact = value.cast(pl.Decimal(DIGITS_MAX, dtype.scale)).sum()
             return {"sum": exact.cast(pl.Float64)} if kind == "mean" else {"sum": exact, "overflow": pl.lit(False)}
         estimate = digits.cast(pl.Float64).sum()
         total = digits.sum()
@@ -49,6 +47,12 @@ def partial_expressions(kind: str, value: Any, series: Any) -> dict[str, Any]:
             return {"sum": pl.coalesce(exact.cast(pl.Float64), estimate / 10.0**dtype.scale)}
         return {"sum": exact, "overflow": ~fits}
     return {"sum": (value.cast(pl.Float64) if kind == "mean" else value).sum()}
+
+
+def _sum_fits(series: Any) -> bool:
+    """Return whether no sum of some of these decimals can overflow."""
+    digits = series.dtype.precision
+    return bool((10**digits if digits < DIGITS_MAX else magnitude(series.to_physical())) * len(series) < 10**DIGITS_MAX)
 
 
 def _extreme(kind: str, value: Any, dtype: Any) -> Any:
@@ -73,7 +77,7 @@ def _exact_totals(kind: str, value: Any, dtype: Any) -> dict[str, Any]:
 def _moments(value: Any, series: Any) -> dict[str, Any]:
     """Return the mean and the sum of squares. Large integers count from an origin, as floats would round them."""
     origin = {}
-    if series.dtype.is_integer() and max(series.max() or 0, -(series.min() or 0)) > ORIGIN_ABOVE:
+    if series.dtype.is_integer() and magnitude(series) > ORIGIN_ABOVE:
         origin["origin"] = _as_decimal(value.max(), 0)
         value = value.cast(pl.Int128) - value.max().cast(pl.Int128)
     value = value.cast(pl.Float64)
@@ -86,13 +90,22 @@ class AggregateMerger:
     Args:
         aggregate: One of `zmesh.data.aggregate`.
         prefix: What the names of its columns begin with.
-        schema: The polars types of the totals of all aggregates.
+        totals: The totals of all aggregates.
     """
 
-    def __init__(self, aggregate: Any, prefix: str, schema: Mapping[str, Any]) -> None:
+    def __init__(self, aggregate: Any, prefix: str, totals: Frame) -> None:
         self._aggregate, self._prefix = aggregate, prefix
-        self._types = {name.removeprefix(prefix): kind for name, kind in schema.items() if name.startswith(prefix)}
+        self._types = {
+            name.removeprefix(prefix): kind for name, kind in totals.schema.items() if name.startswith(prefix)
+        }
         self._count = self._part("count").cast(pl.Int64).sum()  # signed, as NumPy would wrap differences
+        self._has_values = bool(totals[f"{prefix}count"].min())  # in every group
+        self._is_small_decimal = (
+            "overflow" in self._types
+            and self._types["sum"].is_decimal()
+            and not totals[f"{prefix}overflow"].any()
+            and _sum_fits(totals[f"{prefix}sum"])
+        )
 
     def _part(self, name: str) -> Any:
         return pl.col(self._prefix + name)
@@ -103,10 +116,12 @@ class AggregateMerger:
         if kind == "count":
             return [self._count.alias(f"{self._prefix}value")]
         wanted = {"value": self._value()}
-        if kind == "sum" and self._types["sum"].is_decimal():
+        if kind == "sum" and self._types["sum"].is_decimal() and not self._is_small_decimal:
             wanted["wrapped"] = self._part("sum").to_physical().cast(pl.Float64).sum().abs() >= WRAPS_ABOVE
             if "overflow" in self._types:
                 wanted["wrapped"] |= self._part("overflow").any()
+        if self._has_values and self._aggregate.ignore_nulls:
+            return [one.alias(self._prefix + name) for name, one in wanted.items()]
         is_known = self._count > 0
         if not self._aggregate.ignore_nulls:
             is_known &= self._part("nulls").cast(pl.Int64).sum() == 0
@@ -122,7 +137,7 @@ class AggregateMerger:
             return _extreme("max", self._part("max"), self._types["max"])
         if self._types["sum"] == pl.Null:
             return pl.lit(None, pl.Float64 if kind == "mean" else pl.Null)
-        is_exact = self._types["sum"].is_decimal()
+        is_exact = self._types["sum"].is_decimal() and not self._is_small_decimal
         total = (self._part("sum").to_physical() if is_exact else self._part("sum")).sum()
         if kind == "sum":
             return total
@@ -148,7 +163,7 @@ class AggregateMerger:
         """
         values = groups[f"{self._prefix}value"]
         totals, like = self._types.get("sum", self._types.get("max")), self._types.get("like")
-        if totals is None or not totals.is_decimal() or values.dtype.is_float():
+        if totals is None or not totals.is_decimal() or values.dtype.is_float() or self._is_small_decimal:
             return values
         value = pl.first()
         if like is not None and totals.scale == 0 and "overflow" not in self._types:

@@ -37,6 +37,7 @@ SAMPLES = 400  # keys of a block of the usual size that are looked at before a s
 PART_BYTES_MIN = (
     128 << 10
 )  # of a part, on average: smaller ones would lie in the memory of the program, not in the store
+MERGED_ROWS_MIN = 100_000  # partial aggregates that are worth a further task
 
 Blocks = Iterable[Block]
 
@@ -380,9 +381,29 @@ def aggregate(
     if all(one.is_mergeable for one in aggregates):
         found = list(source)
         check_orders([block.schema for block in found if block.rows], aggregates)
-        return hash_partition(partial_keys(keys), wanted, partial(_merged, keys, aggregates), drain(found), settings)
+        is_one_partition = keys and wanted is None and settings.keeps_order and _size(found) <= settings.part_bytes
+        shares = min(settings.cpus, sum(block.rows for block in found) // MERGED_ROWS_MIN) if is_one_partition else 1
+        pieces = hash_partition(partial_keys(keys), wanted, partial(_merged, keys, aggregates), drain(found), settings)
+        return _by_key_range(next(pieces), partial_keys(keys)[0], shares) if shares > 1 else pieces
     reads = [one.on for one in aggregates if one.on is not None]
     return hash_partition(keys, wanted, partial(_aggregated, keys, aggregates), source, settings, reads)
+
+
+def _by_key_range(piece: Piece, key: str, shares: int) -> Iterator[Piece]:
+    """Divide the work on one partition by ranges of an integer key. Unlike hashing, this keeps the groups sorted."""
+    if pa.types.is_integer(piece.blocks[0].schema.field(key).type):
+        yield from (replace(piece, load=partial(_key_range, piece.load, key, share, shares)) for share in range(shares))
+    else:
+        yield piece
+
+
+def _key_range(load: Callable[..., Iterable[Any]], key: str, share: int, shares: int, *tables: Table) -> Iterable[Any]:
+    columns = [kernels.key_frame(table, [key]).to_series() for table in tables]
+    least, most = min(keys.min() or 0 for keys in columns), max(keys.max() or 0 for keys in columns)
+    start, end = (least + (most - least) * number // shares for number in (share, share + 1))
+    is_last = share == shares - 1
+    masks = ((keys >= start).fill_null(True) if is_last else (keys >= start) & (keys < end) for keys in columns)
+    return load(*(table.filter(mask.to_arrow()) for table, mask in zip(tables, masks, strict=True)))
 
 
 def _merged(keys: Sequence[str], aggregates: Sequence[Any], *tables: Table) -> Iterator[Table]:

@@ -4,6 +4,7 @@ Mergeable aggregations run in two phases, `aggregate_block` and `merge_aggregate
 need all rows of a group in `aggregate_groups`.
 """
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -18,6 +19,7 @@ from zmesh.data._engine.kernels import as_frame, as_table, columns_with_nan, rej
 from zmesh.data._engine.lazy_modules import pc, pl
 from zmesh.exceptions import SchemaError
 
+CODED_ROWS_MIN = 20_000  # fewer rows are grouped in less time than it takes to combine their keys
 MERGEABLE = ("count", "sum", "min", "max", "abs_max", "mean", "std")
 HOLISTIC: dict[str, Callable[[Any, Any], Any]] = {  # {kind: the result, from all values of a group}
     "quantile": lambda value, aggregate: value.quantile(aggregate.q, interpolation="linear"),
@@ -119,10 +121,38 @@ def _key_columns(groups: Table, table: Table | Frame, keys: Sequence[str]) -> li
     return [kernels.restore(groups[number], table, name) for number, name in enumerate(keys)]
 
 
-def _grouped(frame: Frame, key_count: int, wanted: list[Any]) -> Frame:
-    """Group by the first columns, in the order in which the groups appear. Without keys, all rows are one group."""
+def _integer_code(frame: Frame, keys: Sequence[str]) -> Any:
+    """Return one integer for each row that is ordered like its keys, or None unless they are integers that fit one."""
+    columns = [frame[name] for name in keys]
+    if len(frame) < CODED_ROWS_MIN or any(one.null_count() or not one.dtype.is_signed_integer() for one in columns):
+        return None
+    if len(columns) == 1:
+        return columns[0]
+    sizes = [one.max() - one.min() + 1 for one in columns]
+    if math.prod(sizes) >= 2**63:
+        return None
+    code = 0
+    for column, size in zip(columns, sizes, strict=True):
+        code = code * size + (column.cast(pl.Int64) - column.min())
+    return code
+
+
+def _grouped(frame: Frame, key_count: int, wanted: list[Any], *, is_sorted: bool = False) -> Frame:
+    """Group by the first columns. Without keys, all rows are one group.
+
+    Args:
+        is_sorted: Sort the groups by key. Otherwise they are in the order in which they appear.
+    """
     if key_count:
-        return frame.group_by(frame.columns[:key_count], maintain_order=True).agg(wanted)
+        keys = frame.columns[:key_count]
+        code = _integer_code(frame, keys)
+        if code is None:
+            groups = frame.group_by(keys, maintain_order=True).agg(wanted)
+            return _in_order(groups, key_count) if is_sorted else groups
+        # polars needs no hash table for a key that it knows to be sorted.
+        frame = frame.with_columns(code=code.set_sorted() if code.is_sorted() else code)
+        frame = frame.sort("code", maintain_order=True) if is_sorted else frame
+        return frame.group_by("code", maintain_order=True).agg(pl.first(*keys), *wanted).drop("code")
     return frame.group_by(pl.lit(0).alias("all"), maintain_order=True).agg(wanted).drop("all")
 
 
@@ -150,8 +180,8 @@ def merge_aggregates(table: Table, keys: Sequence[str], aggregates: Sequence[Any
     names = partial_keys(keys)
     frame = as_frame(table.drop_columns(names))
     frame = kernels.key_frame(table, names).hstack(frame) if keys else frame
-    merges = [aggregation.AggregateMerger(one, f"{number}.", frame.schema) for number, one in enumerate(aggregates)]
-    found = _in_order(_grouped(frame, len(keys), [one for merge in merges for one in merge.expressions()]), len(keys))
+    merges = [aggregation.AggregateMerger(one, f"{number}.", frame) for number, one in enumerate(aggregates)]
+    found = _grouped(frame, len(keys), [one for merge in merges for one in merge.expressions()], is_sorted=True)
     groups = as_table(pl.DataFrame([*found.get_columns()[: len(keys)], *(merge.result(found) for merge in merges)]))
     columns = dict(zip(keys, _key_columns(groups, table, names), strict=True))
     columns |= zip((one.name for one in aggregates), groups.columns[len(keys) :], strict=True)
