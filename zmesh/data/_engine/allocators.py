@@ -28,6 +28,15 @@ def pool_for(size: int) -> Any:
     return pa.system_memory_pool() if size < SMALL_BYTES else None
 
 
+def polars_variables(threads: int) -> dict[str, str]:
+    """Return the environment with which the allocator of polars reuses memory instead of faulting in new pages.
+
+    It gets one arena for each CPU rather than for each of its many threads, and none apart for large arrays, which
+    would be returned to the system at once. Source: jemalloc(3).
+    """
+    return {"_RJEM_MALLOC_CONF": f"narenas:{threads},oversize_threshold:0"}
+
+
 def reset() -> None:
     """Prepare the allocators for a new kind of work by releasing the memory that they have retained."""
     # The largest allocation that was freed tells the C library how much to keep. Source: mallopt(3), M_MMAP_THRESHOLD.

@@ -14,6 +14,7 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._version import __version__
+from zmesh.data._engine.allocators import polars_variables
 from zmesh.data._engine.chain import count_live_hosts
 from zmesh.data._engine.pieces import (
     SLACK,
@@ -98,7 +99,8 @@ class RunSettings:
         options = own | self._options
         if self._limits_polars:
             environment = options.get("runtime_env") or {}
-            variables = {POLARS_THREADS: str(max(1, int(own.get("num_cpus") or 1))), **environment.get("env_vars", {})}
+            threads = max(1, int(own.get("num_cpus") or 1))
+            variables = {POLARS_THREADS: str(threads), **polars_variables(threads), **environment.get("env_vars", {})}
             options["runtime_env"] = {**environment, "env_vars": variables}
         return options
 
@@ -130,7 +132,7 @@ class RunSettings:
         )
 
     def max_bytes(self, given_bytes: int) -> int:
-        """Return how large a block may be that a task makes of so many bytes: what has not grown is not cut."""
+        """Return the maximum size of an output block, given the input size. Output that has not grown is not split."""
         if given_bytes <= self.block_bytes:
             return SLACK * self.block_bytes
         return min(SLACK * given_bytes, self.largest_bytes)
