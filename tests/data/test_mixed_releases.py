@@ -10,7 +10,7 @@ pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
 PROGRAM = """
-import sys, tempfile, zmesh
+import datetime, sys, tempfile, zmesh
 from zmesh.data.expressions import col
 
 class Model:
@@ -26,15 +26,24 @@ rows = zmesh.data.read_parquet(folder).filter(expr="id >= 0")
 assert [row["id"] for row in rows.sort("key").take_all()] == sorted(range(900), key=lambda number: number % 7)
 assert rows.join(zmesh.data.range(800), "inner").groupby("key", 2).count().sum("count()") == 800
 assert rows.groupby("key").map_groups(dict).count() == 900
+
+def on(node):
+    return {"resources": {node if sys.argv[1] == "new" else "new": 0.1}}  # a new driver only uses new hosts
+
+varying = zmesh.data.range(6).map(lambda row: {"tags": {"ab"[row["id"] % 2]: 1}}, **on("new"))
+assert [row["tags"].get("a") for row in varying.map(dict, **on("old")).take_all()] == [1, None] * 3
+zoned = zmesh.data.from_items([{"at": datetime.datetime(2026, 1, 1, 9, tzinfo=datetime.UTC)}])
+both = zoned.map_batches(dict, **on("old")).union(zoned.map_batches(dict, **on("new")))
+assert [row["at"].hour for row in both.sort("at").take_all()] == [9, 9]
 """
 
 
 @pytest.mark.parametrize("commit", SHARE_A_MESH)
 def test_a_dataset_runs_during_a_rolling_upgrade(host, commit, tmp_path):  # noqa: F811
     released = extract_release(commit, tmp_path)
-    host.up(released, "old")
+    host.up(released, "old", "--resources", '{"old": 1}')
     assert "this dataset needs a host with zmesh" in host.python(CURRENT, "-c", PROGRAM, "old").stderr
-    host.up(CURRENT, "new", "--join", "old")
+    host.up(CURRENT, "new", "--join", "old", "--resources", '{"new": 1}')
     for release, node in (released, "new"), (CURRENT, "old"):  # tasks prefer the driver's node
         done = host.python(release, "-c", PROGRAM, node)
         assert done.returncode == 0, done.stderr

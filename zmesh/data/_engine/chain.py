@@ -21,6 +21,7 @@ from zmesh._api import cluster
 from zmesh._api import functions as api
 from zmesh.data._engine import allocators, blocks, kernels, missing_columns
 from zmesh.data._engine.aliases import Frame, Table
+from zmesh.data._engine.batch_formats import with_structs
 from zmesh.data._engine.pieces import Block, LazyTable
 from zmesh.data._engine.steps import (
     FILTER,
@@ -186,7 +187,7 @@ def run_chain(
             for table in _apply_steps(source, steps, task, rows_max):
                 if last is not None:
                     made.append(_store_replicated(last))
-                last = blocks.compact(table)
+                last = blocks.compact(with_structs(table) if task.is_earlier_release else table)
         except Exception as error:
             for name in missing_columns.unseen(notes.columns):
                 with suppress(AttributeError):  # it may be a frozen dataclass
@@ -250,7 +251,7 @@ def _merged(tables: list[Table | Frame]) -> Table | Frame:
 
 
 def _limit(tables: Iterable[Table | Frame], rows: int, source: _ChainInput) -> Iterator[Any]:
-    """Yield so many rows at most. If there are as many, no other task has to go on."""
+    """Yield at most `rows` rows. If that limit is reached, no other task has to resume the piece."""
     for table in tables:
         yield table.slice(0, rows) if len(table) > rows else table
         rows = max(0, rows - len(table))

@@ -76,9 +76,9 @@ class RowInput:
 class BatchInput:
     """A table, and the batch that a function receives for it."""
 
-    def __init__(self, table: Table, batch_format: str | None, *, writable: bool) -> None:
+    def __init__(self, table: Table, batch_format: str | None, *, writable: bool, keeps_zones: bool = True) -> None:
         self.table, self.batch = table, to_batch(table, batch_format, writable=writable)
-        self._format = batch_format
+        self._format, self._keeps_zones = batch_format, keeps_zones
         given = {} if isinstance(self.batch, pa.Table) else dict(self.batch.items())
         if isinstance(self.batch, dict):  # numbers without nulls survive the conversion
             given = {
@@ -114,7 +114,7 @@ class BatchInput:
         is_series = hasattr(values, "iloc")
         if not (is_series or isinstance(values, np.ndarray)) or values.ndim != 1:
             return None
-        zone = getattr(self.table[name].type, "tz", None)
+        zone = getattr(self.table[name].type, "tz", None) if self._keeps_zones else None
         if zone and self._arrays and str(values.dtype) in _TIMESTAMP_DTYPES:  # the function has received them in UTC
             times = pa.array(values)
             return times.cast(pa.timestamp(times.type.unit, zone))

@@ -157,6 +157,7 @@ class Pipeline:
                 items[0].origin,
                 not refs,
                 first=start.first,
+                is_earlier_release=False,
                 is_single_task=items[0].is_single_task,
                 has_batches=items[0].has_batches,
                 block_bytes=self._settings.block_bytes,

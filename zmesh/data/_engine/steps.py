@@ -24,9 +24,9 @@ from zmesh.data._engine.task_context import (
 )
 
 _local = threading.local()
-FIRST_ROWS = 16  # so many rows go through user functions before it is known how much they make of them
-GROWTH = 8  # the next share of the input is at most so many times the last
-BUFFERED_ROWS_MAX = 1 << 15  # so many dicts of a function are held at most before they become a table
+FIRST_ROWS = 16  # rows that a user function gets before the size of its output is known
+GROWTH = 8  # the maximum ratio of one input slice to the previous one
+BUFFERED_ROWS_MAX = 1 << 15  # output rows that are buffered as dicts before they become a table
 ASYNC_MAX = 16  # calls of an `async def` function that run at once
 
 
@@ -195,7 +195,11 @@ class BatchStep(UdfStep):
         def batches() -> Iterator[Any]:
             for table in rebatch(tables, self.size or blocks.PER_TABLE, origin=last_file):
                 if len(table):
-                    inputs.append(BatchInput(table, self.batch_format, writable=self.writable))
+                    inputs.append(
+                        BatchInput(
+                            table, self.batch_format, writable=self.writable, keeps_zones=not task.is_earlier_release
+                        )
+                    )
                     yield inputs[-1].batch
 
         row = task.start

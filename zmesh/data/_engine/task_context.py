@@ -36,6 +36,8 @@ class TaskContext:
         max_bytes: Output larger than this is split into blocks of `block_bytes`.
         share: For a step that needs whole blocks, the number of earlier calls in this task because the output was
             split.
+        is_earlier_release: The driver has release 0.2.0, which does not send this field. Its other tasks may run on
+            workers of that release, so the output must have the types that they give it.
     """
 
     number: int = 0
@@ -50,6 +52,7 @@ class TaskContext:
     block_bytes: int = 1
     max_bytes: int = 1
     share: int = 0
+    is_earlier_release: bool = True
 
 
 @dataclass
@@ -128,6 +131,14 @@ def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[
     for table in tables:
         yield table
         notes.rows += len(table)
+
+
+def track_files(lengths: Iterable[tuple[str, int]]) -> None:
+    """Record that the next rows of the piece are those of whole files, given the path and row count of each."""
+    notes = _local.notes
+    for path, rows in lengths:
+        notes.files.append((notes.rows, path, 0))
+        notes.rows += rows
 
 
 def last_file() -> str:
