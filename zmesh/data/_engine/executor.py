@@ -3,7 +3,8 @@
 import functools
 import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -28,6 +29,7 @@ from zmesh.data._engine.schemas import as_floats, promoted_columns
 from zmesh.data._engine.settings import (
     RunSettings,
 )
+from zmesh.data._engine.shared_plans import optimize_shared
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.exceptions import (
@@ -43,7 +45,23 @@ def execute(
     node: Node, settings: RunSettings, rows_max: int | None = None, *, retains_blocks: bool = False
 ) -> Iterator[Block]:
     """Optimize and execute a plan; see `_execute`."""
-    yield from _execute(optimize(node), settings, rows_max, retains_blocks=retains_blocks)
+    node = optimize_shared(node, functools.partial(_materialize_small, settings)) or optimize(node)
+    yield from _execute(node, settings, rows_max, retains_blocks=retains_blocks)
+
+
+def _materialize_small(settings: RunSettings, node: Node) -> Materialized | None:
+    """Return the result of a plan, or None as soon as it exceeds one partition."""
+    blocks, size, skipped = [], 0, {**settings.report.skipped}
+    if settings.errors_left:  # a second attempt would count the errors again
+        return None
+    with closing(_execute(optimize(node), settings, allow_few_blocks=True)) as source:
+        for block in source:
+            blocks.append(block)
+            size += block.bytes
+            if size > settings.part_bytes:
+                settings.report.skipped = skipped
+                return None
+    return Materialized(tuple(blocks))
 
 
 def _execute(
@@ -53,7 +71,7 @@ def _execute(
     *,
     allow_few_blocks: bool = False,
     retains_blocks: bool = False,
-) -> Iterator[Block]:
+) -> Generator[Block, None, None]:
     """Execute a plan and yield its blocks in order. Closing the iterator cancels all of its tasks.
 
     Args:
@@ -249,4 +267,4 @@ def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:
             if missing <= 0:
                 return
     finally:
-        source.close()  # type: ignore[attr-defined]  # it is a generator
+        source.close()

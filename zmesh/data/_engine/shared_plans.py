@@ -1,0 +1,79 @@
+"""Runs a plan once if both sides of a join use it, as in `rows.join(rows.groupby(...).mean(...))`.
+
+The optimizer sees a placeholder instead of the shared plan, which records the columns and filters that reach it.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from zmesh.data._engine import plan, predicates
+from zmesh.data._engine.operations import Compute, Filter
+from zmesh.data._engine.plan import Apply, JoinNode, Materialized, Node, Read
+from zmesh.data._engine.pushdown import optimize, output_columns
+
+
+@dataclass(frozen=True)
+class _Placeholder(Read):
+    is_filtered: bool = False
+
+
+def _placeholder(names: Sequence[str], *, is_filtered: bool = False) -> _Placeholder:
+    return _Placeholder(
+        "shared",
+        lambda sizes: (),
+        names=names,
+        narrow=lambda needed: _placeholder(needed if {*needed} <= {*names} else names, is_filtered=is_filtered),
+        prune=lambda condition: _placeholder(names, is_filtered=True),
+        is_filtered=is_filtered,
+    )
+
+
+def optimize_shared(root: Node, materialize: Callable[[Node], Materialized | None]) -> Node | None:
+    """Return the optimized plan with a shared part replaced by its result, or None if nothing is worth sharing.
+
+    Args:
+        materialize: Runs a plan. It returns None if the result is too large to keep.
+    """
+    join, shared = _find_shared(root) or (root, None)
+    try:
+        if shared is None or not (names := output_columns(shared)):
+            return None
+        rewritten = _rewrite(join, lambda node: _placeholder(names) if node is shared else None)
+        root = optimize(_rewrite(root, lambda node: rewritten if node is join else None))
+        uses = [node for node in plan.walk(root) if isinstance(node, _Placeholder)]
+        if any(use.is_filtered for use in uses):  # pushing that filter further down may save more
+            return None
+        needed = {name for use in uses for name in use.names or ()}
+        result = materialize(plan.select_node(shared, [name for name in names if name in needed]))
+        return result and _rewrite(root, lambda node: result if isinstance(node, _Placeholder) else None)
+    except RecursionError:  # as in `optimize`
+        return None
+
+
+def _find_shared(root: Node) -> tuple[Node, Node] | None:
+    """Return a join, and the largest plan below both of its sides that has a filter, and so may be small."""
+    for join in plan.walk(root):
+        if isinstance(join, JoinNode) and _is_built_in(join):
+            left = set(map(id, plan.walk(join.inputs[0])))
+            for node in plan.walk(join.inputs[1]):
+                if id(node) in left and _is_filtered_scan(node):
+                    return join, node
+    return None
+
+
+def _is_built_in(root: Node) -> bool:
+    """Return whether no user function could notice other batches or a repeated run."""
+    operations = [node.operation for node in plan.walk(root) if isinstance(node, Apply)]
+    conditions = [one.condition for one in operations if isinstance(one, Filter)]
+    values = [value for one in operations if isinstance(one, Compute) for value in one.expressions.values()]
+    return None not in operations and not predicates.has_udf(*conditions, *values) and not plan.is_uneven(root)
+
+
+def _is_filtered_scan(root: Node) -> bool:
+    nodes = list(plan.walk(root))
+    has_filter = any(isinstance(node, Apply) and isinstance(node.operation, Filter) for node in nodes)
+    return has_filter and all(isinstance(node, Read | Materialized | Apply | JoinNode) for node in nodes)
+
+
+def _rewrite(node: Node, replacement: Callable[[Node], Node | None]) -> Node:
+    return replacement(node) or plan.with_inputs(node, [_rewrite(one, replacement) for one in plan.inputs_of(node)])
