@@ -38,6 +38,10 @@ TINY_LIMITS = {
     "_engine.blocks.CHUNKS_MAX": 1,
     "_engine.chain.FIRST_ROWS": 2,
     "_engine.chain.SLICE_ROWS_MAX": 7,
+    "_engine.exchange.MERGED_ROWS_MIN": 1,
+    "_engine.grouping.CODED_ROWS_MIN": 1,
+    "_engine.formats.parquet.GROUP_COST_BYTES": 1,
+    "_engine.formats.parquet.BUNDLED_FILES_MIN": 1,
     "_engine.exchange.PART_BYTES_MIN": 16,
     "_engine.exchange.SAMPLES": 3,
     "_engine.executor.LARGE_PIECE_BYTES": 400,
@@ -141,6 +145,7 @@ class Generator:
         query = self.source(self.new_columns(self.rng.randint(1, 4)) | {self.name(): number})
         steps = [self.filter, self.join, self.group, self.sort, self.identity] * 2
         steps += [self.distinct, self.compute, self.project, self.rename, self.union, self.top, self.redistribute]
+        steps += [self.self_join]
         for step in self.rng.choices(steps, k=self.rng.randint(1, 5)):
             following = step(query) if self.keys(query) else query
             query = following if self.count(following) <= ROWS_MAX else query
@@ -344,6 +349,20 @@ class Generator:
         joined = Query(build, self.store(statement), columns, is_stable=False)
         return self.filter(joined) if rng.random() < 0.3 else joined
 
+    def self_join(self, query):
+        """Join rows with the sizes of their groups, so that both sides have the same input."""
+        query, keys, name = self.filter(query), self.keys(query), f"{self.name()}!"
+        present = " and ".join(f"{sql(key)} is not null" for key in keys)
+        statement = (
+            f"select *, count(*) over (partition by {sql(*keys)}) {sql(name)} from {query.table} where {present}"
+        )
+
+        def step(ds):
+            return ds.join(ds.groupby(keys).aggregate(aggregate.Count(alias_name=name)), "inner", on=keys)
+
+        columns = query.columns | {name: BY_NAME["integer"]}
+        return self.derive(query, step, statement, columns=columns, sorted_by=(), is_stable=False)
+
     def expected_rows(self, query):
         table = pa.table(self.database.sql(f"from {query.table}"))
         columns = {}
@@ -398,6 +417,7 @@ def check(generator, query, modes=MODES, part_bytes=(100, 250, 600)):
                 shrink_limits(patch, generator.rng, part_bytes)
             if not is_optimized:
                 patch.setattr("zmesh.data._engine.executor.optimize", lambda node: node)
+                patch.setattr("zmesh.data._engine.executor.optimize_shared", lambda *_: None)
             dataset = query.build(generator.rng)
             tables = zmesh.get(dataset.to_arrow_refs())
             if is_optimized and not is_tiny:

@@ -30,6 +30,12 @@ def test_partitions_come_back(server):
     assert zmesh.data.read_parquet(url).sort("n").take_all() == rows
 
 
+def test_a_missing_bucket_is_an_error_even_if_missing_paths_are_ignored(server):
+    assert zmesh.data.read_csv(server.url(), ignore_missing_paths=True).count() == 0
+    with pytest.raises(FileNotFoundError, match="the bucket 'typo' does not exist"):
+        zmesh.data.read_csv(server.url().replace(s3.BUCKET, "typo"), ignore_missing_paths=True)
+
+
 def test_no_secret_is_shown(server, caplog, capsys):
     url, rows = server.url("shown"), zmesh.data.range(2)
     rows.write_parquet(url)

@@ -58,9 +58,9 @@ def test_the_large_side_of_joins_is_not_stored(shop, monkeypatch):
 def test_a_filter_skips_partition_directories(kind, tmp_path, monkeypatch):
     getattr(data.range(2), f"write_{kind}")(tmp_path / "year=2025")
     getattr(data.range(3), f"write_{kind}")(tmp_path / "year=2026")
-    source, years, with_extra = getattr(data, f"read_{kind}")(tmp_path), set(), files._with_extra
+    source, years, with_extra = getattr(data, f"read_{kind}")(tmp_path), set(), files.with_extra
     monkeypatch.setattr(
-        files, "_with_extra", lambda table, file: years.add(file.extra["year"]) or with_extra(table, file)
+        files, "with_extra", lambda table, file: years.add(file.extra["year"]) or with_extra(table, file)
     )
     assert source.filter(expr=col("year").is_in(["2026"])).count() == 3
     assert years == {"2026"}
@@ -112,3 +112,32 @@ assert zmesh.data.range(9).map_batches(Model, concurrency=2, resources={"seat": 
 @pytest.mark.slow
 def test_a_pool_runs_even_if_the_mesh_has_no_room_for_all_its_actors():
     subprocess.run([sys.executable, "-c", POOL_WITHOUT_ROOM], check=True, timeout=300)
+
+
+@pytest.mark.parametrize(("part_bytes", "scans"), [(1 << 20, 1), (8, 3)])
+def test_a_plan_below_both_sides_of_a_join_runs_once_if_its_result_is_small(shop, part_bytes, scans, monkeypatch):
+    monkeypatch.setattr("zmesh.data._engine.settings.PART_BYTES", part_bytes)
+    rows = shop.filter(expr="amount > 3")
+    query = rows.join(
+        rows.groupby("town").max("amount"), "inner", on="amount", right_on="max(amount)", right_suffix="2"
+    )
+    query = query.select_columns(["town", "size"]).sort("town")
+    assert query.take_all() == [{"town": "Rome", "size": 6}, {"town": "Ulm", "size": 5}]
+    assert query.stats().count("filter(") == scans
+
+
+def test_a_shared_plan_may_be_empty_or_filtered_further(shop):
+    nothing, rows = shop.filter(expr="amount > 99"), shop.filter(expr="amount > 3")
+    assert nothing.join(nothing.groupby("town").count(), "inner", on="town").sort("size").take_all() == []
+    assert rows.join(rows.filter(expr="amount == 4"), "left_semi", on="town").sum("amount") == 4 + 7 + 10
+
+
+@pytest.mark.parametrize("values", [[3, -2, 0], [5], [None, 1, 9], [-(2**63), 2**63 - 1, 0], [2**63 - 1, 2**63 - 3]])
+def test_groups_of_integers_stay_sorted_if_several_tasks_merge_them(values, monkeypatch):
+    monkeypatch.setattr("zmesh.data._engine.exchange.MERGED_ROWS_MIN", 1)
+    monkeypatch.setattr("zmesh.data._engine.grouping.CODED_ROWS_MIN", 1)
+    table = pa.Table.from_pylist([{"a": a, "b": b} for a in values for b in values])
+    counts = data.from_arrow([table, table]).groupby(["a", "b"]).count()
+    expected = table.sort_by([("a", "ascending"), ("b", "ascending")]).to_pylist()
+    assert counts.take_all() == [row | {"count()": 2} for row in expected]
+    assert "groupby: 2 tasks" in counts.stats()

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Literal
 
 from zmesh.data._engine import blocks
@@ -44,6 +44,13 @@ class Options:
         """Return the type that the user gave for a column, whose name files may spell in another case."""
         exact, folded = self._declared
         return exact.get(name, folded.get(name.casefold(), default))
+
+    @cached_property
+    def is_plain(self) -> bool:
+        """Whether the options leave a file with a header and commas to be split in the usual way."""
+        skips = self.skip_rows or self.reading.skip_rows_after_names
+        is_default = self.parsing.equals(type(self.parsing)()) and self.encoding is None
+        return is_default and "," in self.delimiters and _has_header(self) and not skips
 
     @cached_property
     def _declared(self) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -188,6 +195,35 @@ def detect(file: File, options: Options) -> Dialect:
         has_trailing_delimiter=bool(body) and all(_ends_in_delimiter(row, len(names)) for row in body),
         is_multiline=any(row.end - row.start > 1 for row in body),
     )
+
+
+def plain_layout(lines: bytes, options: Options) -> tuple[bytes, bool] | None:
+    """Return all that `detect` depends on if a file is plain: its header, and whether quotes mark its text.
+
+    A plain file has commas and no other delimiter, names that begin with a letter, and a number in its first row. No
+    row is empty, ragged or longer than a line. If the names are in quotes, then so is all text, and nothing else.
+    """
+    header, _, body = lines.partition(b"\n")
+    pattern, first = _plain_rows(header), body.partition(b"\n")[0]
+    if not (options.is_plain and pattern and pattern.fullmatch(body)):
+        return None
+    has_number = re.search(rb"(^|,)-?\d[\d.]*(,|\r?$)", re.sub(rb'"[^"]*"', b"text", first))
+    marks_text = header.startswith(b'"') and b'"' in body
+    return (header, marks_text) if has_number and (not marks_text or b'"' in first) else None
+
+
+@lru_cache(maxsize=16)
+def _plain_rows(header: bytes) -> re.Pattern[bytes] | None:
+    text, quoted = rb'[^,";|\\\0-\x1f]*+', rb'[^";|\\\0-\x1f]*+"'
+    if re.search(rb'(?i)(^|[,"])(true|false|sep=)', header):
+        return None
+    if re.fullmatch(rb"[A-Za-z_]%b(,[A-Za-z_]%b)+\r?" % (text, text), header):
+        value = rb'(?:"%b|%b)' % (quoted, text)
+    elif re.fullmatch(rb'"[A-Za-z_]%b"(,"[A-Za-z_]%b")+\r?' % (text, text), header):
+        value = rb'(?:-?\d[-+\d.: TZeE]*+|"(?!(?:[-\d.]+|true|false)"|\d\d:)%b|true|false|)' % quoted
+    else:
+        return None
+    return re.compile(rb'(?:(?![, "]*+[\r\n])%b(?:,%b){%d}\r?\n)+' % (value, value, header.count(b",")))
 
 
 def _lines(file: File, storage: Storage) -> Iterator[bytes]:
@@ -392,7 +428,7 @@ def _one_column(
 
 
 def _table_below(rows: Sequence[Record], least: int) -> Record | None:
-    """Return the first row with a delimiter, if a regular table of at least so many rows begins there."""
+    """Return the first row with a delimiter, if a regular table of `least` or more rows begins there."""
     index = next((index for index, row in enumerate(rows) if len(row.fields) > 1), len(rows))
     return rows[index] if len(rows) - index >= max(least, index) and _fit(rows[index:]) >= REGULAR else None
 

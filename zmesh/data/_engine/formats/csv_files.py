@@ -302,6 +302,17 @@ class Scan:
     spans_lines: bool = False
     is_cut_in_quotes: bool = False
 
+    def split(self, dialects: Sequence[Dialect]) -> "list[Scan]":
+        """Return scans for the files of a bundle that merge to this one."""
+        first, *others = dialects
+        return [Scan(first, self.profiles), *map(Scan, others)]
+
+
+def classify(options: Options, lines: bytes) -> tuple[bytes, bool] | None:
+    """See `bundles.Format`. A file that may end in totals is read separately, because it gets a warning."""
+    label = lines[lines.rfind(b"\n", 0, -1) + 1 :].partition(b",")[0].strip(b' "').decode()
+    return csv_dialect.plain_layout(lines, options) if label and not _TOTAL.fullmatch(label) else None
+
 
 def scan(options: Options, file: File, span: Span, size: int | None = None, chunks: int | None = None) -> Scan:
     """Return the possible types of the columns in a range of a file, or in its first `chunks`."""

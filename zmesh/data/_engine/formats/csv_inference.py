@@ -13,9 +13,9 @@ import pyarrow as pa
 
 from zmesh._base.validation import as_integer
 from zmesh.data._engine import blocks
-from zmesh.data._engine.formats import csv_dialect, files, streams
+from zmesh.data._engine.formats import bundles, csv_dialect, files, streams
 from zmesh.data._engine.formats.csv_dialect import DELIMITERS, Dialect, Options
-from zmesh.data._engine.formats.csv_files import Plan, Scan, read, scan
+from zmesh.data._engine.formats.csv_files import Plan, Scan, classify, read, scan
 from zmesh.data._engine.formats.csv_types import Profile
 from zmesh.data._engine.formats.inference import SMALL_FILES, SchemaInference
 from zmesh.data._engine.formats.paths import File, without_compression
@@ -131,6 +131,8 @@ class CsvInference(SchemaInference):
     def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         super().__init__(found, ordered, wanted)
         self._options = options
+        detect = partial(csv_dialect.detect, options=options)
+        self.bundling = bundles.Format(partial(classify, options), detect, has_header=True)
         self.reset()
 
     def reset(self) -> None:

@@ -33,7 +33,7 @@ EXPANSION = {"parquet": 4, "csv": 1, "json": 1, "text": 2, "audio": 8, "video": 
 Reader = Callable[[File], Iterable[Any]]  # yields the tables of a file
 SplitFunction = Callable[
     [File, int], Sequence[int] | None
-]  # returns the offsets that split a file in about so many; None: none
+]  # returns the offsets that split a file into about that number of parts, or None if it cannot be split
 Result = TypeVar("Result")
 READ_ERRORS = (pa.ArrowException, ValueError, OSError)
 
@@ -92,7 +92,7 @@ def read_files(read: Reader, files: Sequence[File], first: int | None = 0) -> It
     for file in files:
         try:
             for table in track_file(file.path, first, read(file)):
-                yield _with_extra(table, file)
+                yield with_extra(table, file)
         except READ_ERRORS as error:
             if file.skips and is_corruption(error):
                 record_skipped(file.path, None, error)
@@ -129,7 +129,8 @@ def directory_bounds(file: File, stored: Sequence[str]) -> dict[str, tuple[Any, 
     return {name: (value, value) for name, value in file.extra.items() if name not in stored and value is not None}
 
 
-def _with_extra(table: Table, file: File) -> Any:
+def with_extra(table: Table, file: File) -> Any:
+    """Return rows of a file with the columns of its path."""
     for name, value in file.extra.items():
         if name not in table.column_names:
             table = table.append_column(name, pa.repeat(arrow_numpy.scalar(value), len(table)))
@@ -172,7 +173,7 @@ def span_piece(read: Callable[[File, Span], Iterable[Any]], group: Sequence[tupl
         for file, span in group
     )
     where = describe_files([file for file, _ in group])
-    return Piece(partial(_read_spans, read, tuple(group)), (), None, size, where, is_single_task=is_stream)
+    return Piece(partial(read_spans, read, tuple(group)), (), None, size, where, is_single_task=is_stream)
 
 
 def line_pieces(
@@ -187,9 +188,13 @@ def line_pieces(
     return [span_piece(read, group) for group in spans(kind, refresh_files(files), wanted, sizes, cut)]
 
 
-def _read_spans(read: Callable[..., Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
+def read_spans(read: Callable[..., Iterable[Any]], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
+    """Yield the tables of ranges of files."""
     for file, span in group:
         yield from read_files(partial(read, span=span), (file,), None if span.start else 0)
+
+
+_read_spans = read_spans  # its name in tasks of release 0.2.0
 
 
 # Readers

@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.formats import files
+from zmesh.data._engine.formats import bundles, files
 from zmesh.data._engine.formats.files import Span, SplitFunction
 from zmesh.data._engine.formats.paths import File, refresh_files
 from zmesh.data._engine.pieces import Piece, SizeHints
@@ -18,7 +18,7 @@ from zmesh.data._engine.report import SourceWarnings
 from zmesh.data._engine.schemas import conform
 from zmesh.data._engine.task_context import collect_diagnostics, warn
 
-SMALL_BYTES, SMALL_FILES = 256 << 10, 16  # so little is scanned in the calling process, which is faster than a task
+SMALL_BYTES, SMALL_FILES = 256 << 10, 16  # up to these limits, scanning in the driver is faster than a task
 
 
 class SchemaInference:
@@ -34,9 +34,11 @@ class SchemaInference:
     """
 
     kind = ""  # see files.EXPANSION
+    bundling: bundles.Format
 
     def __init__(self, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
-        self.found, self.ordered, self.wanted = refresh_files(found), refresh_files(ordered), wanted
+        self.found, self.wanted = refresh_files(found), wanted
+        self.ordered = self.found if ordered is found else refresh_files(ordered)
         self.warnings = SourceWarnings()
 
     @property
@@ -97,7 +99,7 @@ class SchemaInference:
         """Return pieces that call `scan` for each range. Errors are left for the execution to report."""
         groups = files.spans(self.kind, some, self.wanted, sizes, cut)
         lenient = [[(replace(prepare(file), skips=True), span) for file, span in group] for group in groups]
-        return [Piece(partial(_scan_all, scan, group), origin=group[0][0].path) for group in lenient]
+        return [Piece(partial(_scan_all, scan, group, self.bundling), origin=group[0][0].path) for group in lenient]
 
     def reads(
         self,
@@ -118,8 +120,9 @@ class SchemaInference:
         stored = () if keep is None else self.schema().names
         wanted = [file for file in self.ordered if keep is None or keep.may_hold(files.directory_bounds(file, stored))]
         groups = files.spans(self.kind, wanted or self.ordered[:1], self.wanted, sizes, cut)
-        found = [files.span_piece(read, [(prepare(file), span) for file, span in group]) for group in groups]
-        return [replace(piece, load=partial(_conformed, schema, piece.load)) for piece in found]
+        groups = [[(prepare(file), span) for file, span in group] for group in groups]
+        loads = (partial(_conformed, schema, partial(bundles.read, self.bundling, read, group)) for group in groups)
+        return [replace(files.span_piece(read, group), load=load) for group, load in zip(groups, loads, strict=True)]
 
 
 def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
@@ -127,13 +130,11 @@ def scan_results(tables: Iterable[Table]) -> list[tuple[str, Any]]:
     return [pickle.loads(cell) for table in tables if len(table) for cell in table["result"].to_pylist()]
 
 
-def _scan_all(scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]]) -> Iterator[Any]:
-    results = []
+def _scan_all(
+    scan: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]], form: bundles.Format = bundles.SEPARATE
+) -> Iterator[Any]:
     with collect_diagnostics() as notes:
-        for file, span in group:
-            found = files.try_read(partial(scan, file, span))
-            if found is not None:
-                results.append(pickle.dumps((file.path, found)))
+        results = [pickle.dumps(result) for result in bundles.scan(form, scan, group)]
     for topic, message in notes.warnings:
         warn(topic, message)
     yield pa.table({"result": arrow_numpy.array(results)})

@@ -75,6 +75,13 @@ def detect(file: File, options: Options) -> Layout:
     return Layout(storage, OBJECTS if is_open or getattr(options.parsing, "newlines_in_values", False) else LINES)
 
 
+def classify(options: Options, lines: bytes) -> str | None:
+    """See `bundles.Format`. No valid value continues from a line that ends in `}` to one that begins with `{`."""
+    is_default = options.encoding is None and options.parsing is None
+    is_enclosed = lines.startswith(b"{") and lines.endswith(b"}\n") and b"\r" not in lines
+    return LINES if is_default and is_enclosed and lines.count(b"}\n{") + 1 == lines.count(b"\n") else None
+
+
 def _is_complete(line: bytes) -> bool:
     try:
         _DECODER.raw_decode(line.decode(errors="replace"))
@@ -296,6 +303,11 @@ class Scan:
     shape: Shape
     refusal: str | None = None
     kinds: Counter[tuple[str, str]] = field(default_factory=Counter)  # of the lines: (key, kind of value)
+
+    def split(self, layouts: Sequence[Layout]) -> "list[Scan] | None":
+        """Return scans for the files of a bundle that merge to this one, or None if one file exceeds a limit."""
+        first, *others = layouts
+        return None if self.refusal else [replace(self, layout=first), *(Scan(layout, Shape()) for layout in others)]
 
 
 def scan(options: Options, file: File, span: Span) -> Scan:

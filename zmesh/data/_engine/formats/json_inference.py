@@ -9,9 +9,9 @@ from typing import Any
 import pyarrow as pa
 
 from zmesh.data._engine import blocks
-from zmesh.data._engine.formats import files, streams
+from zmesh.data._engine.formats import bundles, files, streams
 from zmesh.data._engine.formats.inference import SchemaInference
-from zmesh.data._engine.formats.json_files import Layout, Options, Plan, detect, read, scan, split_offsets
+from zmesh.data._engine.formats.json_files import Layout, Options, Plan, classify, detect, read, scan, split_offsets
 from zmesh.data._engine.formats.json_types import Shape
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Piece, SizeHints
@@ -28,6 +28,7 @@ class JsonInference(SchemaInference):
     def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         super().__init__(found, ordered, wanted)
         self._options = options
+        self.bundling = bundles.Format(partial(classify, options), partial(detect, options=options), has_header=False)
         self.reset()
 
     def reset(self) -> None:

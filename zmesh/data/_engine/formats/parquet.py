@@ -2,18 +2,21 @@
 
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy, blocks, categories, kernels, polars_filters, polars_types
 from zmesh.data._engine.blocks import is_numeric
+from zmesh.data._engine.formats import bundles
 from zmesh.data._engine.formats.files import (
     PIECE_BYTES_MIN,
+    PIECES_MAX,
     describe_files,
     directory_bounds,
     is_corruption,
@@ -21,18 +24,20 @@ from zmesh.data._engine.formats.files import (
     read_files,
     try_read,
 )
-from zmesh.data._engine.formats.parquet_reader import ParquetReader, int96_columns, schema_of
+from zmesh.data._engine.formats.parquet_footers import Columns, Footer, read_footer
+from zmesh.data._engine.formats.parquet_reader import ParquetReader
 from zmesh.data._engine.formats.paths import File
-from zmesh.data._engine.lazy_modules import pl, pq
+from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Piece, SizeHints
 from zmesh.data._engine.schemas import concat_tables, conform, unify_schemas
 from zmesh.data._engine.task_context import record_skipped
 from zmesh.data.expressions import referenced_columns
 
 _log = logging.getLogger("zmesh.data")
-WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4}  # bytes of a value in memory; on disk equal ones take next to none
 FOOTER_THREADS = 32  # for object storage, where each footer costs a round trip
 FOOTER_BATCH = 512  # footers that are in memory at once
+GROUP_COST_BYTES = 32 << 10  # decoding this much takes about as long as opening a row group
+BUNDLED_FILES_MIN = 4  # Arrow reads fewer small files faster
 POLARS_ROWS_MIN = 10_000  # Arrow reads fewer rows faster, because the file is open already
 INT96_SAMPLE_ROWS, INT96_SAMPLE_FILES = 1_000_000, 16  # read by the driver to choose the unit of INT96 timestamps
 POLARS_TYPES = {  # types that polars reads as Arrow does
@@ -101,10 +106,10 @@ class ParquetSource:
             return self.int96_unit
         rows = 0
         for file, footer in _footers(self.files[:INT96_SAMPLE_FILES]):
-            for number in range(footer.num_row_groups if footer is not None and int96_columns(footer) else 0):
+            for number, length in enumerate(footer.lengths if footer is not None and footer.columns.int96 else ()):
                 if try_read(partial(_exceeds_nanoseconds, file, number)):
                     return "us"
-                rows += footer.row_group(number).num_rows
+                rows += length
                 if rows >= INT96_SAMPLE_ROWS:
                     return "ns"
         return "ns"
@@ -112,12 +117,12 @@ class ParquetSource:
     def is_numeric(self) -> bool:
         """Return whether the selected columns are all numeric, judging by the footer of the first file."""
         footer = try_read(partial(_footer, self.files[0])) if self.files else None
-        schema = () if footer is None else footer.schema.to_arrow_schema()
+        schema = () if footer is None else footer.columns.schema
         return is_numeric(pa.schema([one for one in schema if self.columns is None or one.name in self.columns]))
 
     def _distinct_schemas(self, footers: Iterable[tuple[File, Any]], unit: str) -> list[tuple[File, pa.Schema]]:
         """Return the schema of each file that is unlike the one before it."""
-        own = ((file, pa.schema([]) if footer is None else schema_of(footer, unit)) for file, footer in footers)
+        own = ((file, pa.schema([]) if footer is None else footer.schema(unit)) for file, footer in footers)
         runs = itertools.groupby(
             own, lambda one: (one[1], [(name, type(value)) for name, value in one[0].extra.items()])
         )
@@ -155,10 +160,16 @@ class ParquetSource:
     def pieces(self, sizes: SizeHints) -> list[Piece]:
         """Return pieces of row groups, as their sizes in memory ask for."""
         groups: list[tuple[File, int, int, int, int]] = []
+        small: dict[str, tuple[pa.Schema, int]] = {}
+        bundled_schema = lru_cache(maxsize=1)(self._bundled_schema)
 
         def footers() -> Iterator[tuple[File, Any]]:
             for file, footer in _footers(self.files):
-                groups.extend((file, *group) for group in self._groups(file, footer))
+                own = [(file, *group) for group in self._groups(file, footer)]
+                groups.extend(own)
+                is_small = footer and file.size <= bundles.FILE_BYTES_MAX and file.is_local
+                if is_small and len(own) == len(footer.lengths) and (stored := bundled_schema(footer.columns)):
+                    small[file.path] = stored, sum(footer.lengths)
                 yield file, footer
 
         unit = self._choose_unit()
@@ -167,17 +178,15 @@ class ParquetSource:
         total = sum(group[3] for group in groups)
         by_group = bool(sizes.batches_bytes) and not self.wanted and total >= PIECE_BYTES_MIN * len(groups)
         each = piece_bytes(total, self.wanted, replace(sizes, target_bytes=sizes.batches_bytes) if by_group else sizes)
-        each = each if self.wanted else max(each, sizes.min_bytes)
-        together: list[list[Any]] = []
-        full = 0.0
-        for group in groups:
-            if not together or full + group[3] / 2 > each:
-                together.append([])
-                full = 0.0
-            together[-1].append(group)
-            full += group[3]
+        together = _balanced(groups, total, sizes) if sizes.min_bytes and not self.wanted else _filled(groups, each)
         source = replace(self, files=(), target_schema=schema, int96_unit=unit, by_group=by_group)
-        return [source._piece(some) for some in together]
+        return [source._piece(some, {} if by_group else small) for some in together]
+
+    def _bundled_schema(self, columns: Columns) -> pa.Schema | None:
+        """Return the wanted columns of a file, if polars reads them as `ParquetReader` does."""
+        fields = [one for one in columns.schema if self.columns is None or one.name in self.columns]
+        is_plain = not columns.index and all(map(_is_for_polars, fields))
+        return pa.schema([(one.name, blocks.canonical_type(one.type)) for one in fields]) if is_plain else None
 
     def _kept_groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int]]:
         """Yield (number, rows, number of the first row) of the row groups that may have wanted rows."""
@@ -185,48 +194,62 @@ class ParquetSource:
             return
         bounds, compared, first = {}, {}, 0
         if self.keep is not None:
-            schema = schema_of(footer)
+            schema, flat = footer.schema(), footer.columns.flat
             bounds, reads = directory_bounds(file, schema.names), referenced_columns(self.keep)
             names = [one.name for one in schema if one.name in reads and _has_bounds(one, self.target_schema)]
-            compared = {
-                one.path: n for n, one in enumerate(footer.schema) if one.path == one.name and one.path in names
-            }
-        for number in range(footer.num_row_groups):
-            group = footer.row_group(number)
-            if self.keep is None or self.keep.may_hold(
-                bounds | {name: _bounds(group.column(n)) for name, n in compared.items()}
-            ):
-                yield number, group.num_rows, first
-            first += group.num_rows
+            compared = {name: footer.bounds(flat[name]) for name in names if name in flat}
+        for number, rows in enumerate(footer.lengths):
+            if self.keep is None or self.keep.may_hold(bounds | {name: own[number] for name, own in compared.items()}):
+                yield number, rows, first
+            first += rows
 
     def _groups(self, file: File, footer: Any) -> Iterator[tuple[int, int, int, int]]:
         """Yield (number, rows, bytes in memory, number of the first row) of each row group to read."""
         if footer is None:  # a task records the error
             yield NO_GROUP, 0, 0, 0
             return
-        paths = [one.path for one in footer.schema]
-        wanted = [
-            n
-            for n, path in enumerate(paths)
+        sizes = [
+            footer.sizes(leaf)
+            for leaf, path in enumerate(footer.columns.paths)
             if self.columns is None or path in self.columns or path.partition(".")[0] in self.columns
         ]
         for number, rows, first in self._kept_groups(file, footer):
-            sizes = [
-                max(one.total_uncompressed_size, one.num_values * WIDTHS.get(one.physical_type, 8))
-                for one in map(footer.row_group(number).column, wanted)
-            ]
-            yield number, rows, sum(sizes), first
+            yield number, rows, sum(own[number] for own in sizes), first
 
-    def _piece(self, groups: list[Any]) -> Piece:
+    def _piece(self, groups: list[Any], small: Mapping[str, tuple[pa.Schema, int]]) -> Piece:
+        lengths: Counter[str] = Counter()
         by_file: dict[str, tuple[File, int, list[int]]] = {}
-        for file, number, _, _, first in groups:
+        for file, number, rows, _, first in groups:
+            lengths[file.path] += rows
             by_file.setdefault(file.path, (file, first, []))[2].append(number)
         files = tuple((file, first, tuple(numbers)) for file, first, numbers in by_file.values())
         rows, size = (sum(group[index] for group in groups) for index in (2, 3))
         where = describe_files([file for file, _, _ in files])
+        whole = {path: small[path] for path in lengths if path in small and small[path][1] == lengths[path]}
         return Piece(
-            partial(self.read, files), (), rows if self.keep is None else None, size, where, has_batches=self.by_group
+            partial(self._read_bundles, files, whole),
+            (),
+            rows if self.keep is None else None,
+            size,
+            where,
+            has_batches=self.by_group,
         )
+
+    def _read_bundles(
+        self, files: Sequence[tuple[File, int, Sequence[int]]], whole: Mapping[str, tuple[pa.Schema, int]]
+    ) -> Iterator[Any]:
+        """Yield the rows of `read`. One query reads several small files, given {path: (schema, rows)} of each."""
+        for schema, run in itertools.groupby(files, lambda entry: whole.get(entry[0].path, (None,))[0]):
+            alike = list(run)
+            for start in range(0, len(alike), bundles.FILES_MAX):
+                some = alike[start : start + bundles.FILES_MAX]
+                lengths = [(file, whole[file.path][1]) for file, _, _ in some] if schema else []
+                table = _read_together(lengths, schema) if len(lengths) >= BUNDLED_FILES_MIN else None
+                if table is None:
+                    yield from self.read(some)
+                    continue
+                for part in bundles.with_path_columns(table, lengths):
+                    yield conform(part, self.target_schema, may_round=self.is_schema_given)
 
     def read(self, files: Sequence[tuple[File, int, Sequence[int]]]) -> Iterator[Any]:
         """Yield the tables of row groups: (file, number of their first row, numbers of the groups) each."""
@@ -248,9 +271,15 @@ class ParquetSource:
             schema, footer, there = reader.schema, reader.footer, reader.names
             columns = None if self.columns is None else [one for one in self.columns if one in there]
             wanted = [number for number in numbers if number != NO_GROUP]
-            lengths = [footer.row_group(number).num_rows for number in range(max(wanted, default=-1) + 1)]
+            lengths = footer.lengths[: max(wanted, default=-1) + 1]
             table = None
-            if file.is_local and reader.is_plain and wanted and columns != [] and footer.num_rows >= POLARS_ROWS_MIN:
+            if (
+                file.is_local
+                and reader.is_plain
+                and wanted
+                and columns != []
+                and sum(footer.lengths) >= POLARS_ROWS_MIN
+            ):
                 table = _read_with_polars(file.path, schema, lengths, wanted, columns, self._conditions(schema))
             if table is None:
                 try:
@@ -266,6 +295,33 @@ class ParquetSource:
         places = [0, *itertools.accumulate(lengths[number] for number in wanted)]
         is_complete = places[-1] == len(table)  # else a broken group was left out
         yield from kernels.slices(table, places) if self.by_group and is_complete else (table,)
+
+
+def _filled(groups: Sequence[Any], each: float) -> list[list[Any]]:
+    """Return consecutive row groups in lists of about `each` bytes."""
+    together: list[list[Any]] = []
+    full = 0.0
+    for group in groups:
+        if not together or full + group[3] / 2 > each:
+            together.append([])
+            full = 0.0
+        together[-1].append(group)
+        full += group[3]
+    return together
+
+
+def _balanced(groups: Sequence[Any], total: int, sizes: SizeHints) -> list[list[Any]]:
+    """Return consecutive row groups in few lists, equally many for each CPU. Built-in steps take a predictable time."""
+    total += GROUP_COST_BYTES * len(groups)
+    largest = min(max(sizes.target_bytes, total // PIECES_MAX), sizes.max_bytes)
+    count = min(-(-total // sizes.min_bytes), sizes.cpus * -(-total // (sizes.cpus * largest)))
+    together: dict[int, list[Any]] = {}
+    before = 0
+    for group in groups:
+        cost = group[3] + GROUP_COST_BYTES
+        together.setdefault((before + cost // 2) * count // total, []).append(group)
+        before += cost
+    return list(together.values())
 
 
 def _exceeds_nanoseconds(file: File, group: int) -> bool:
@@ -322,6 +378,16 @@ def _read_with_polars(
     return None if frame is None or pl.Datetime in frame.dtypes else frame
 
 
+def _read_together(lengths: Sequence[tuple[File, int]], schema: pa.Schema) -> Any:
+    """Return the rows of whole files, or None unless polars finds what their footers have promised."""
+    try:
+        query = pl.scan_parquet([file.path for file, _ in lengths], glob=False, hive_partitioning=False)
+        table = kernels.as_table(query.select(schema.names).collect().rechunk())
+    except (OSError, pl.exceptions.PolarsError, pl.exceptions.PanicException):
+        return None
+    return table if table.schema == schema and len(table) == sum(rows for _, rows in lengths) else None
+
+
 def _is_for_polars(field: pa.Field) -> bool:
     is_known = not isinstance(field.type, pa.BaseExtensionType) and field.type in POLARS_TYPES
     return polars_types.is_plain_name(field.name) and (is_known or pa.types.is_decimal128(field.type))
@@ -333,14 +399,8 @@ def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
     return not (is_converted or categories.is_ordered(field.type) or isinstance(field.type, pa.BaseExtensionType))
 
 
-def _bounds(column: Any) -> tuple[Any, Any] | None:
-    """Return the least and the greatest value of a column of a row group, if its footer says them."""
-    statistics = column.statistics
-    return (statistics.min, statistics.max) if statistics is not None and statistics.has_min_max else None
-
-
 def _extended(schema: pa.Schema, file: File) -> Any:
-    """Return the schema that `_with_extra` makes of one."""
+    """Return the schema that `with_extra` makes of one."""
     extra = [
         pa.field(name, arrow_numpy.scalar(value).type) for name, value in file.extra.items() if name not in schema.names
     ]
@@ -358,11 +418,11 @@ def _footers(files: Sequence[File]) -> Iterator[tuple[File, Any]]:
             yield from zip(some, threads.map(_footer, some), strict=True)
 
 
-def _footer(file: File) -> Any:
+def _footer(file: File) -> Footer | None:
     """Return the metadata of a file; None if it cannot be read and may be left out."""
     try:
         with file.open() as stream:
-            return pq.read_metadata(stream)
+            return read_footer(stream)
     except (pa.ArrowException, OSError) as error:
         if file.skips and is_corruption(error):
             return None

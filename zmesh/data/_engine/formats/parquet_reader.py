@@ -1,7 +1,6 @@
 """Reads the row groups of one Parquet file, and corrects what Arrow would lose: INT96 times, and a pandas index."""
 
 import itertools
-import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -10,39 +9,11 @@ import pyarrow as pa
 
 from zmesh.data._engine import arrow_numpy, blocks
 from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.formats.parquet_footers import read_footer
 from zmesh.data._engine.lazy_modules import pq
 from zmesh.exceptions import ConfigError
 
 MICROSECONDS_MAX = 2**63 // 1000  # from the epoch, that nanoseconds can express: the years 1677 to 2262
-
-
-def int96_columns(footer: Any) -> list[str]:
-    """Return the paths of the columns with the timestamps of Spark, Hive and Impala."""
-    return [column.path for column in footer.schema if column.physical_type == "INT96"]
-
-
-def schema_of(footer: Any, int96_unit: str = "ns") -> pa.Schema:
-    """Return the columns that `ParquetReader` reads from a file."""
-    schema = footer.schema.to_arrow_schema()
-    if int96_unit != "ns":
-        schema = pq.ParquetFile(
-            pa.BufferReader(b""), metadata=footer, coerce_int96_timestamp_unit=int96_unit
-        ).schema_arrow
-    for name in _range_index(footer, schema):
-        schema = schema.append(pa.field(name, pa.int64()))
-    return schema
-
-
-def _range_index(footer: Any, schema: pa.Schema) -> dict[str, range]:
-    """Return {name: values} of a named index that pandas has stored as a range in the metadata, not as a column."""
-    try:
-        (index,) = json.loads(footer.metadata[b"pandas"])["index_columns"]
-        name, values = index["name"], range(index["start"], index["stop"], index["step"])
-    except (KeyError, TypeError, ValueError):
-        return {}
-    # A part of a frame may have the metadata of the whole. pandas ignores the range then, too.
-    is_valid = name is not None and str(name) not in schema.names and len(values) == footer.num_rows
-    return {str(name): values} if is_valid else {}
 
 
 class ParquetReader:
@@ -58,9 +29,13 @@ class ParquetReader:
 
     def __init__(self, stream: Any, path: str, int96_unit: str = "ns", *, may_truncate: bool = False) -> None:
         self._stream, self._path, self._unit, self._may_truncate = stream, path, int96_unit, may_truncate
-        self._file = pq.ParquetFile(stream, coerce_int96_timestamp_unit=int96_unit)
-        self.footer, self.schema = self._file.metadata, self._file.schema_arrow
-        self._index, self._int96 = _range_index(self.footer, self.schema), int96_columns(self.footer)
+        self.footer = read_footer(stream)
+        is_remote = isinstance(stream, pa.PythonFile)
+        self._file = pq.ParquetFile(
+            stream, metadata=self.footer.metadata, coerce_int96_timestamp_unit=int96_unit, pre_buffer=is_remote
+        )
+        self.schema = self._file.schema_arrow
+        self._index, self._int96 = self.footer.index, self.footer.columns.int96
         self.names = [*self.schema.names, *self._index]
         self.is_plain = not (self._index or self._int96)
 
@@ -76,8 +51,7 @@ class ParquetReader:
             self._check_int96(groups, table)
         for name, values in self._index.items():
             if columns is None or name in columns:
-                lengths = (self.footer.row_group(number).num_rows for number in range(self.footer.num_row_groups))
-                starts = [0, *itertools.accumulate(lengths)]
+                starts = [0, *itertools.accumulate(self.footer.lengths)]
                 parts = [values[starts[number] : starts[number + 1]] for number in groups]
                 arrays = [arrow_numpy.array(np.arange(one.start, one.stop, one.step, dtype=np.int64)) for one in parts]
                 table = table.append_column(name, pa.chunked_array(arrays, pa.int64()))
@@ -93,7 +67,7 @@ class ParquetReader:
         return [name for name in names if any(f"{path}.".startswith(f"{name}.") for path in self._int96)]
 
     def _read_in(self, unit: str, groups: Sequence[int], names: Sequence[str]) -> Table:
-        file = pq.ParquetFile(self._stream, metadata=self.footer, coerce_int96_timestamp_unit=unit)
+        file = pq.ParquetFile(self._stream, metadata=self.footer.metadata, coerce_int96_timestamp_unit=unit)
         return file.read_row_groups(groups, names, use_threads=False)
 
     def _check_int96(self, groups: Sequence[int], table: Table) -> None:

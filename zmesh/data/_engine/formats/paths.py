@@ -15,7 +15,8 @@ import pyarrow as pa
 
 from zmesh._base.files.locations import check_url as check_url
 from zmesh._base.files.locations import resolve_arrow
-from zmesh._base.urls import redact, redacted_errors
+from zmesh._base.files.operations import OBJECT_STORES
+from zmesh._base.urls import redact, redacted_errors, split_url
 from zmesh.data._engine.formats.output_directory import recover_writes
 from zmesh.data._engine.lazy_modules import fs
 from zmesh.data._types import (
@@ -84,7 +85,8 @@ def refresh_files(files: Sequence[File]) -> list[File]:
             status = os.stat(file.path)
         except OSError:  # the task that reads it reports that
             return file
-        return replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
+        is_current = (file.size, file.mtime_ns) == (status.st_size, status.st_mtime_ns)
+        return file if is_current else replace(file, size=status.st_size, mtime_ns=status.st_mtime_ns)
 
     return [current(file) if file.is_local else file for file in files]
 
@@ -291,15 +293,33 @@ def list_files(
             files += sift(listed) if sift else listed
         else:
             files.append(File(path, info.size, space))
+    if given and missing == len(given):
+        _check_bucket(os.fspath(given[0]), filesystem)
     if wanted is not None:
         kept = set(wanted([one.path for one in files]))
         files = [one for one in files if one.path in kept]
     if missing:
         _log.warning("%s of %s paths do not exist and were skipped", missing, len(given))
-    with_extra = [replace(one, extra=_partitions(one.path, partitioning), skips=skips) for one in files]
+    examples = {one.path.rpartition("/")[0]: one.path for one in reversed(files)}  # a file of each directory
+    extras = {folder: _partitions(path, partitioning) for folder, path in examples.items()}
+    with_extra = [File(one.path, one.size, one.filesystem, extras[one.path.rpartition("/")[0]], skips) for one in files]
     if include_paths:
         with_extra = [replace(one, extra={**one.extra, "path": one.path}) for one in with_extra]
     return with_extra
+
+
+def _check_bucket(location: str, filesystem: Any) -> None:
+    """Raise FileNotFoundError if the bucket of a URL does not exist. That is a mistake, unlike a missing file."""
+    if split_url(location).scheme not in OBJECT_STORES:
+        return
+    space, path = resolve_arrow(location, filesystem, for_reading=True)
+    bucket = path.partition("/")[0]
+    try:
+        is_missing = space.get_file_info(bucket).type == fs.FileType.NotFound
+    except OSError:  # the credentials may be limited to a prefix
+        return
+    if is_missing:
+        raise FileNotFoundError(f"{redact(location)}: the bucket {bucket!r} does not exist")
 
 
 def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, *, may_skip: bool) -> None:
@@ -320,9 +340,9 @@ def _check_links(folders: Sequence[str], endings: Sequence[str], is_text: bool, 
 
 def _select(paths: Iterable[str], root: str, endings: Sequence[str], is_text: bool, shown: str) -> list[str]:
     """Return the files of a directory to read, in order, and warn of others that may hold data."""
-    names, private = [], []
+    names, private, prefix = [], [], os.path.join(root, "")
     for path in sorted(paths):
-        parts = os.path.relpath(path, root).split("/")
+        parts = (path.removeprefix(prefix) if path.startswith(prefix) else os.path.relpath(path, root)).split("/")
         underscored = [part for part in parts if part.startswith("_") and "=" not in part]
         if any(part.startswith((".", "~$")) for part in parts) or any(
             re.fullmatch(_MARKERS, one) for one in underscored
@@ -363,8 +383,8 @@ def _refuse_table_formats(space: Any, root: str, inside: Sequence[str], shown: s
     for pattern, name in _TABLE_FORMATS.items():
         if any(map(re.compile(pattern).search, paths)):
             raise ValueError(
-                f"{shown} holds a {name} table, whose files include deleted and replaced rows. Get the current files "
-                f"from a {name} library, and pass their paths"
+                f"{shown} holds a {name} table, whose files include deleted and replaced rows. Use read_delta or "
+                "read_iceberg, or the library of its format"
             )
 
 

@@ -1,0 +1,136 @@
+"""Parses small text files of the same layout as one, because the fixed cost of a file exceeds that of its rows.
+
+This never changes a result. A format only offers files with one row in each line, and if a bundle causes any error or
+warning, its files are read separately.
+"""
+
+import itertools
+import zlib
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from zmesh.data._engine import blocks
+from zmesh.data._engine.aliases import Table
+from zmesh.data._engine.formats import files, streams
+from zmesh.data._engine.formats.files import WHOLE, Span
+from zmesh.data._engine.formats.paths import File
+from zmesh.data._engine.task_context import collect_diagnostics, track_files
+
+FILE_BYTES_MAX = 128 << 10
+FILES_MAX = 128  # of one bundle
+
+
+class Format(NamedTuple):
+    """How the files of a format are bundled.
+
+    Attributes:
+        classify: Takes whole lines in UTF-8. Returns a key that only files of one layout share, or None if in doubt.
+        detect: Returns the layout of a file.
+        has_header: The first line is not a row.
+    """
+
+    classify: Callable[[bytes], Hashable]
+    detect: Callable[[File], Any]
+    has_header: bool
+
+
+SEPARATE = Format(lambda lines: None, lambda file: None, has_header=False)  # for the tasks of release 0.2.0
+
+
+@dataclass(frozen=True)
+class _FileInMemory(File):
+    content: bytes = b""
+
+    def open(self, *, seekable: bool = True) -> Any:
+        return pa.BufferReader(self.content)
+
+
+class _Member(NamedTuple):
+    file: File
+    span: Span
+    key: Hashable = None
+    stored: bytes = b""
+    lines: bytes = b""  # with a line end after the last
+
+
+def _member(form: Format, file: File, span: Span) -> _Member:
+    if span != WHOLE or file.size > FILE_BYTES_MAX or not file.is_local:
+        return _Member(file, span)
+    try:
+        with open(file.path, "rb", buffering=0) as stream:
+            stored = stream.readall()
+        stored.decode()
+    except (OSError, UnicodeDecodeError):
+        return _Member(file, span)
+    if b"\0" in stored or b"\n" not in stored or streams.compression_of(file, stored):
+        return _Member(file, span)
+    lines = stored if stored.endswith(b"\n") else stored + b"\n"
+    return _Member(file, span, form.classify(lines), stored, lines)
+
+
+def _runs(form: Format, group: Sequence[tuple[File, Span]]) -> Iterator[list[_Member]]:
+    for key, run in itertools.groupby((_member(form, file, span) for file, span in group), lambda member: member.key):
+        rest = iter(run)
+        while members := list(itertools.islice(rest, FILES_MAX if key else 1)):
+            yield members
+
+
+def _parse(form: Format, members: Sequence[_Member], parse: Callable[[File], Any]) -> tuple[Any, list[Any]] | None:
+    """Return the result for the rows of all files, and the layout of each; None if they must be read separately."""
+    first, *others = members
+    if not others:
+        return None
+    bodies = (one.lines.partition(b"\n")[2] if form.has_header else one.lines for one in others)
+    content = b"".join([first.lines, *bodies])
+    bundle = _FileInMemory(first.file.path, len(content), first.file.filesystem, skips=True, content=content)
+    with collect_diagnostics() as notes:
+        try:
+            layout = form.detect(bundle)
+            result = parse(replace(bundle, layout=layout))
+        except files.READ_ERRORS:
+            return None
+    heads = (member.stored[: streams.HEAD_BYTES] for member in members)
+    storages = (replace(layout.storage, head_size=len(head), head_checksum=zlib.crc32(head)) for head in heads)
+    layouts = [replace(layout, storage=storage) for storage in storages]
+    has_changed = any(one.file.layout not in (None, own) for one, own in zip(members, layouts, strict=True))
+    return None if notes.skipped or notes.warnings or has_changed else (result, layouts)
+
+
+def read(
+    form: Format, read_span: Callable[[File, Span], Iterable[Any]], group: Sequence[tuple[File, Span]]
+) -> Iterator[Any]:
+    """Yield the tables of `files.read_spans`."""
+    for members in _runs(form, group):
+        table, _ = _parse(form, members, lambda file: pa.concat_tables(read_span(file, WHOLE))) or (None, ())
+        lengths = [member.lines.count(b"\n") - form.has_header for member in members]
+        from_paths = {name for member in members for name in member.file.extra}
+        if table is None or len(table) != sum(lengths) or not from_paths.isdisjoint(table.column_names):
+            yield from files.read_spans(read_span, [(member.file, member.span) for member in members])
+        else:
+            yield from with_path_columns(table, zip((member.file for member in members), lengths, strict=True))
+
+
+def with_path_columns(table: Table, lengths: Iterable[tuple[File, int]]) -> Iterator[Table]:
+    """Yield the rows of several files with the columns of their paths, given the number of rows in each file."""
+    start = 0
+    for _, run in itertools.groupby(lengths, lambda pair: pair[0].extra):
+        alike = list(run)
+        rows = sum(length for _, length in alike)
+        track_files((file.path, length) for file, length in alike)
+        yield files.with_extra(blocks.compact(table.slice(start, rows)), alike[0][0])
+        start += rows
+
+
+def scan(
+    form: Format, scan_span: Callable[[File, Span], Any], group: Sequence[tuple[File, Span]]
+) -> Iterator[tuple[str, Any]]:
+    """Yield (path, result) for each range that can be scanned. Results have a method `split`, for bundles."""
+    for members in _runs(form, group):
+        result, layouts = _parse(form, members, lambda file: scan_span(file, WHOLE)) or (None, ())
+        results = result and result.split(layouts)
+        results = results or [files.try_read(partial(scan_span, member.file, member.span)) for member in members]
+        yield from ((member.file.path, own) for member, own in zip(members, results, strict=True) if own is not None)
