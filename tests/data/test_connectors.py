@@ -100,6 +100,48 @@ def test_iceberg_with_deleted_rows_a_renamed_column_and_snapshots(tmp_path):
     assert read().select_columns("size").sort("size").take_all() == [{"size": 7}, {"size": None}]
 
 
+def add_delete_file(table, path, rows, content, **fields):
+    """Commit a delete file, as Spark and Flink do. PyIceberg itself only rewrites data files."""
+    manifest = library("pyiceberg.manifest")
+    library("pyarrow.parquet").write_table(rows, path)
+    file = manifest.DataFile.from_args(
+        content=manifest.DataFileContent[content],
+        file_path=path.as_uri(),
+        file_format=manifest.FileFormat.PARQUET,
+        partition=library("pyiceberg.typedef").Record(),
+        record_count=len(rows),
+        file_size_in_bytes=path.stat().st_size,
+        **fields,
+    )
+    file.spec_id = 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(manifest.ManifestWriterV2, "content", lambda self: manifest.ManifestContent.DELETES)
+        with table.transaction() as transaction, transaction.update_snapshot().fast_append() as update:
+            update.append_data_file(file)
+
+
+def test_iceberg_applies_position_deletes_and_refuses_equality_deletes(tmp_path):
+    options = {"name": "test", "type": "sql", "uri": f"sqlite:///{tmp_path}/catalog.db", "warehouse": tmp_path.as_uri()}
+    rows = pa.table({"id": range(6), "town": list("ababab")})
+    read = functools.partial(data.read_iceberg, table_identifier="shop.sales", catalog_kwargs=options)
+    with library("pyiceberg.catalog").load_catalog(**options) as catalog:
+        catalog.create_namespace("shop")
+        table = catalog.create_table("shop.sales", rows.schema, properties={"write.parquet.row-group-limit": "2"})
+        table.append(rows)
+        before, (task,) = table.current_snapshot().snapshot_id, table.scan().plan_files()
+        table.append(pa.table({"id": [6], "town": ["a"]}))
+        for number, positions in enumerate(([0, 3], [3, 5])):
+            deleted = pa.table({"file_path": [task.file.file_path] * 2, "pos": positions})
+            add_delete_file(table, tmp_path / f"{number}.parquet", deleted, "POSITION_DELETES")
+        assert [row["id"] for row in read().sort("id").take_all()] == [1, 2, 4, 6]
+        assert read().count() == 4
+        assert read(row_filter="town = 'b'").sum("id") == 1
+        add_delete_file(table, tmp_path / "ids.parquet", pa.table({"id": [1]}), "EQUALITY_DELETES", equality_ids=[1])
+    with pytest.raises(ValueError, match="equality deletes"):
+        read()
+    assert read(snapshot_id=before).count() == 6
+
+
 def workbook(path, rows):
     book = library("openpyxl").Workbook()
     for row in rows:
