@@ -11,8 +11,9 @@ import argparse
 import contextlib
 import math
 import statistics
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial, partialmethod
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +23,7 @@ import psutil
 import zmesh
 from perf import tpch_queries
 
+SAMPLE_INTERVAL_S = 0.2
 TABLES = ("customer", "lineitem", "nation", "orders", "part", "partsupp", "region", "supplier")
 AGGREGATES = {"Sum": "sum", "Mean": "mean", "Min": "min", "Count": "count", "CountDistinct": "n_unique"}
 
@@ -140,34 +142,60 @@ def measure(
     return rows, max(cpu, 0.01), wall
 
 
+@contextlib.contextmanager
+def sampling_memory() -> Iterator[list[float]]:
+    """Yield a list to which a thread appends the memory of all processes, as their proportional set size."""
+    samples, done = [], threading.Event()
+
+    def sample() -> None:
+        while not (samples and done.wait(SAMPLE_INTERVAL_S)):
+            samples.append(over_processes(lambda process: process.memory_full_info().pss))
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield samples
+    finally:
+        done.set()
+        thread.join()
+
+
 def main() -> None:
     """Print a line for each query, and the geometric means."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder")
     parser.add_argument("--queries", type=int, nargs="+", default=range(1, 23))
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--runs", type=int, default=3, help="for the comparison with polars; 0 omits it")
+    parser.add_argument("--address", default="local", help="of a running mesh, whose CPU and memory are not counted")
     parser.add_argument("--store", type=int, help="bytes of the object store")
     args = parser.parse_args()
     queries = [getattr(tpch_queries, f"q{number}") for number in args.queries]
-    zmesh.init("local", object_store_memory=args.store)
+    zmesh.init(args.address, object_store_memory=args.store)
     measure(tpch_queries.q22, partial(zmesh_namespace, args.folder), 1)  # starts the workers
+    print("query  first run: CPU s  wall s  peak MB")
     results = []
     for query in queries:
-        figures = measure(query, partial(zmesh_namespace, args.folder), args.runs)
-        results.append((*figures, over_processes(lambda process: process.memory_full_info().pss)))
-    zmesh.shutdown()
-    print("query  zmesh: CPU s  wall s  MB after   polars: CPU s  wall s   ratio: CPU   wall")
-    ratios = []
-    for query, (rows, cpu, wall, memory) in zip(queries, results, strict=True):
+        with sampling_memory() as samples:
+            rows, cpu, wall = measure(query, partial(zmesh_namespace, args.folder), 1)
+        results.append(rows)
+        print(f"{query.__name__:5}{cpu:18.2f}{wall:8.2f}{max(samples) / 1e6:9.0f}", flush=True)
+    for query, rows in zip(queries, results, strict=True):
         check(args.folder, query, rows)
+    print("DuckDB gives the same rows")
+    if not args.runs:
+        return
+    print("query  zmesh: CPU s  wall s   polars: CPU s  wall s   ratio: CPU   wall")
+    ratios = []
+    for query in queries:
+        _, cpu, wall = measure(query, partial(zmesh_namespace, args.folder), args.runs)
         _, other_cpu, other_wall = measure(query, partial(polars_namespace, args.folder), args.runs)
         ratios.append((cpu / other_cpu, wall / other_wall))
         print(
-            f"{query.__name__:5}{cpu:14.2f}{wall:8.2f}{memory / 1e6:10.0f}{other_cpu:16.2f}{other_wall:8.2f}"
+            f"{query.__name__:5}{cpu:14.2f}{wall:8.2f}{other_cpu:16.2f}{other_wall:8.2f}"
             f"{ratios[-1][0]:13.1f}{ratios[-1][1]:7.1f}"
         )
     cpu, wall = map(statistics.geometric_mean, zip(*ratios, strict=True))
-    print(f"geometric mean{cpu:60.1f}{wall:7.1f}")
+    print(f"geometric mean{cpu:50.1f}{wall:7.1f}")
 
 
 if __name__ == "__main__":
