@@ -23,8 +23,8 @@ from zmesh.data.iterator import DataIterator
 from zmesh.exceptions import OwnerDiedError
 from zmesh.remote_function import remote
 
-STALL_WARNING_S = 10.0  # so often a reader that waits for others says for whom
-HEARTBEAT_INTERVAL_S = 1.0  # so often it is looked whether the process of a reader still lives
+STALL_WARNING_S = 10.0  # interval at which a waiting reader logs which readers it waits for
+HEARTBEAT_INTERVAL_S = 1.0  # interval between checks that a reader's process is alive
 
 _log = logging.getLogger("zmesh.data")
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from zmesh.data.dataset import MaterializedDataset
 
 
-STOP_POLL_INTERVAL_S = 0.1  # a thread that has batches ready looks so often whether the loop was left
+STOP_POLL_INTERVAL_S = 0.1  # interval at which a blocked prefetch thread checks whether the loop has ended
 
 _END = object()
 

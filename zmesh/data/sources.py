@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 BLOCKS_MAX = 200  # at first, for what is in memory
 PIECE_BYTES_MIN, PIECE_BYTES_MAX = 1 << 20, 128 << 20  # of a piece of it
-ITEMS_MAX = 100  # of a dataset of torch or Hugging Face: so many are turned into a table at once
+ITEMS_MAX = 100  # items of a torch or Hugging Face dataset that are converted to a table at once
 READ_OPTIONS = (  # that readers of files take out, but for those that some of them name
     "concurrency",
     "file_extensions",

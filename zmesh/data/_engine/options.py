@@ -49,7 +49,7 @@ class Resources:
         return self.limit or max(1, int(cpus / (dict(self.options).get("num_cpus") or 1)))
 
     def takes_all(self, cpus: int) -> bool:
-        """Return whether there may be a task or actor for each of so many CPUs, and none needs more than a CPU."""
+        """Return whether there may be a task or actor for each of `cpus` CPUs, and none needs more than a CPU."""
         return self.parallelism(cpus) >= cpus and all(name in ("num_cpus", "memory") for name, _ in self.options)
 
 

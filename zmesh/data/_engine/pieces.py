@@ -15,7 +15,7 @@ from zmesh.data._engine.blocks import Objects, arrow_schema
 from zmesh.data._engine.schemas import common_type, conform, is_flat, promoted_columns, unify_schemas, widen
 from zmesh.exceptions import SchemaError
 
-SLACK = 2  # blocks and parts are cut only if they are so many times as large as they should be
+SLACK = 2  # blocks and partitions are split only if they exceed their target size by this factor
 
 
 def pass_through(*tables: Table) -> Iterator[Table]:

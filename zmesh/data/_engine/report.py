@@ -16,7 +16,7 @@ from zmesh.data._types import (
 )
 from zmesh.util.metrics import Gauge
 
-REFRESH_INTERVAL_S = 1.0  # a run that takes longer is seen; so often the line and the dashboard get new numbers
+REFRESH_INTERVAL_S = 1.0  # of the status line and the dashboard; a shorter run is not shown
 OPERATOR_TAG_MAX = 100  # characters; the name of a filter includes its expression
 OPERATORS_MAX = 100  # operators of a program on the dashboard, as a process has room for 1,000 numbers
 

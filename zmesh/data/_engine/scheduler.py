@@ -173,7 +173,7 @@ class Scheduler:
         return "the reader" if self._out else "the next step" if self._is_ahead(index) else "object store memory"
 
     def _is_ahead(self, index: int) -> bool:
-        """Return whether so many blocks of a stage wait or are being made that more would only fill the store."""
+        """Return whether further output of a stage would only fill the store, because enough is queued or running."""
         stage = self.stages[index]
         if index == len(self.stages) - 1:
             return len(self._out) > stage.slots  # one is taken next
