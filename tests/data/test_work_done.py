@@ -17,6 +17,7 @@ from zmesh import data  # noqa: E402
 from zmesh.data._engine import plan, streamed_joins  # noqa: E402
 from zmesh.data._engine.formats import files  # noqa: E402
 from zmesh.data._engine.pushdown import optimize  # noqa: E402
+from zmesh.data.datasource import BlockMetadata, ReadTask  # noqa: E402
 from zmesh.data.expressions import col, lit, udf  # noqa: E402
 
 
@@ -141,3 +142,16 @@ def test_groups_of_integers_stay_sorted_if_several_tasks_merge_them(values, monk
     expected = table.sort_by([("a", "ascending"), ("b", "ascending")]).to_pylist()
     assert counts.take_all() == [row | {"count()": 2} for row in expected]
     assert "groupby: 2 tasks" in counts.stats()
+
+
+def test_a_read_task_stops_at_its_row_limit():
+    task = ReadTask(lambda: [{"id": [1, 2]}] * 3, BlockMetadata(num_rows=6), per_task_row_limit=3)
+    assert ([len(table) for table in task()], task.metadata.num_rows) == ([2, 1], 3)
+
+
+def test_options_take_effect_or_are_reported(caplog, monkeypatch):
+    options = data.DataContext.get_current().execution_options
+    monkeypatch.setattr(options, "resource_limits", options.resource_limits.copy(gpu=1))
+    assert data.range(9).repartition(None, 3, shuffle=True, sort=True).materialize().num_blocks() == 3
+    data.range(9).repartition(None, 3, keys="id", shuffle=True)
+    assert all(f"{name} has no effect" in caplog.text for name in ("gpu", "sort", "shuffle", "rows_per_block"))

@@ -1,5 +1,6 @@
 """`Dataset`: a lazy query plan. Each method either adds an operator to the plan or executes it."""
 
+import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -379,11 +380,19 @@ class Dataset:
         if len(sizes) != 1:
             raise ValueError("pass exactly one of num_blocks and target_num_rows_per_block, as a positive integer")
         name = f"repartition({sizes[0]})"
+        for is_ignored, problem in (
+            (keys is not None and num_blocks is None, "target_num_rows_per_block has no effect with keys="),
+            (keys is not None and shuffle, "shuffle has no effect with keys="),
+            (keys is None and sort, "sort has no effect without keys="),
+        ):
+            if is_ignored:
+                logging.getLogger("zmesh.data").warning("repartition: %s", problem)
         if keys is not None:
             names = plan.checked_names(self._node, keys)
             return self._add_exchange(name, partial(exchange.repartition_by, names, num_blocks, sort))
         if shuffle:
-            return self.random_shuffle(num_blocks=num_blocks)
+            shuffled = self.random_shuffle(num_blocks=num_blocks)
+            return shuffled if num_blocks else shuffled.repartition(None, target_num_rows_per_block)
         return self._add_exchange(name, partial(exchange.repartition, num_blocks, target_num_rows_per_block))
 
     def sort(

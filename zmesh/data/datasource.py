@@ -1,7 +1,7 @@
 """Extension points, as in Ray Data: custom sources, partition columns from directories, and names of output files."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pyarrow as pa
@@ -31,6 +31,7 @@ class ReadTask:
     Args:
         read_fn: Called in a worker. Returns or yields batches: Arrow tables, pandas DataFrames or dicts of columns.
         metadata: The number of rows, the size and the input files, if they are known.
+        per_task_row_limit: Yield at most this many rows.
     """
 
     def __init__(
@@ -42,11 +43,20 @@ class ReadTask:
     ) -> None:
         self.read_fn, self.metadata, self.schema = read_fn, metadata or BlockMetadata(), schema
         self.per_task_row_limit = per_task_row_limit
+        if per_task_row_limit is not None and (self.metadata.num_rows or 0) > per_task_row_limit:
+            self.metadata = replace(self.metadata, num_rows=per_task_row_limit)
 
     def __call__(self) -> Iterator[pa.Table]:
         """Call `read_fn`, and yield its batches as Arrow tables."""
+        remaining = self.per_task_row_limit
         for batch in self.read_fn():
-            yield from_batch(batch, getattr(self.read_fn, "__name__", "read_fn"))
+            table = from_batch(batch, getattr(self.read_fn, "__name__", "read_fn"))
+            if remaining is not None:
+                if len(table) >= remaining:
+                    yield table.slice(0, remaining)
+                    return
+                remaining -= len(table)
+            yield table
 
 
 class Datasource:

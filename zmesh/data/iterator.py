@@ -1,5 +1,6 @@
 """`DataIterator`: streams the rows or batches of a dataset while the rest is still being computed."""
 
+import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from queue import Empty, Full, Queue
@@ -201,6 +202,8 @@ class DataIterator:
             local_shuffle_buffer_size=local_shuffle_buffer_size,
             local_shuffle_seed=local_shuffle_seed,
         )
+        if collate_fn is not None and dtypes is not None:
+            logging.getLogger("zmesh.data").warning("iter_torch_batches: dtypes has no effect with collate_fn")
 
         def moved() -> Iterator[Any]:
             for batch in batches:

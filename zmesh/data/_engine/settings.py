@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import logging
 import math
 import os
 import sys
@@ -64,6 +65,10 @@ class RunSettings:
         context = DataContext.get_current()
         there = _cluster_resources(get_runtime_context().get_job_id(), int(time.monotonic()))
         limits = context.execution_options.resource_limits
+        if limits.gpu not in (None, math.inf):
+            logging.getLogger("zmesh.data").warning(
+                "ExecutionResources.gpu has no effect: actors get the GPUs that map_batches requests"
+            )
         self.cpus = max(1, int(min(there.get("CPU", 1), limits.cpu or math.inf)))
         self.ahead = TASKS_IN_FLIGHT if self.cpus >= int(there.get("CPU", 1)) else 1
         store = there.get("object_store_memory") or 1 << 30  # a mesh in the process of a test has none
