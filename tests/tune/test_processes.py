@@ -47,7 +47,7 @@ def test_a_trial_whose_process_was_killed_is_tried_as_often_as_the_config_says(t
 
     space = {"x": tune.grid_search(list(range(400)))}
     results = Tuner(train, param_space=space).fit()
-    assert (tmp_path / "log").read_text().split() == ["300", "301"]
+    assert sorted((tmp_path / "log").read_text().split()) == ["300", "301"]
     assert [result.config["x"] for result in results if result.error is not None] == [300, 301]
     assert len(results) == 400
     assert isinstance(results.errors[0], ActorDiedError)
@@ -451,7 +451,7 @@ def save(record, trials, goals, real=StudyDB.save):
 StudyDB.save = save
 zmesh.init("local", num_cpus=1)
 scheduler = tune.schedulers.HyperBandScheduler(max_t=3)
-config = tune.TuneConfig(metric="step", mode="max", num_samples=3, scheduler=scheduler)
+config = tune.TuneConfig(metric="step", mode="max", num_samples=5, scheduler=scheduler)
 tune.Tuner(train, tune_config=config, run_config=tune.RunConfig(name="study", storage_path=sys.argv[1])).fit()
 """
 
@@ -466,7 +466,7 @@ def test_trials_that_were_ended_in_a_pause_have_their_checkpoints_after_a_kill(t
     results = Tuner.restore(tmp_path / "study", train).fit()
     saved = [one.checkpoint and one.checkpoint.to_dict() for one in results]
     assert saved == [{"step": one.metrics["step"]} for one in results]
-    assert len(saved) == 3
+    assert len(saved) == 5
 
 
 def test_trials_know_the_directory_of_the_program_and_may_stay_there(monkeypatch: pytest.MonkeyPatch) -> None:

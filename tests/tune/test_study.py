@@ -94,11 +94,13 @@ def test_hyperband_fills_brackets_and_compares_each_when_all_its_trials_are_ther
     lengths = [len(trial.rows) for trial in study.trials if trial.status == TERMINATED]
     assert len(lengths) == 58
     assert set(lengths) == {1, 3, 9, 27}
-    # The first bracket has 27 trials, of which one fails: 26 are compared after 1 report, 8 after 3, 2 after 9.
-    assert sorted(lengths[:26]) == [1] * 18 + [3] * 6 + [9] + [27]
-    assert reports < 60 * 27 / 3
-    first = [trial for trial in study.trials[:27] if len(trial.rows) == 27]
-    assert first[0].config["x"] == min(trial.config["x"] for trial in study.trials[:27] if trial.rows)
+    # The brackets have 4, 6, 12 and 27 trials. One fails in the first, and one in the last.
+    assert lengths[:3] == [27] * 3
+    assert sorted(lengths[3:9]) == [9] * 4 + [27] * 2
+    assert sorted(lengths[21:47]) == [1] * 17 + [3] * 6 + [9] * 2 + [27]
+    assert reports == sum(lengths)
+    (survivor,) = [trial for trial in study.trials[22:49] if len(trial.rows) == 27]
+    assert survivor.config["x"] == min(trial.config["x"] for trial in study.trials[22:49] if trial.rows)
 
 
 @pytest.mark.parametrize("reports", [1, 3, 7, 20])
@@ -117,9 +119,9 @@ def test_hyperband_ends_the_same_trials_however_often_the_search_goes_on(reports
 
 @pytest.mark.parametrize("slots", [1, 50])
 def test_hyperband_does_not_wait_for_a_bracket_that_no_trial_will_fill(slots: int) -> None:
-    study = study_of(5, scheduler=HyperBandScheduler(max_t=9))
+    study = study_of(7, scheduler=HyperBandScheduler(max_t=9))
     play(study, length=9, slots=slots)
-    assert sorted(len(trial.rows) for trial in study.trials) == [1, 1, 1, 1, 9]
+    assert sorted(len(trial.rows) for trial in study.trials) == [3, 3, 9, 9, 9, 9, 9]
 
 
 def test_asha_compares_with_those_that_were_at_the_rung_before() -> None:
@@ -515,12 +517,12 @@ def test_with_synch_trials_that_are_ahead_after_a_restore_wait_for_the_others() 
     )
     study = study_of(2, scheduler=population)
     ahead, behind = (Trial(number, f"s_{number}", "t", {"x": 0.5}) for number in range(2))
-    ahead.add(row(1, 1.0, STATE))
+    ahead.add(row(1, 0.9, STATE))
+    ahead.add(row(2, 0.5, STATE))
     study.resume([ahead, behind])
-    for trial, iteration in ((ahead, 2), (behind, 1)):
-        assert study.next_trial() is trial
-        study.on_reports(trial, [row(iteration, 1 / iteration, STATE)])
-        study.on_paused(trial)
+    assert study.next_trial() is behind
+    study.on_reports(behind, [row(1, 1.0, STATE)])
+    study.on_paused(behind)
     assert [study.next_trial(), study.next_trial()] == [behind, None]
     assert behind.reached[0] == 1, "it has not copied a trial that had more time"
 

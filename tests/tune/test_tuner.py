@@ -566,12 +566,12 @@ def test_a_class_is_saved_when_hyperband_pauses_it(tmp_path: pathlib.Path) -> No
     (tmp_path / "log").touch()
     results = Tuner(
         Steps,
-        param_space={"as_dict": True, "log": tmp_path / "log", "x": tune.grid_search([1, 2, 3, 4, 5])},
+        param_space={"as_dict": True, "log": tmp_path / "log", "x": tune.grid_search(range(10))},
         tune_config=TuneConfig(metric="count", mode="max", scheduler=HyperBandScheduler(max_t=4, reduction_factor=2)),
     ).fit()
     assert results.num_errors == 0
-    assert sorted(len(result.reports) for result in results) == [1, 1, 2, 4, 4]
-    assert [report["count"] for report in results.best.reports] == [1, 2, 3, 4], "it went on from its state"
+    assert sorted(len(result.reports) for result in results) == [1, 1, 2, 2] + [4] * 6
+    assert [report["count"] for report in results[9].reports] == [1, 2, 3, 4], "it went on from its state"
 
 
 def test_a_report_keeps_what_its_lists_and_arrays_held_at_the_time() -> None:

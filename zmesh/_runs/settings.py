@@ -3,6 +3,7 @@
 These classes are pickled into `study.db`, so their names and attribute names are a stored format.
 """
 
+import logging
 import os
 import time
 import warnings
@@ -93,10 +94,16 @@ class CheckpointConfig:
 
 
 class SyncConfig:
-    """Accepted for compatibility with Ray and ignored. Checkpoints are always synced; other trial files never are."""
+    """Ray's settings for uploads, which are ignored with a warning. Checkpoints are always synced."""
 
     def __init__(self, **settings: object) -> None:
         self.settings = settings
+        for name in settings:
+            logging.getLogger("zmesh").warning(
+                "SyncConfig(%s=...) has no effect: checkpoints are always synced, and other files that a trial writes "
+                "on another host stay there",
+                name,
+            )
 
 
 @dataclass

@@ -22,6 +22,7 @@ from zmesh.tune.search.searcher import Searcher, for_searcher
 from zmesh.tune.stopper import Stopper
 
 MAX_HOST_LOSSES = 5  # restarts of a trial after host failures; these do not count as trial failures
+_SEEN_STUDY = "_zmesh_study"  # an attribute of a stopper: the study whose results it has received
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,7 @@ class StudyConfig:
     Attributes:
         searcher: Proposes configs.
         scheduler, stopper: Stop or pause trials.
+        limits: {metric: value at which a trial stops itself}.
         metric, mode: The objective, or None.
         goals: The (metric, mode) of each objective if there are several. `metric` and `mode` are then None.
         infer: Use the only reported number as the metric.
@@ -49,6 +51,7 @@ class StudyConfig:
     searcher: Searcher
     scheduler: TrialScheduler = field(default_factory=FIFOScheduler)
     stopper: Stopper | None = None
+    limits: dict[str, float] = field(default_factory=dict)
     metric: str | None = None
     mode: str | None = None
     goals: tuple[tuple[str, str], ...] = ()
@@ -79,6 +82,7 @@ class Study:
         self.metric = rules.metric
         self.trials: list[Trial] = []
         self.running: dict[str, Trial] = {}  # {ID: trial} for trials that have been handed out
+        self.has_unplaced = False  # some of those are still waiting for resources; set by the controller
         self.ended_count = 0
         self.exhausted = False  # no new config will come
         self.closing = False  # all trials are to end
@@ -88,7 +92,7 @@ class Study:
         self._pending: deque[Trial] = deque()  # trials to retry or resume
         self._paused: deque[Trial] = deque()  # paused trials
         self.non_finite_report = ""  # describes the first report of a NaN or infinite metric
-        self.dropped: list[Trial] = []  # trials terminated while paused; the controller empties the list
+        self.dropped: list[Trial] = []  # trials terminated without running; the controller empties the list
         self._needs_results = type(rules.scheduler) is not FIFOScheduler or rules.searcher.learns
 
     @property
@@ -110,12 +114,12 @@ class Study:
     @property
     def has_more(self) -> bool:
         """Whether another trial may still start."""
-        return not self.closing and self.has_waiting
+        return not self.closing and (not self.exhausted or bool(self._pending or self._paused))
 
     @property
     def has_waiting(self) -> bool:
         """Whether trials would run if there were capacity for them."""
-        return not self.exhausted or bool(self._pending or self._paused)
+        return self.has_more or self.has_unplaced
 
     @property
     def can_batch(self) -> bool:
@@ -213,6 +217,7 @@ class Study:
         trial.pruned = decision == TrialScheduler.STOP and not self.rules.scheduler.has_all(result)
         stopper = self.rules.stopper
         if stopper is not None:
+            vars(stopper)[_SEEN_STUDY] = self._name
             if stopper(trial.trial_id, result):
                 decision = TrialScheduler.STOP
             self.closing = self.closing or stopper.stop_all()
@@ -304,7 +309,7 @@ class Study:
             if checkpoint.is_shared:
                 trial.rows[at] = (*trial.rows[at][:4], None)
                 trial.kept.remove(at)
-        trial.checkpoint, trial.start = trial.rows[trial.kept[-1]][4] if trial.kept else None, None
+        trial._rewind()
         self.on_host_lost(trial, error)
 
     def on_not_started(self, trial: Trial) -> None:
@@ -318,6 +323,8 @@ class Study:
     def _queue(self, trial: Trial) -> None:
         """Queue a trial to resume from its latest checkpoint."""
         trial.status = PENDING
+        if trial.start is None:  # otherwise it has not reported, and starts as it did before
+            trial._rewind()
         del trial.rows[trial.kept[-1] + 1 if trial.kept else 0 :]  # it reports the rest again
         trial.repeats = True
         self._pending.append(trial)
@@ -344,29 +351,61 @@ class Study:
         reports = [(row[1], number, at) for number, at, row in rows if self._report_error(row[3]) is None]
         for _, number, at in sorted(reports) if self._needs_results else ():
             rules.scheduler.on_trial_restored(self, trials[number], trials[number].result(at))
-        for trial in trials:
-            how = {ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished)
+        actions = [{ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished) for trial in trials]
+        stopped = self._replay_to_stopper([(number, at) for _, number, at in sorted(reports)], actions)
+        for trial, how in zip(trials, actions, strict=True):
+            if how == "resume" and not trial.is_finished() and (trial in stopped or self._was_ending(trial)):
+                self._finish(trial, TERMINATED)
+                self.dropped.append(trial)
+                continue
             if how != "skip":
                 if how == "restart":
-                    trial.rows, trial.kept, trial.checkpoint, trial.former = [], [], None, []
+                    trial.kept = []
+                trial._rewind()
                 lost = next(parts(trial.config), None)
                 if lost is not None:
                     name = "/".join(map(str, lost[0]))
                     raise ConfigError(
                         f"cannot resume {trial} because its value of {name} could not be saved. Start a new experiment"
                     )
-                trial.error, trial.failures = None, 0
+                trial.error, trial.failures, trial.pruned = None, 0, False
                 self._queue(trial)
                 continue
             trial.status = ERROR if trial.error is not None else TERMINATED
             self.ended_count += 1
             if trial.rows and trial.error is None:
                 rules.scheduler.on_trial_complete(self, trial, trial.last_result)
+            else:
+                rules.scheduler.on_trial_error(self, trial)
             rules.searcher.on_trial_restored(trial.trial_id, trial.config, trial.last_result, trial.error is not None)
         for trial in [one for one in self._pending if one.checkpoint is not None and rules.scheduler.was_paused(one)]:
             self._pending.remove(trial)
             trial.status = PAUSED
             self._paused.append(trial)
+
+    def _replay_to_stopper(self, reports: list[tuple[int, int]], actions: list[str]) -> set[Trial]:
+        """Give the stopper the (trial, report index) pairs that will not be repeated. Return the trials it stops."""
+        stopper, stopped = self.rules.stopper, set[Trial]()
+        if stopper is None or getattr(stopper, _SEEN_STUDY, None) == self._name:
+            return stopped
+        vars(stopper)[_SEEN_STUDY] = self._name
+        for number, at in reports:
+            trial, action = self.trials[number], actions[number]
+            is_retained = action == "skip" or (action == "resume" and bool(trial.kept) and at <= trial.kept[-1])
+            if is_retained and stopper(trial.trial_id, trial.result(at)):
+                stopped.add(trial)
+        self.closing = stopper.stop_all()
+        return stopped
+
+    def _was_ending(self, trial: Trial) -> bool:
+        """Return whether a restored trial had made its last report, so that resuming it would add another."""
+        if not trial.rows or self._report_error(trial.rows[-1][3]) is not None:
+            return False
+        if trial.pruned or trial.rows[-1][4] is None:
+            return trial.pruned
+        result = trial.last_result
+        is_at_limit = any(lookup(result, key, -inf) >= limit for key, limit in self.rules.limits.items())
+        return is_at_limit or bool(trial.rows[-1][3].get("done")) or self.rules.scheduler.has_all(result)
 
     def _finish(self, trial: Trial, status: str) -> None:
         self.running.pop(trial.trial_id, None)  # a trial that was paused did not run

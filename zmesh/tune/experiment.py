@@ -209,10 +209,18 @@ class Trial:
 
     def undo_copy(self) -> None:
         """Revert `copy_from` if the trial has not reported since."""
-        if self.former and self.rows and self.former[-1][0] >= self.rows[-1][0]:
+        while self.former and self.rows and self.former[-1][0] >= self.rows[-1][0]:
             _, self.config = self.former.pop()
             self.checkpoint = self.rows[self.kept[-1]][4] if self.kept else None
             self.start = None
+
+    def _rewind(self) -> None:
+        """Return to the trial's own latest checkpoint, and to the config with which it was reported."""
+        del self.rows[self.kept[-1] + 1 if self.kept else 0 :]
+        self.undo_copy()
+        if self.former and not self.rows:
+            self.config, self.former = self.former[0][1], []
+        self.checkpoint, self.start = self.rows[-1][4] if self.rows else None, None
 
     def __str__(self) -> str:
         return self.name

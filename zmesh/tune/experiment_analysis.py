@@ -1,5 +1,6 @@
 """`tune.run`, Ray's older API for running an experiment, and the `ExperimentAnalysis` that it returns."""
 
+import logging
 import os
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     import pandas
 
     from zmesh.tune._types import ExperimentOptions, ResourceRequest, SearchOptions, TrainableLike
+
+_log = logging.getLogger("zmesh.tune")
 
 
 class ExperimentAnalysis:
@@ -162,7 +165,8 @@ def run(
             the score attribute with "min-" if lower is better.
         local_dir: An older name for `storage_path`.
         resume: Resume the experiment with this `name` even if it has finished. An interrupted experiment always
-            resumes. A string that contains "ERRORED" also resumes failed trials.
+            resumes. "AUTO+ERRORED" also resumes failed trials, and "AUTO+RESTART_ERRORED" restarts them. With the
+            suffix "_ONLY", unfinished trials are skipped.
         resume_config: Which trials to resume.
         raise_on_failed_trial: Raise an error at the end if any trial failed.
         settings: Any field of `TuneConfig` or `RunConfig`.
@@ -184,6 +188,10 @@ def run(
         checkpoint_at_end,
     )
     given = {"failure_config": FailureConfig(max_failures, fail_fast), "checkpoint_config": checkpoints}
+    if "checkpoint_config" in settings and checkpoints != CheckpointConfig(checkpoint_at_end=False):
+        _log.warning("the other checkpoint options have no effect, because checkpoint_config is given")
+    if "failure_config" in settings and (max_failures or fail_fast):
+        _log.warning("max_failures and fail_fast have no effect, because failure_config is given")
     if local_dir is not None:
         given["storage_path"] = local_dir
     tune_config, run_config = split_settings({**given, **settings})
@@ -191,7 +199,8 @@ def run(
     if resources_per_trial is not None:
         trainable = with_resources(trainable, resources_per_trial)
     if resume and resume_config is None:
-        resume_config = ResumeConfig(errored="resume" if "ERRORED" in str(resume) else "skip")
+        errored = "restart" if "RESTART_ERRORED" in str(resume) else "resume" if "ERRORED" in str(resume) else "skip"
+        resume_config = ResumeConfig(unfinished="skip" if "ERRORED_ONLY" in str(resume) else "resume", errored=errored)
     results = Tuner(
         trainable,
         param_space=config,

@@ -34,7 +34,7 @@ from zmesh.tune.schedulers import ASHAScheduler, FIFOScheduler, TrialScheduler, 
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher, create_searcher
 from zmesh.tune.search._variants import classes, merged, outline, parts
 from zmesh.tune.search.sample import Domain, Function
-from zmesh.tune.search.searcher import parse_objectives, restore_state, stateful_searcher
+from zmesh.tune.search.searcher import _without_limiter, parse_objectives, restore_state, stateful_searcher
 from zmesh.tune.stopper import FunctionStopper, Stopper
 from zmesh.tune.trainables import check_call, to_trainable_spec
 
@@ -251,12 +251,15 @@ class Tuner:
                     f"got domains for {', '.join(unknown)}"
                 )
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
-        if isinstance(searcher, BasicVariantGenerator):  # it counts by itself, as grids have more points
-            samples, total = -1, searcher.total
+        if isinstance(
+            inner := _without_limiter(searcher), BasicVariantGenerator
+        ):  # it counts by itself, as grids have more points
+            samples, total = -1, inner.total
         return StudyConfig(
             searcher=searcher,
             scheduler=scheduler,
             stopper=self._stopper(metric, mode),
+            limits=flat(run.stop) if isinstance(run.stop, dict) else {},
             metric=metric,
             mode=mode,
             goals=goals,
@@ -332,7 +335,7 @@ class Tuner:
             TuneController(
                 self._trainable,
                 study,
-                stop=flat(run.stop) if isinstance(run.stop, dict) else {},
+                stop=rules.limits,
                 budget_s=self._config.budget_s,
                 reuse=self._config.reuse_actors,
                 log_files=run.log_files,
@@ -394,6 +397,8 @@ class Tuner:
             trials = db.load()
             for trial in trials:
                 trial.config = merged(self._space, trial.config)  # refs and actor handles are not stored
+                trial.former = [(until, merged(self._space, config)) for until, config in trial.former]
+            db.restore_searcher_space(searcher)
             searcher.resume(facts["seed"], len(trials))
             own = stateful_searcher(searcher)
             if own is not None and "searcher" in facts:
@@ -405,7 +410,13 @@ class Tuner:
                     db.persist_checkpoints(trial, last=True)
             _log.warning("resuming the experiment in %s; %d trials have finished", db.folder, study.ended_count)
             return study
-        db.set_metadata(prefix=prefix, drawn=drawn, values=values, trainable=name, seed=getattr(searcher, "seed", None))
+        db.set_metadata(
+            prefix=prefix,
+            drawn=drawn,
+            values=values,
+            trainable=name,
+            seed=getattr(_without_limiter(searcher), "seed", None),
+        )
         db.save_search_space(self._space)
         for space in (self._space, None):  # `restore` can be given a space that holds refs or actors
             try:

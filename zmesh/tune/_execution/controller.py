@@ -164,6 +164,7 @@ class TuneController:
 
     def _run(self, ctrl_c: DeferredInterrupt) -> None:
         try:
+            self._end_dropped()
             while not self._study.is_finished:
                 ctrl_c.release()
                 self._round += 1
@@ -186,7 +187,10 @@ class TuneController:
             self._stop()
             raise
         finally:
-            self._finished += [trial for trial in self._study.trials if trial.kept and not trial.is_finished()]
+            unfinished = [trial for trial in self._study.trials if not trial.is_finished()]
+            for trial in unfinished:
+                trial.undo_copy()
+            self._finished += unfinished + self._study.dropped
             self._write_checkpoints()
             self._searcher_at = -inf
             self._save()
@@ -219,6 +223,7 @@ class TuneController:
             trial = self._study.next_trial()
             if trial is None:
                 return
+            self._unsaved[trial.trial_id] = trial  # a later trial may start first, and the numbers must have no gaps
             try:
                 needs = resources.normalize_resources(self._trainable.resources(trial.config))  # type: ignore[operator]
                 self._start(needs).trials = {trial.trial_id: trial}
@@ -229,7 +234,8 @@ class TuneController:
         """Fail a trial whose actor cannot be created."""
         self._study.on_failed(trial, error, final=True)
         self._notify_end(trial)
-        self._db.save([trial], self._study.goals)
+        self._unsaved[trial.trial_id] = trial
+        self._save()
 
     def _start(self, needs: resources.Resources) -> SlotState:
         slot = SlotState(*resources.start(self._actor_class, needs, (*self._arguments, self._replicas)))
@@ -345,6 +351,7 @@ class TuneController:
     def _handle_events(self, slot: SlotState, events: list[tuple[str, list[Row], str | None]], state: str) -> None:
         study = self._study
         decision, current = TrialScheduler.CONTINUE, None
+        study.has_unplaced = self._varies and any(other.where is None for other in self._calls.values())
         for trial_id, rows, end in events:
             trial = slot.trials[trial_id]
             for row in rows:
@@ -519,8 +526,10 @@ class TuneController:
                 self._progress.hide()
             try:
                 getattr(callback, name)(trials=self._study.trials, **facts)
-            except Exception as error:
-                if not isinstance(callback, LoggerCallback):
+            except BaseException as error:
+                if not (isinstance(callback, LoggerCallback) and isinstance(error, Exception)):
+                    if trial is not None and trial.is_finished():  # the caller will not get to save it
+                        self._finished.append(trial)
                     raise
                 self._callbacks.remove(callback)  # a logging failure must not stop the experiment
                 _log.warning("%s failed and has been disabled: %r", type(callback).__name__, error)

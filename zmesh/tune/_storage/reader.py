@@ -112,4 +112,7 @@ def load_trials(
             if is_complete and os.path.normpath(place) in remote_folders():
                 checkpoint = stored_in(storage.child(place))
         trial.add((iteration, timestamp, seconds, json.loads(metrics), checkpoint))
+    for trial in trials.values():
+        if not trial.is_finished():
+            trial.undo_copy()  # the checkpoint that it borrowed is not stored with it
     return list(trials.values())

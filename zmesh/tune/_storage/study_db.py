@@ -57,6 +57,7 @@ from zmesh.tune._storage.schema import (
 )
 from zmesh.tune._storage.uploads import Uploader
 from zmesh.tune.experiment import RUNNING, Trial
+from zmesh.tune.search.searcher import _without_limiter
 
 LOCK = ".lock"
 ORIGIN = ".url"  # records the URL of the remote storage, without credentials
@@ -66,6 +67,7 @@ TABLES_S = 0.5  # delay from writing a checkpoint to the next upload, which cove
 EPOCH_S = 1_767_225_600  # the start of 2026: seconds since then fit into the 31 bits of `application_id`
 LARGE_CONFIG_BYTES = 1 << 20  # warn if the first trial's config is larger
 WARN_S = 60.0  # minimum interval between warnings about write errors
+_SHADOWED = "shadowed:"  # followed by a trial ID; see `restore_searcher_space`
 _SET_METADATA = "insert or replace into study values (?, ?)"
 
 
@@ -105,6 +107,7 @@ class StudyDB:
         self._states: dict[int, tuple[Any, tuple[str, bytes]]] = {}  # {trial: (cache key, (config JSON, state))}
         self._written: dict[int, float] = {}  # {trial: when a checkpoint of it was written, by time.monotonic()}
         self._holders: WeakValueDictionary[str, Checkpoint] = WeakValueDictionary()  # {directory: its checkpoint}
+        self._shadowed: set[str] = set()  # IDs of the trials for which that key has been written
         self._warned_at = -inf
         self._goals: tuple[tuple[str, str], ...] = ()
         if StudyDB.exists_in(folder):
@@ -356,6 +359,17 @@ class StudyDB:
         """Store the parameters that a searcher defines itself, in the form that Optuna reads."""
         if rows := optuna_views.searcher_rows(searcher):
             self._write([(optuna_views.ADD_PARAMETER, rows)])
+        shadowed = getattr(_without_limiter(searcher), "_shadowed", {})
+        if new := shadowed.keys() - self._shadowed:
+            self.set_metadata(**{_SHADOWED + trial_id: shadowed[trial_id] for trial_id in new})
+            self._shadowed |= new
+
+    def restore_searcher_space(self, searcher: Any) -> None:
+        """Give an OptunaSearch the parameters of earlier trials that their configs do not contain."""
+        shadowed = getattr(_without_limiter(searcher), "_shadowed", {})
+        shadowed |= {
+            key.removeprefix(_SHADOWED): value for key, value in self.metadata().items() if key.startswith(_SHADOWED)
+        }
 
     def save(self, trials: Iterable[Trial], goals: tuple[tuple[str, str], ...] = ()) -> None:
         """Write the changes to some trials. Write errors are logged, not raised.
@@ -400,7 +414,16 @@ class StudyDB:
 
     def _config_and_state(self, trial: Trial) -> tuple[str, bytes]:
         """Return (config as JSON, pickled state). They are cached, because most trials finish with both unchanged."""
-        key = trial.config, trial.where, trial.failures, trial.losses, trial.begun, trial.pruned, trial.error
+        key: tuple[Any, ...] = (
+            trial.config,
+            trial.where,
+            trial.failures,
+            trial.losses,
+            trial.begun,
+            trial.pruned,
+            trial.error,
+        )
+        key += (trial.former or None,)
         known = self._states.pop(trial.number, None)
         is_known = known is not None and all(map(is_, known[0], key))
         made = known[1] if known is not None and is_known else (config_text(trial.config), pickle_trial(trial))

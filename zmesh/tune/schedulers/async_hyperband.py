@@ -60,6 +60,8 @@ class AsyncHyperBandScheduler(TrialScheduler):
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
         """Assign the trial to a random bracket, favoring brackets with more rungs."""
+        if trial.number == 0:  # if this object resumes its run, trials return to their brackets
+            self._rng.seed(0)
         weights = [2.718281828 ** len(bracket.rungs) for bracket in self._brackets]
         (self._of[trial.trial_id],) = self._rng.choices(self._brackets, weights)
 
@@ -68,7 +70,8 @@ class AsyncHyperBandScheduler(TrialScheduler):
         if self.has_all(result):
             return self.STOP
         now, value = lookup(result, self.time_attr), self.score_of(result)
-        return self.CONTINUE if self._of[trial.trial_id].goes_on(trial.trial_id, now, value) else self.STOP
+        goes_on = self._of[trial.trial_id].goes_on(trial.trial_id, now, value, catches_up=self._stops_last)
+        return self.CONTINUE if goes_on else self.STOP
 
     def has_all(self, result: dict[str, Any]) -> bool:
         """Return whether the trial has reached `max_t` and must stop."""
@@ -79,7 +82,7 @@ class AsyncHyperBandScheduler(TrialScheduler):
         bracket = self._of.pop(trial.trial_id, None)
         if bracket is not None:
             value = self.score_of(result)
-            bracket.goes_on(trial.trial_id, lookup(result, self.time_attr), value)
+            bracket.goes_on(trial.trial_id, lookup(result, self.time_attr), value, catches_up=self._stops_last)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:
         """Remove the trial from its bracket."""
@@ -110,9 +113,14 @@ class _Bracket:
         self.rungs: list[tuple[float, list[float], dict[str, None]]] = [(time, [], {}) for time in reversed(times)]
         self._kept = 1 - 1 / factor
 
-    def goes_on(self, trial: str, now: float, value: float) -> bool:
-        """Record a trial's score at the highest new rung it has reached, and return whether it may continue."""
+    def goes_on(self, trial: str, now: float, value: float, *, catches_up: bool) -> bool:
+        """Record a trial's score at the highest new rung it has reached, and return whether it may continue.
+
+        With `catches_up`, that may be a rung that the trial skipped. Ray ties this to `stop_last_trials`.
+        """
         for time, scores, seen in self.rungs:
+            if trial in seen and not catches_up:
+                break
             if now < time or trial in seen:
                 continue
             goes_on = not scores or value >= percentile(scores, self._kept)

@@ -3,7 +3,7 @@
 Source: Li et al., Hyperband: A Novel Bandit-Based Approach to Hyperparameter Optimization, arXiv 1603.06560.
 """
 
-from math import ceil
+from math import ceil, inf, log
 from typing import TYPE_CHECKING, Any
 
 from zmesh._runs.metrics import lookup
@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 class HyperBandScheduler(TrialScheduler):
-    """Groups trials into brackets, from many trials compared early to few trials compared late.
+    """Groups trials into brackets, from few trials that are never compared to many that are compared early.
+
+    Brackets are filled in that order, as in Ray, so a small search stops few trials.
 
     Trials are paused, so they must report checkpoints and resume from them. `ASHAScheduler` needs no checkpoints and
     never waits for other trials.
@@ -54,31 +56,47 @@ class HyperBandScheduler(TrialScheduler):
             reduction_factor,
             stop_last_trials,
         )
-        self._halvings = 0  # of the bracket with most of them
-        while reduction_factor ** (self._halvings + 1) <= max_t * (1 + 1e-9):
-            self._halvings += 1
         self._brackets: list[_Bracket] = []
         self._of: dict[str, _Bracket] = {}  # {trial: its bracket}, all that have not ended
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
         """Add the trial to the newest bracket, or to a new one if that is full."""
+        if trial.number == 0:  # this object may have scheduled an earlier run
+            self._brackets, self._of = [], {}
         if not self._brackets or self._brackets[-1].room == 0:
-            halvings = self._halvings - len(self._brackets) % (self._halvings + 1)
-            size = ceil((self._halvings + 1) / (halvings + 1) * self._factor**halvings)
-            self._brackets.append(_Bracket(size, self._max_t / self._factor**halvings))
+            self._brackets.append(self._next_bracket())
         bracket = self._of[trial.trial_id] = self._brackets[-1]
         bracket.room -= 1
-        bracket.scores[trial.trial_id] = None
+        bracket.passed[trial.trial_id] = 0
+
+    def _next_bracket(self) -> "_Bracket":
+        """Return the next bracket of the cycle. Sizes and times are rounded as in Ray."""
+        kinds = round(log(self._max_t) / log(self._factor)) + 1
+        first_times = [time for halvings in range(kinds) if (time := int(self._max_t * self._factor**-halvings))]
+        halvings = len(self._brackets) % len(first_times)
+        time, size = first_times[halvings], ceil(kinds / (halvings + 1) * self._factor**halvings)
+        bracket = _Bracket(size)
+        for _ in range(halvings):
+            size = ceil(size / self._factor)
+            bracket.milestones.append(_Milestone(time, size))
+            time = int(time * self._factor)
+        return bracket
 
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
-        """Pause a trial that has reached its bracket's milestone."""
+        """Pause a trial that has reached its next milestone."""
         if self.has_all(result):
             return self.STOP
-        bracket, now = self._of[trial.trial_id], lookup(result, self.time_attr)
-        if now < bracket.until or now >= self._max_t:
+        milestone = self._milestone(trial)
+        if lookup(result, self.time_attr) < milestone.time:
             return self.CONTINUE
-        bracket.scores[trial.trial_id] = self.score_of(result)
+        milestone.scores[trial.trial_id] = self.score_of(result)
         return self.PAUSE
+
+    def _milestone(self, trial: "Trial") -> "_Milestone":
+        """Return the first milestone that a trial has not passed. After the last, it is one that is never reached."""
+        bracket = self._of[trial.trial_id]
+        passed = bracket.passed[trial.trial_id]
+        return bracket.milestones[passed] if passed < len(bracket.milestones) else _Milestone(inf, 0)
 
     def has_all(self, result: dict[str, Any]) -> bool:
         """Return whether the trial has reached `max_t` and must stop."""
@@ -86,69 +104,72 @@ class HyperBandScheduler(TrialScheduler):
 
     def on_trial_restored(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
         """Replay a result. A trial that already has a score must have continued after a comparison."""
-        bracket = self._of[trial.trial_id]
-        if bracket.scores[trial.trial_id] is not None:
-            self._go_on(bracket)
+        if self.was_paused(trial):
+            self._of[trial.trial_id].passed[trial.trial_id] += 1
         self.on_trial_result(study, trial, result)
 
     def was_paused(self, trial: "Trial") -> bool:
-        """Return whether the trial is waiting at its bracket's milestone."""
-        return self._of[trial.trial_id].scores[trial.trial_id] is not None
-
-    def _go_on(self, bracket: "_Bracket") -> None:
-        """Advance a bracket to its next milestone."""
-        bracket.until = min(bracket.until * self._factor, self._max_t)
-        bracket.scores = dict.fromkeys(bracket.scores)
+        """Return whether the trial is waiting at a milestone."""
+        return trial.trial_id in self._milestone(trial).scores
 
     def choose_paused(self, study: "Study", paused: "tuple[Trial, ...]") -> "Trial | None":
-        """Halve each bracket whose trials are all paused, and return a trial that may continue."""
-        for bracket in dict.fromkeys(self._of[trial.trial_id] for trial in paused):
+        """Compare the trials at each milestone that their whole bracket has reached. Return one that may continue."""
+        waiting: dict[_Milestone, list[Trial]] = {}
+        for trial in filter(self.was_paused, paused):
+            waiting.setdefault(self._milestone(trial), []).append(trial)
+        for milestone in sorted(waiting, key=lambda milestone: milestone.time):
+            bracket = self._of[waiting[milestone][0].trial_id]
             is_full = bracket.room == 0 or study.exhausted or not study.running
-            here = [trial for trial in paused if trial.trial_id in bracket.scores]
-            # A trial that was told to pause may still have to stop.
-            if is_full and len(here) == len(bracket.scores) and None not in bracket.scores.values():
-                self._compare(study, bracket, here)
-        going = (trial for trial in paused if trial.trial_id in self._of)  # the others were dropped just now
-        return next((trial for trial in going if self._of[trial.trial_id].scores[trial.trial_id] is None), None)
-
-    def _compare(self, study: "Study", bracket: "_Bracket", trials: "list[Trial]") -> None:
-        scores = {key: value for key, value in bracket.scores.items() if value is not None}
-        best = sorted(trials, key=lambda trial: scores[trial.trial_id], reverse=True)
-        kept = max(1, int(len(best) / self._factor))
-        self._go_on(bracket)
-        for trial in best[kept:]:
-            study.drop(trial)
+            if not is_full or bracket.passed.keys() - milestone.scores.keys():
+                continue
+            survivors = milestone.survivors()
+            for trial in waiting[milestone]:
+                if trial.trial_id in survivors:
+                    bracket.passed[trial.trial_id] += 1
+                else:
+                    study.drop(trial)
+        return next((trial for trial in paused if trial.trial_id in self._of and not self.was_paused(trial)), None)
 
     def on_trial_complete(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
         """Remove the trial from its bracket so that the others do not wait for it."""
-        if trial.pruned and self.was_paused(trial):  # an earlier program has compared its bracket
-            self._go_on(self._of[trial.trial_id])
         self.on_trial_error(study, trial)
 
     def on_trial_error(self, study: "Study", trial: "Trial") -> None:
         """Remove the trial from its bracket so that the others do not wait for it."""
         bracket = self._of.pop(trial.trial_id, None)
         if bracket is not None:
-            del bracket.scores[trial.trial_id]
+            del bracket.passed[trial.trial_id]
 
     def next_report(self, trial: "Trial", iteration: int) -> float:
         """Return the next milestone if time is measured in iterations, otherwise the next iteration."""
         if self.time_attr != "training_iteration":
             return iteration + 1
-        return max(iteration + 1, self._of[trial.trial_id].until)
+        return max(iteration + 1, min(self._milestone(trial).time, self._max_t))
+
+
+class _Milestone:
+    """A time at which all but the best `size` trials of a bracket stop.
+
+    The scores of finished trials remain, so a comparison has the same outcome when it is repeated after a restore.
+    """
+
+    def __init__(self, time: float, size: int) -> None:
+        self.time, self.size = time, size
+        self.scores: dict[str, float] = {}  # by trial ID
+
+    def survivors(self) -> set[str]:
+        return set(sorted(self.scores, key=lambda trial_id: (self.scores[trial_id], trial_id))[-self.size :])
 
 
 class _Bracket:
     """A group of trials that are compared at the same milestones.
 
-    Args:
-        room: The number of trials that can still be added.
-        until: The time of the next milestone.
-
     Attributes:
-        scores: {trial ID: score at the milestone, or None if it has not reached it} for the unfinished trials.
+        room: The number of trials that can still be added.
+        passed: {trial ID: the number of milestones that it has passed} for the unfinished trials.
     """
 
-    def __init__(self, room: int, until: float) -> None:
-        self.room, self.until = room, until
-        self.scores: dict[str, float | None] = {}
+    def __init__(self, room: int) -> None:
+        self.room = room
+        self.milestones: list[_Milestone] = []
+        self.passed: dict[str, int] = {}

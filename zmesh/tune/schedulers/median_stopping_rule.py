@@ -3,7 +3,7 @@
 Source: Golovin et al., Google Vizier, KDD 2017, section 3.2.2.
 """
 
-from bisect import bisect_left
+from bisect import bisect_right
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -43,11 +43,19 @@ class MedianStoppingRule(TrialScheduler):
     def on_trial_result(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> str:
         """Stop the trial if it is below the median."""
         now = lookup(result, self.time_attr)
+        iteration, results = result.get("training_iteration", 0), [result]
         mine = self._seen.setdefault(trial.trial_id, _Curve())
-        mine.add(now, self.score_of(result), counts=now >= self._grace_period)
+        if 0 < iteration <= mine.iteration:  # the trial has gone back to a checkpoint
+            mine = self._seen[trial.trial_id] = _Curve()
+            results[:0] = [trial.result(at) for at, row in enumerate(trial.rows) if row[0] < iteration]
+        mine.iteration = iteration
+        for report in results:
+            time = lookup(report, self.time_attr)
+            mine.add(time, self.score_of(report), counts=time >= self._grace_period)
         if now < self._grace_period:
             return self.CONTINUE
         others = [one.mean_until(now) for one in self._seen.values() if one is not mine and one.latest >= now]
+        others = [mean for mean in others if mean > -inf]
         if len(others) < self._least or not others:
             return self.CONTINUE
         return self.CONTINUE if mine.best >= percentile(sorted(others), 0.5) else self.STOP
@@ -55,6 +63,8 @@ class MedianStoppingRule(TrialScheduler):
 
 class _Curve:
     """The results of a trial, with their running sums."""
+
+    iteration = 0  # of the latest result
 
     def __init__(self) -> None:
         self.best = self.latest = -inf
@@ -69,6 +79,5 @@ class _Curve:
 
     def mean_until(self, now: float) -> float:
         """Return the mean of the results up to and including `now`."""
-        count = bisect_left(self._times, now)
-        count += count < len(self._times) and self._times[count] == now
+        count = bisect_right(self._times, now)
         return self._sums[count] / count if count else -inf

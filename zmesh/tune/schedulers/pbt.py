@@ -3,6 +3,8 @@
 Source: Jaderberg et al., Population Based Training of Neural Networks, arXiv 1711.09846.
 """
 
+import copy
+import logging
 import math
 import random
 from collections.abc import Callable
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from zmesh.tune._study import Study
     from zmesh.tune.experiment import Trial
 
+_log = logging.getLogger("zmesh.tune")
+
 
 class PopulationBasedTraining(TrialScheduler):
     """Evolves a population of `num_samples` trials. Trials must report checkpoints and resume from them.
@@ -29,13 +33,14 @@ class PopulationBasedTraining(TrialScheduler):
         burn_in_period: The time before the first interval starts.
         hyperparam_mutations: Maps each parameter to a list, a domain, or a function without arguments that samples a
             value. A value from a list moves to an adjacent one. Other numbers are multiplied by a perturbation factor
-            and may leave their original range.
+            and may leave their original range. Integers are rounded.
         quantile_fraction: Trials in this bottom fraction copy from trials in the same top fraction.
         resample_probability: The probability of resampling a parameter instead of perturbing it.
         perturbation_factors: The factors by which numbers are multiplied.
         custom_explore_fn: Receives the mutated config and returns the config to use.
         synch: Whether trials wait for each other so that all are compared at the same time.
-        log_config, require_attrs: Ignored. Every report records its config and must contain the metric.
+        log_config: Ignored, because every report records its config.
+        require_attrs: False is ignored with a warning, because every report must contain the metric.
     """
 
     needs_metric = True
@@ -72,6 +77,8 @@ class PopulationBasedTraining(TrialScheduler):
                 "perturbation_interval must be positive and quantile_fraction between 0 and 0.5; got "
                 f"{perturbation_interval} and {quantile_fraction}"
             )
+        if not require_attrs:
+            _log.warning("require_attrs=False has no effect: a report without the metric or time_attr fails its trial")
         self.metric, self.mode = metric, mode
         self.time_attr, self._interval, self._burn_in = time_attr, perturbation_interval, burn_in_period
         self._mutations, self._explore_more = hyperparam_mutations or {}, custom_explore_fn
@@ -84,6 +91,9 @@ class PopulationBasedTraining(TrialScheduler):
 
     def on_trial_add(self, study: "Study", trial: "Trial") -> None:
         """Sample the mutable parameters that the search space does not define."""
+        if trial.number == 0:  # this object may have scheduled an earlier run
+            self._scores, self._ready = {}, {}
+        self._rng.seed(trial.number)  # otherwise a resumed run would repeat the values of its first trials
         missing = {key: self._draw(values) for key, values in self._mutations.items() if key not in trial.config}
         trial.config = trial.config | missing
         self._compared_at[trial.trial_id] = self._burn_in
@@ -112,11 +122,12 @@ class PopulationBasedTraining(TrialScheduler):
         if not self._ready and not study.running:
             least = min(len(self._scores[trial.trial_id]) for trial in paused)  # after a restore some are ahead
             due = [trial for trial in paused if len(self._scores[trial.trial_id]) == least]
-            ordered = sorted(due, key=lambda trial: self._scores[trial.trial_id][-1])
+            ordered = sorted(paused, key=lambda trial: self._scores[trial.trial_id][least - 1])
             count = self._count(len(ordered))
+            donors = [trial for trial in ordered[len(ordered) - count :] if trial in due]
             for trial in ordered[:count]:
-                donor = self._rng.choice(ordered[len(ordered) - count :])
-                self._copy(trial, donor)
+                if donors and trial in due:
+                    self._copy(trial, self._rng.choice(donors))
             self._ready = {trial.trial_id: None for trial in due}
         chosen = next((trial for trial in paused if trial.trial_id in self._ready), None)
         if chosen is not None:
@@ -134,6 +145,12 @@ class PopulationBasedTraining(TrialScheduler):
     def on_trial_restored(self, study: "Study", trial: "Trial", result: dict[str, Any]) -> None:
         """Record the score without perturbing the trial."""
         self._note(trial.trial_id, result)
+
+    def was_paused(self, trial: "Trial") -> bool:
+        """Return whether the trial is waiting for a synchronous comparison."""
+        if not self._synch or trial.trial_id not in self._scores:
+            return False
+        return bool(lookup(trial.last_result, self.time_attr) == self._compared_at[trial.trial_id])
 
     def _note(self, trial_id: str, result: dict[str, Any]) -> bool:
         """Record a trial's score if a comparison is due, and return whether it is."""
@@ -167,7 +184,12 @@ class PopulationBasedTraining(TrialScheduler):
     def explore(self, config: dict[str, Any]) -> dict[str, Any]:
         """Return a mutated copy of a config."""
         changed = self._mutate(config, self._mutations)
-        return changed if self._explore_more is None else self._explore_more(changed)
+        if self._explore_more is None:
+            return changed
+        explored = self._explore_more(_deep_copy(changed))
+        if explored is None:
+            raise ConfigError("custom_explore_fn must return the new config; got None")
+        return explored
 
     def _mutate(self, config: dict[str, Any], mutations: dict[str, Any]) -> dict[str, Any]:
         changed = dict(config)
@@ -178,10 +200,13 @@ class PopulationBasedTraining(TrialScheduler):
             elif self._rng.random() < self._resample or old is None:
                 changed[key] = self._draw(values)
             elif isinstance(values, list | tuple):
-                place = values.index(old) + self._rng.choice((-1, 1)) if old in values else 0
+                place = (
+                    values.index(old) + self._rng.choice((-1, 1)) if old in values else self._rng.randrange(len(values))
+                )
                 changed[key] = values[min(max(place, 0), len(values) - 1)]
             elif isinstance(old, int | float) and not isinstance(old, bool):
-                changed[key] = type(old)(old * self._rng.choice(self._factors))
+                value = old * self._rng.choice(self._factors)
+                changed[key] = round(value) if isinstance(old, int) else value
             else:
                 changed[key] = self._draw(values)
         return changed
@@ -206,3 +231,13 @@ class PopulationBasedTraining(TrialScheduler):
         if self.time_attr != "training_iteration":
             return iteration + 1
         return max(iteration + 1, self._compared_at[trial.trial_id] + self._interval)
+
+
+def _deep_copy(value: Any) -> Any:
+    """Copy a config, sharing only the values that cannot be copied."""
+    if type(value) is dict:
+        return {key: _deep_copy(item) for key, item in value.items()}
+    try:
+        return copy.deepcopy(value)
+    except TypeError:  # such as a module
+        return value

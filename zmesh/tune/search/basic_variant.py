@@ -71,8 +71,8 @@ class BasicVariantGenerator(Searcher):
 
     def resume(self, seed: int | None, done: int) -> None:
         """Recreate the original sequence of configs and skip the first `done`."""
-        self.seed = seed
-        self._configs = islice(self._all(*self._plan, random.Random(seed)), done, None)
+        self.seed = self.seed if seed is None else seed
+        self._configs = islice(self._all(*self._plan, random.Random(self.seed)), done, None)
 
     def _all(self, space: dict[str, Any], samples: int, rng: random.Random) -> Iterator[dict[str, Any]]:
         for number in count() if samples == -1 else range(samples):

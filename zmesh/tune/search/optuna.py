@@ -1,5 +1,6 @@
 """A searcher that uses Optuna's samplers. It runs in the process that calls `fit`, in memory by default."""
 
+import logging
 import os
 import warnings
 from collections.abc import Callable, Sequence
@@ -24,6 +25,9 @@ PLAIN = (type(None), bool, int, float, str)  # values that Optuna takes as categ
 
 # TPE's cost grows with the number of trials, so it sees only this many of the best and the latest.
 BEST_MAX, LAST_MAX = 50, 500
+_TRIAL_ID = "zmesh_trial_id"  # a user attribute of the trials in an Optuna storage
+
+_log = logging.getLogger("zmesh.tune")
 
 
 class OptunaSearch(Searcher):
@@ -91,6 +95,9 @@ class OptunaSearch(Searcher):
         self._goes_on = False  # with the study of `restore`
         self._is_exhausted = False  # the sampler has nothing left to propose
         self._own_distributions: dict[str, Any] = {}  # {name: distribution} that `space` has defined so far
+        self._unfinished: dict[str, int] = {}  # {ID or number of an earlier program's trial: its number in the study}
+        # {trial ID: parameters that its config lacks, because `space` returned other values under their names}
+        self._shadowed: dict[str, dict[str, Any]] = {}
         self.study: Any = None
         if isinstance(space, dict) and any(parts(space)):
             self._adopt(space)
@@ -162,10 +169,11 @@ class OptunaSearch(Searcher):
     def restore(self, checkpoint_path: str | os.PathLike[str]) -> None:
         """Load the state written by `save`, and continue its study."""
         super().restore(checkpoint_path)
-        self._trials, self._goes_on = {}, True
+        self._trials, self._unfinished, self._shadowed, self._goes_on = {}, {}, {}, True
 
     def _begin(self) -> None:
-        self._is_exhausted = False
+        self._is_exhausted, self._trials = False, {}
+        self._unfinished, self._shadowed = {}, {}
         self._own_distributions = dict(self._given) if isinstance(self._given, dict) else {}
         goals = self.goals or ((str(self._metric), str(self._mode)),)
         ways = [f"{mode}imize" for _, mode in goals]
@@ -189,6 +197,8 @@ class OptunaSearch(Searcher):
         finally:
             optuna.logging.set_verbosity(before)
         self._check_directions(ways)
+        if self.study.get_trials(deepcopy=False):  # the same seed would repeat the configs of the stored trials
+            sampler.reseed_rng()
         for parameters, value in self._evaluated:
             self._add(self._named(parameters), [value])
         points = [self._named(point) for point in self._points]
@@ -240,8 +250,16 @@ class OptunaSearch(Searcher):
     def _add(self, parameters: dict[str, Any], values: list[float]) -> None:
         if isinstance(self._space, dict):
             known = {name: one for name, one in (self._space | self._distributions).items() if name in parameters}
-            add = self._optuna.trial.create_trial
-            self.study.add_trial(add(params=parameters, distributions=known, values=values))
+        else:
+            replay = self._optuna.trial.FixedTrial(parameters)
+            try:
+                self._space(replay)
+                parameters, known = replay.params, replay.distributions
+                self._optuna.trial.create_trial(params=parameters, distributions=known, values=values)  # validates
+            except (ValueError, AttributeError) as error:
+                _log.warning("OptunaSearch cannot use a result, because its config does not fit the space: %s", error)
+                return
+        self.study.add_trial(self._optuna.trial.create_trial(params=parameters, distributions=known, values=values))
 
     def _distribution(self, name: str, domain: Domain) -> Any:
         make = self._optuna.distributions
@@ -275,19 +293,26 @@ class OptunaSearch(Searcher):
         if self._next:
             self.study.enqueue_trial(self._next.pop(0))
         if callable(self._space):
-            trial = self.study.ask()
+            trial = self._ask(trial_id, None)
             constants = self._space(trial) or {}
             self._own_distributions |= trial.distributions
-            self._trials[trial_id] = trial
+            shadowed = {name: value for name, value in trial.params.items() if constants.get(name, value) is not value}
+            if shadowed:
+                self._shadowed[trial_id] = shadowed
             return _nested(trial.params | constants)
-        trial = self.study.ask(self._space)
-        self._trials[trial_id] = trial
+        trial = self._ask(trial_id, self._space)
         parameters, config = trial.params, self._template  # it copies them each time
         if not self._domains:
             return _nested(parameters)
         for name, (path, domain) in self._domains.items():
             config = replaced(config, path, self._decoded(trial, name, domain, parameters[name]))
         return config
+
+    def _ask(self, trial_id: str, distributions: dict[str, Any] | None) -> Any:
+        trial = self._trials[trial_id] = self.study.ask(distributions)
+        if self._place["storage"] is not None:
+            trial.set_user_attr(_TRIAL_ID, trial_id)
+        return trial
 
     def _decoded(self, trial: Any, name: str, domain: Domain, drawn: Any) -> Any:
         """Convert an Optuna parameter to a config value. Optuna also samples the domains nested in a choice."""
@@ -336,18 +361,19 @@ class OptunaSearch(Searcher):
         """Pass the final value to Optuna. A trial without a finite value is marked as failed."""
         trial = self._trials.pop(trial_id, None)
         if trial is None:  # it began in an earlier program
-            if result:
-                self.on_trial_restored(trial_id, result["config"], result, error)
-            return
-        values = self._values(result or {})
+            self.on_trial_restored(trial_id, result["config"] if result else {}, result or {}, error)
+        else:
+            self._tell(trial.number, None if error else self._values(result or {}))
+
+    def _tell(self, number: int, values: list[float] | None) -> None:
         states = self._optuna.trial.TrialState
         try:
-            if error or values is None:
-                self.study.tell(trial, state=states.FAIL)
+            if values is None:
+                self.study.tell(number, state=states.FAIL)
             elif self._memory is not None:  # `tell` returns a deep copy of the trial, which is most of what it costs
-                self._memory.set_trial_state_values(trial.number, states.COMPLETE, values)
+                self._memory.set_trial_state_values(number, states.COMPLETE, values)
             else:
-                self.study.tell(trial, values)
+                self.study.tell(number, values)
         except RuntimeError as refusal:  # a sampler that has tried all stops the study, which only `optimize` allows
             if "Study.stop" not in str(refusal):
                 raise
@@ -355,12 +381,24 @@ class OptunaSearch(Searcher):
 
     def resume(self, seed: int | None, done: int) -> None:
         """Continue a restored experiment. Reseeds the sampler, which would otherwise repeat its first configs."""
+        if self._place["storage"] is not None:
+            running = self.study.get_trials(deepcopy=False, states=[self._optuna.trial.TrialState.RUNNING])
+            self._unfinished = {trial.user_attrs.get(_TRIAL_ID, ""): trial.number for trial in running}
+        elif isinstance(self._sampler, self._optuna.samplers.GridSampler):  # it counts only points that it proposed
+            for number in range(done):
+                self._suggest("")
+                self._unfinished[f"{number:05d}"] = self._trials.pop("").number
+            return
         del self._next[:done]
         self.study.sampler.reseed_rng()
 
     def on_trial_restored(self, trial_id: str, config: dict[str, Any], result: dict[str, Any], error: bool) -> None:
         """Add a finished trial of a restored experiment to the study."""
         values = self._values(result)
+        for key in (trial_id, trial_id.rpartition("_")[2]):
+            if key in self._unfinished:
+                self._tell(self._unfinished.pop(key), None if error else values)
+                return
         if error or values is None or self._place["storage"] is not None:  # which has it
             return
         parameters: dict[str, Any] = {}
@@ -368,6 +406,8 @@ class OptunaSearch(Searcher):
             parameters |= self._encoded(name, domain, _at(config, path)) or {}
         if not self._domains and isinstance(self._space, dict):
             parameters = {name: value for name, value in (config | flat(config)).items() if name in self._space}
+        if callable(self._space):
+            parameters = config | flat(config) | self._shadowed.get(trial_id, {})
         self._add(parameters, values)
 
 

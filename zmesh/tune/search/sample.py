@@ -166,9 +166,9 @@ class Integer(Domain):
 
     def draw(self, rng: random.Random) -> int:
         """Sample an integer."""
-        last = self.upper - (self.q == 1)
-        value = int(exp(rng.uniform(log(self.lower), log(last + 1)))) if self.log else rng.randint(self.lower, last)
-        return self.rounded(value)
+        first, last = self.rounded(self.lower) // self.q, self.rounded(self.upper) // self.q
+        multiple = int(exp(rng.uniform(log(first), log(last + 1)))) if self.log else rng.randint(first, last)
+        return self.rounded(multiple * self.q)
 
     def rounded(self, value: int) -> int:
         """Return the nearest value in the domain."""

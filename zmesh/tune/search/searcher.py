@@ -159,6 +159,7 @@ class ConcurrencyLimiter(Searcher):
 
     def resume(self, seed: int | None, done: int) -> None:
         """Forward the call to the wrapped searcher."""
+        self._live, self._ended = {}, {}
         self.searcher.resume(seed, done)
 
     def on_trial_restored(self, trial_id: str, config: dict[str, Any], result: dict[str, Any], error: bool) -> None:
@@ -184,9 +185,13 @@ def for_searcher(result: dict[str, Any]) -> dict[str, Any]:
     return result | flat(result["config"], "config/") if result and has_ray_semantics() else result
 
 
+def _without_limiter(searcher: Searcher) -> Searcher:
+    return searcher.searcher if isinstance(searcher, ConcurrencyLimiter) else searcher
+
+
 def stateful_searcher(searcher: Searcher) -> Searcher | None:
     """Return the searcher whose state must be saved in order to resume, or None if it rebuilds it from the trials."""
-    inner = searcher.searcher if isinstance(searcher, ConcurrencyLimiter) else searcher
+    inner = _without_limiter(searcher)
     is_told = any(getattr(type(inner), name) is not getattr(Searcher, name) for name in ("resume", "on_trial_restored"))
     return None if is_told else inner
 
