@@ -5,12 +5,19 @@ every n-th item.
 """
 
 import logging
+import multiprocessing
+import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from typing import Any
 
-from zmesh.exceptions import ConfigError
+from zmesh._api import functions as api
+from zmesh.actor import get_actor
+from zmesh.exceptions import ConfigError, MeshError
+from zmesh.train._execution import reader
 
 _log = logging.getLogger("zmesh.train")
 
@@ -135,11 +142,56 @@ def _length(dataset: Any) -> int:
 class _EveryNth:
     """Every n-th item of an iterable, starting at index `rank`."""
 
+    _reader_name = ""  # a name rather than a handle, so that a DataLoader can pickle the shard
+    _has_warned = False
+
     def __init__(self, dataset: Any, rank: int, size: int) -> None:
         self._dataset, self._rank, self._size = dataset, rank, size
 
     def __iter__(self) -> Iterator[Any]:
-        return (group[self._rank] for group in zip(*[iter(self._dataset)] * self._size, strict=False))
+        count = 0
+        if self._size > 1:
+            try:
+                for item in self._shared_items():
+                    yield item
+                    count += 1
+                return
+            except Exception as error:  # if it is the dataset's own, it is raised again below
+                if not self._has_warned:
+                    self._has_warned = True
+                    _log.warning(
+                        "rank %d reads its own copy of a %s (%s). The shards overlap unless all copies yield the "
+                        "same order",
+                        self._rank,
+                        type(self._dataset).__name__,
+                        error,
+                    )
+        groups = zip(*[iter(self._dataset)] * self._size, strict=False)
+        yield from (group[self._rank] for group in islice(groups, count, None))
+
+    def _shared_items(self) -> Iterator[Any]:
+        if not self._reader_name or (multiprocessing.parent_process() is not None and not api.is_initialized()):
+            raise LookupError("this process was not started by the trainer")
+        actor = get_actor(self._reader_name, reader.NAMESPACE)
+        epoch = api.get(actor.open.remote(self._rank))
+        try:
+            while chunk := api.get(actor.read.remote(self._rank, epoch)):
+                yield from map(pickle.loads, chunk)
+        finally:
+            with suppress(MeshError):
+                actor.close.remote(self._rank, epoch)
+
+
+def _start_readers(shards: list[dict[str, Any]], node: str) -> list[Any]:
+    """Connect the shards of each plain iterable to one reader on a node. Return the actors."""
+    actors = []
+    for name, first in shards[0].items():
+        if type(first) is _EveryNth and len(shards) > 1:
+            reader_name, actor = reader.start_reader(first._dataset, len(shards), node)
+            actors.append(actor)
+            for own in shards:
+                own[name]._reader_name = reader_name
+    return actors
 
 
 class _EveryNthOfSequence(_EveryNth):
