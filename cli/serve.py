@@ -136,6 +136,11 @@ def _load_config(path: str, http: dict[str, Any]) -> list["RunTarget"]:
     import zmesh.serve
     from zmesh.serve import schema
 
+    given = click.get_current_context().params
+    if given["arguments"] or given.get("num_replicas") or (given["name"], given["route_prefix"]) != ("default", "/"):
+        click.echo(
+            f"NAME=VALUE, --name, --route-prefix and --num-replicas have no effect; set them in {path}", err=True
+        )
     sys.path.insert(0, os.getcwd())
     options, applications = schema.read(parse_file(path))
     zmesh.serve.start({**(options or {}), **http} or None)

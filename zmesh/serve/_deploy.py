@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import time
 from collections.abc import Collection
+from dataclasses import fields
 from typing import Any
 
 from zmesh import actor
@@ -21,13 +22,14 @@ from zmesh.serve._controller import bootstrap, rolling_update
 from zmesh.serve._controller.bootstrap import AppSpec
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, this_host
-from zmesh.serve.config import DeploymentOptions, HTTPOptions
+from zmesh.serve.config import DeploymentOptions, HTTPOptions, _is_same_value, _removes_setting
 from zmesh.serve.deployment import DeploymentPlan
 from zmesh.serve.exceptions import RayServeException
 
 _log = logging.getLogger("zmesh.serve")
 _ABORT_TIMEOUT_S = 5.0  # a controller that has not replied by then has not started
 _OPEN_FILES_TIMEOUT_S = 5.0  # how long a start is checked for a lack of open files, and how long that may last
+_OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then does not hold up an update
 _NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
     "ray_actor_options",
     "max_ongoing_requests",
@@ -55,7 +57,9 @@ def run_inline(name: str, plans: list[DeploymentPlan]) -> None:
             event_loop.run(servable.init)
         inline.register(name, plan.options.name, servable)
         if plan.options.user_config is not None:
-            servable.function("reconfigure")[0](plan.options.user_config)
+            outcome = servable.function("reconfigure")[0](plan.options.user_config)
+            if inspect.iscoroutine(outcome):
+                event_loop.run(outcome)
 
 
 def run_in_replicas(
@@ -70,7 +74,7 @@ def run_in_replicas(
     deployments = [(*one, names) for one, names in zip(packed, needed, strict=True)]
     options = {plan.options.name: plan.options for plan in plans}
     digest = _digest([blob for blob, *_ in deployments], plans)
-    if known is not None and known["digest"] == digest and (known["prefix"] is None) == (prefix is None):
+    if known is not None and known["digest"] == digest and _keeps_replicas(known, options, prefix, source):
         api.get(known["controller"].update.remote(options, prefix))
         return
     created_at, (http, _) = api.get([listener.new_timestamp.remote(name), listener.settings.remote()])
@@ -114,6 +118,44 @@ def run_in_replicas(
         listener.end_start.remote(name, controller, failed)
     if scarce:
         api.get(controller.wait_until_all_ready.remote())
+
+
+def _keeps_replicas(
+    known: dict[str, Any], options: dict[str, DeploymentOptions], prefix: str | None, source: dict[str, Any]
+) -> bool:
+    """Return whether to update a running application with the same digest in place.
+
+    A program that repeats its call can only want new replicas, for a reason that may be invisible here, such as new
+    weights in a bucket. A command, which has a `source`, declares a state and leaves unchanged applications alone.
+    """
+    old_prefix, old_options = known["config"][1]
+    if (old_prefix is None) != (prefix is None):
+        return False
+    if any(_removes_setting(old_options[name].user_config, new.user_config) for name, new in options.items()):
+        return False
+    is_repeated = old_prefix == prefix and all(
+        _is_same_value(getattr(old_options[name], field.name), getattr(new, field.name))
+        for name, new in options.items()
+        for field in fields(new)
+    )
+    if not source and (is_repeated or internal.has_ray_semantics()):
+        return False
+    return not _has_outdated_replica(known)
+
+
+def _has_outdated_replica(known: dict[str, Any]) -> bool:
+    """Return whether the files of a replica have changed since it started."""
+    calls = [
+        replica.is_outdated.remote()
+        for deployment in known["deployments"].values()
+        for _, replica in deployment["replicas"].values()
+        if hasattr(replica, "is_outdated")  # not in earlier releases
+    ]
+    for call in api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[0] if calls else ():
+        with contextlib.suppress(MeshError):  # the replica has stopped
+            if api.get(call):
+                return True
+    return False
 
 
 def _fit_on_any_host(deployments: Collection[DeploymentOptions]) -> bool:
@@ -207,6 +249,8 @@ def _digest(blobs: list[bytes], plans: list[DeploymentPlan]) -> str:
         data.update(blob)
     for plan in plans:
         data.update(repr([plan.options.name, *(getattr(plan.options, one) for one in _NEED_NEW_REPLICAS)]).encode())
+        if plan.version is not None:
+            data.update(repr(plan.version).encode())
         environment = plan.options.ray_actor_options.get("runtime_env") or {}
         if "working_dir" in environment:
             data.update(repr(files_of(environment["working_dir"], module=False)).encode())

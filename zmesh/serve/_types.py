@@ -55,7 +55,7 @@ class HandleKeywords(TypedDict, total=False):
 
 
 class StartKeywords(TypedDict, total=False):
-    """The Ray options that `serve.start` accepts. All but `proxy_location` are ignored."""
+    """The Ray options that `serve.start` accepts."""
 
     detached: bool
     logging_config: LoggingConfig | Mapping[str, Any] | None

@@ -45,9 +45,10 @@ class PerInstance:
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         if instance is None:
             return self
-        state = instance.__dict__.get(self._name)
+        key = f"{self._name}_{id(self)}"  # an override, or a wrapper, has the same name
+        state = instance.__dict__.get(key)
         if state is None:
-            state = instance.__dict__[self._name] = self._factory(self._function.__get__(instance, owner))
+            state = instance.__dict__[key] = self._factory(self._function.__get__(instance, owner))
         return state
 
     @functools.cached_property
@@ -55,7 +56,10 @@ class PerInstance:
         return self._factory(self._function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call a function that is not a method."""
+        """Call a function that is not a method, or a method through its class, as in `Base.method(self, value)`."""
+        name = getattr(self._function, "__name__", "")
+        if args and any(vars(cls).get(name) is self for cls in type(args[0]).__mro__):
+            return self.__get__(args[0])(*args[1:], **kwargs)
         return self._alone(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from zmesh._api import internal
 from zmesh._base.validation import check_integer
 from zmesh._options import actors as actor_options
 from zmesh.exceptions import ConfigError
@@ -29,11 +30,14 @@ _ACTOR_OPTIONS = (
     "label_selector",
     "runtime_env",
 )
-_IGNORED = (  # Ray options that are accepted and ignored
-    "max_surge_percent",
-    "num_cpus",
-    "version",
-)
+_IGNORED = {  # {option that is ignored with a warning: the reason or alternative}
+    "max_surge_percent": (
+        "two versions never serve requests together, so an update starts all new replicas alongside the old ones. To "
+        "limit their number, reserve resources with ray_actor_options"
+    ),
+    "num_cpus": "to reserve CPUs for a replica, set num_cpus in ray_actor_options",
+    "version": "it is an option of a deployment",
+}
 _RENAMED = {"target_num_ongoing_requests_per_replica": "target_ongoing_requests"}  # renamed by Ray
 _UNSUPPORTED = {  # {unsupported Ray option: the alternative}
     "deployment_actors": "create the actor in a task and pass its handle to .bind()",
@@ -234,7 +238,8 @@ class LoggingConfig:
 class DeploymentOptions:
     """The options of a deployment. Their names and meanings are those of Ray Serve; see docs/serve.md.
 
-    `placement_group_bundles` cannot be combined with a `label_selector`.
+    `placement_group_bundles` cannot be combined with a `label_selector`. A deployment also accepts `version`, any
+    string: when it changes, an update replaces the replicas.
 
     Attributes:
         name: Name of the deployment. Defaults to the name of the class or function.
@@ -400,8 +405,7 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
             continue
         if name in _UNSUPPORTED:
             raise ConfigError(f"{what}: {name} is not supported; {_UNSUPPORTED[name]}")
-        if name == "max_surge_percent":
-            _warn_of_surge()
+        _warn_ignored(name, _IGNORED[name])
     for one in fields(kind):  # type: ignore[arg-type]
         if isinstance(values.get(one.name), str) and _NUMBER.search(str(one.type)):
             values[one.name] = _number(values[one.name])
@@ -412,11 +416,25 @@ def parse(kind: type[Options], given: Mapping[str, Any], what: str, base: Option
 
 
 @functools.cache  # once in a process
-def _warn_of_surge() -> None:
-    logging.getLogger("zmesh.serve").warning(
-        "max_surge_percent has no effect: two versions never serve requests together, so an update starts all new "
-        "replicas alongside the old ones. To limit their number, reserve resources with ray_actor_options"
-    )
+def _warn_ignored(name: str, reason: str) -> None:
+    logging.getLogger("zmesh.serve").warning("%s has no effect: %s", name, reason)
+
+
+def _is_same_value(old: Any, new: Any) -> bool:
+    """Compare two values of an option. A `user_config` may hold arrays or objects without `==`, and 1 is not True."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return old.keys() == new.keys() and all(_is_same_value(old[key], new[key]) for key in old)
+    with contextlib.suppress(Exception):
+        if type(old) is type(new) and (old == new) is True:
+            return True
+    return internal.serialize(old, "user_config")[0] == internal.serialize(new, "user_config")[0]
+
+
+def _removes_setting(old: Any, new: Any) -> bool:
+    """Return whether a `user_config` or one of its keys is removed. `reconfigure` cannot be expected to undo it."""
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        return any(key not in new or (new[key] is not None and _removes_setting(old[key], new[key])) for key in old)
+    return old is not None and new is None
 
 
 def _proxies(given: Any) -> list[str]:

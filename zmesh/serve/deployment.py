@@ -34,6 +34,8 @@ class Deployment:
     Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
     """
 
+    _version: str | None = None  # not in DeploymentOptions, which controllers of earlier releases unpickle
+
     def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:
         self._target = target
         self._options = options
@@ -72,7 +74,10 @@ class Deployment:
             base = replace(base, autoscaling_config=None)
         elif given.get("autoscaling_config") is not None:
             base = replace(base, num_replicas=None)
-        return Deployment(self._target, parse(DeploymentOptions, given, f"deployment {self.name}", base))
+        version = given.pop("version", self._version)
+        changed = Deployment(self._target, parse(DeploymentOptions, given, f"deployment {self.name}", base))
+        changed._version = version
+        return changed
 
     def bind(self, *args: Any, **kwargs: Any) -> "Application":
         """Return an application that consists of this deployment and its constructor arguments. Nothing is started.
@@ -123,12 +128,14 @@ class DeploymentPlan:
         options: Its options, with a name that is unique in the application and with `max_ongoing_requests` set.
         target: The class, function or ASGI app.
         args, kwargs: Constructor arguments, with handles in place of applications.
+        version: The option of that name.
     """
 
     options: DeploymentOptions
     target: Any
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
+    version: str | None = None
 
 
 @overload
@@ -176,7 +183,8 @@ def deployment_of(target: Any, given: Mapping[str, Any]) -> Deployment:
     if not callable(target):
         raise ConfigError(f"a deployment must be a class, a function or an ASGI app; got {type(target).__name__}")
     name = getattr(target, "__name__", None) or type(target).__name__
-    return Deployment(target, parse(DeploymentOptions, {"name": name.strip("<>"), **given}, f"deployment {name}"))
+    options = parse(DeploymentOptions, {"name": name.strip("<>"), **given, "version": None}, f"deployment {name}")
+    return Deployment(target, options).options(version=given.get("version"))
 
 
 class _ArgumentHolder:
@@ -279,6 +287,7 @@ def plan_of(app: Application, app_name: str, logging: Any = None) -> list[Deploy
                 ASGI_ONGOING if is_asgi(target) else ONGOING, 2 * batch_size_of(target)
             )
             plan = DeploymentPlan(replace(options, name=name, max_ongoing_requests=ongoing), target, (), {})
+            plan.version = one.deployment._version
             plans.append(plan)
             plan.args, plan.kwargs = _replaced((one.args, one.kwargs), add)
         return DeploymentHandle(names[id(one)], app_name)

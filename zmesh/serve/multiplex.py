@@ -4,6 +4,7 @@ import asyncio
 import inspect
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from zmesh._base.validation import as_integer
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from zmesh.serve._types import ModelLoader, MultiplexDecorator
 
 T = TypeVar("T")
+_loading: ContextVar["ModelCache | None"] = ContextVar("loading", default=None)  # the cache whose load is running
 
 
 class ModelCache:
@@ -32,23 +34,30 @@ class ModelCache:
                 f"the model ID must be a non-empty string; got {model_id!r}. Set it with the header "
                 "serve_multiplexed_model_id or with handle.options(multiplexed_model_id=...)"
             )
-        if model_id not in self._models:
-            while len(self._models) >= self._number_max:
-                self._models.popitem(last=False)
-            self._models[model_id] = asyncio.ensure_future(self._loaded(model_id))
+        while model_id not in self._models:
+            if self._make_room():
+                self._models[model_id] = asyncio.ensure_future(self._loaded(model_id))
+            else:
+                await asyncio.wait(self._models.values(), return_when=asyncio.FIRST_COMPLETED)
         self._models.move_to_end(model_id)
-        future = self._models[model_id]
-        try:
-            return await asyncio.shield(future)
-        except Exception:
-            if self._models.get(model_id) is future:
+        return await asyncio.shield(self._models[model_id])
+
+    def _make_room(self) -> bool:
+        """Evict models that have finished loading, and return whether another load may start."""
+        for model_id in [model_id for model_id, future in self._models.items() if future.done()]:
+            if len(self._models) >= self._number_max:
                 del self._models[model_id]
-            raise
+        return len(self._models) < self._number_max or _loading.get() is self  # a load cannot wait for itself
 
     async def _loaded(self, model_id: str) -> Any:
-        if inspect.iscoroutinefunction(self._load):
-            return await self._load(model_id)
-        return await event_loop.in_thread(self._load, model_id)
+        _loading.set(self)
+        try:
+            if inspect.iscoroutinefunction(self._load):
+                return await self._load(model_id)
+            return await event_loop.in_thread(self._load, model_id)
+        except BaseException:
+            del self._models[model_id]
+            raise
 
 
 class _Factory:
@@ -75,6 +84,7 @@ def multiplexed(function: Callable[..., Any] | None = None, *, max_num_models_pe
     Args:
         function: The method that loads a model. A synchronous method runs in a thread.
         max_num_models_per_replica: Size of the cache, at least 1. The least recently used model is evicted first.
+            Models that are loading count too, so further loads wait for them.
 
     Raises:
         ConfigError: `max_num_models_per_replica` is not a positive integer.

@@ -23,7 +23,7 @@ from zmesh.serve._deploy import (
 )
 from zmesh.serve._routing import event_loop, inline
 from zmesh.serve._system_actors import find_listener, nearest_listener
-from zmesh.serve.config import HTTPOptions, LoggingConfig, parse
+from zmesh.serve.config import HTTPOptions, LoggingConfig, _warn_ignored, parse
 from zmesh.serve.deployment import Application, Deployment, deployment_of, plan_of
 from zmesh.serve.exceptions import RayServeException
 from zmesh.serve.handle import DeploymentHandle
@@ -51,8 +51,8 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
 
     Args:
         http_options: An HTTPOptions, or a dict of its attributes.
-        others: `proxy_location` sets `HTTPOptions.location`. Ray's `detached` and `logging_config` are accepted and
-            ignored: applications live as long as their node.
+        others: `proxy_location` sets `HTTPOptions.location`. Ray's `detached=False` and `logging_config` are
+            ignored with a warning.
 
     Raises:
         ConfigError: An option is invalid, the certificate cannot be loaded, the port is in use, or the port is already
@@ -61,6 +61,10 @@ def start(http_options: Mapping[str, Any] | HTTPOptions | None = None, **others:
     for name in others:
         if name not in ("detached", "logging_config", "proxy_location"):
             raise ConfigError(f"start() has no option {name!r}; use http_options")
+    if others.get("detached") is False:
+        _warn_ignored("detached=False", "applications live as long as their node")
+    if others.get("logging_config") is not None:
+        _warn_ignored("serve.start(logging_config=...)", "pass it to serve.run or to a deployment")
     http = (
         http_options
         if isinstance(http_options, HTTPOptions)
@@ -121,7 +125,8 @@ def run(
 ) -> DeploymentHandle:
     """Deploy an application, wait until all its replicas are healthy, and return a handle to its ingress.
 
-    Calling it again with the same name updates the application. If the code has changed, the new replicas start first,
+    Calling it again with the same name updates the application. The replicas are replaced unless only options such as
+    `num_replicas` or `user_config` have changed; see docs/serve.md. The new replicas start first,
     and the old ones stop when the new ones are healthy. If the new replicas fail to start, the old version keeps
     running and the error is raised. If there are not enough resources for both versions, old replicas are stopped
     first, one at a time.
@@ -167,6 +172,7 @@ def run(
         run_inline(name, plans)
     else:
         run_in_replicas(name, route_prefix, plans, app.source, _replaced)
+        inline.remove(name)  # handles would prefer a version in testing mode
     if blocking:
         try:
             wait()

@@ -10,13 +10,16 @@ from typing import Any
 
 from zmesh.exceptions import ConfigError
 from zmesh.serve._importer import Importer
-from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig
+from zmesh.serve.config import DeploymentOptions, HTTPOptions, LoggingConfig, _warn_ignored
 from zmesh.serve.deployment import Application, Deployment, _copy_application, deployment_of, parts_of
 
 _IN_FILE = ("applications", "http_options", "logging_config")
 _IN_APPLICATION = ("name", "route_prefix", "import_path", "args", "runtime_env", "deployments", "logging_config")
-# Keys of Ray's config files that are accepted and ignored.
-_IGNORED = ("proxy_location", "grpc_options", "external_scaler_enabled")
+_IGNORED = {  # {key of Ray's config files that is ignored with a warning: the alternative}
+    "proxy_location": "set `location` in http_options",
+    "grpc_options": "zmesh serves only HTTP",
+    "external_scaler_enabled": "to scale from outside, deploy again with another num_replicas",
+}
 
 
 class ApplicationStatus(StrEnum):
@@ -215,6 +218,8 @@ def _check(values: Any, what: str, known: tuple[str, ...] | None) -> None:
     for name in values:
         if known is not None and name not in (*known, *_IGNORED):
             raise ConfigError(f"{what} has an unknown key {name!r}; valid keys: {', '.join(known)}")
+        if known is not None and name in _IGNORED and values[name] and values[name] != "EveryNode":
+            _warn_ignored(name, _IGNORED[name])
 
 
 def load(import_path: str, args: Mapping[str, Any]) -> Application:
@@ -253,6 +258,8 @@ def _application(import_path: str, value: Any, args: Mapping[str, Any]) -> Appli
         value = value(*_arguments(import_path, value, args))
         if isinstance(value, Application):
             return value
+    elif args:
+        _warn_ignored("args", f"{import_path} is not a builder function")
     return deployment_of(value, {}).bind()
 
 
@@ -268,6 +275,8 @@ def _builds(value: Any) -> bool:
 def _arguments(import_path: str, value: Any, args: Mapping[str, Any]) -> list[Any]:
     """Return the arguments of a builder function: none, a dict, or the pydantic model in its annotation."""
     if not inspect.signature(value).parameters:
+        if args:
+            _warn_ignored("args", f"{import_path} has no parameter")
         return []
     model = _model(value)
     if model is None:

@@ -24,7 +24,7 @@ from zmesh.serve._server import forwarding
 from zmesh.serve._server.listener import WAITING_CLIENT
 from zmesh.serve._server.user_callable import wait_forever
 from zmesh.serve._system_actors import PRELOAD_MODULES, this_host
-from zmesh.serve.config import DeploymentOptions
+from zmesh.serve.config import DeploymentOptions, _is_same_value
 from zmesh.serve.exceptions import RayServeException
 from zmesh.serve.schema import DeploymentStatus
 from zmesh.util.metrics import Gauge
@@ -475,7 +475,7 @@ class Controller:
         for name, new in options.items():
             replica_set = self._replica_sets[name]
             old, replica_set.options = replica_set.options, new
-            if new.user_config != old.user_config:
+            if not _is_same_value(old.user_config, new.user_config):
                 changed.append(replica_set)
             if new.autoscaling_config != old.autoscaling_config:
                 replica_set.autoscaler = Autoscaler(new.autoscaling_config) if new.autoscaling_config else None

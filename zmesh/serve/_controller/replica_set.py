@@ -17,7 +17,7 @@ from zmesh.serve._controller.autoscaling import Autoscaler
 from zmesh.serve._controller.placement import UNLIMITED
 from zmesh.serve._routing import event_loop
 from zmesh.serve._server.replica import Replica
-from zmesh.serve.config import DeploymentOptions
+from zmesh.serve.config import DeploymentOptions, _removes_setting
 from zmesh.serve.exceptions import RayServeException
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
@@ -79,6 +79,7 @@ class ManagedReplica:
         self.bundles = bundles
         self.state = "STARTING"
         self.placed = False  # it has its resources and a process
+        self.user_config: Any = None  # the last one that it was sent
         self.stats: dict[str, int] = {}
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -324,6 +325,7 @@ class ReplicaSet:
                 continue
             self._failures, self._message = 0, ""
             replica.state = "RUNNING"
+            replica.user_config = self.options.user_config
             replica.tasks = [self._spawn(self._watch(replica)), self._spawn(self._check(replica))]
             if context.live:
                 await self.open(replica)
@@ -460,9 +462,14 @@ class ReplicaSet:
         Raises:
             Exception: Whatever the user's `reconfigure` raised.
         """
+        for replica in self.running:
+            if _removes_setting(replica.user_config, self.options.user_config):  # as a rollback may
+                self._retire(replica)
         running = self.running
         step = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
         for first in range(0, len(running), step):
+            for replica in running[first : first + step]:
+                replica.user_config = self.options.user_config
             calls = [one.actor.reconfigure.remote(self.options.user_config) for one in running[first : first + step]]
             for result in await asyncio.gather(*calls, return_exceptions=True):  # let all finish before a rollback
                 if isinstance(result, BaseException):

@@ -1,8 +1,9 @@
 """Admission control: limits the number of requests that run in a replica, and queues the rest in order of arrival."""
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 
 from zmesh.serve.exceptions import ElsewhereError
 
@@ -22,6 +23,8 @@ class ConcurrencyLimiter:
         self._callbacks: list[Callable[[], None]] = []
         self._notify_threshold = -1.0
         self._number = number
+        self._running = 0
+        self._pausing = asyncio.Lock()
         self._waiting: dict[asyncio.Future[None], bool] = {}  # {waiter: whether it is evictable}
 
     @property
@@ -39,6 +42,7 @@ class ConcurrencyLimiter:
         if self.free <= 0:
             return False
         self.free -= 1
+        self._running += 1
         if self.free <= self._notify_threshold:
             self._notify()
         return True
@@ -50,7 +54,9 @@ class ConcurrencyLimiter:
             ElsewhereError: The request is `evictable`, and should run on another host.
         """
         self._change(1)
-        if self.free < 0:
+        if self._running < self._number:
+            self._running += 1
+        else:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting[waiter] = evictable
             try:
@@ -62,21 +68,45 @@ class ConcurrencyLimiter:
                 if waiter.cancelled():
                     self._waiting.pop(waiter, None)
                     self._change(-1)
+                elif waiter.done() and waiter.exception() is not None:  # it had been evicted
+                    self._change(-1)
                 else:  # it had already been given the slot
                     self.release()
                 raise
 
     def release(self) -> None:
         """Release a slot to the next queued request."""
-        while self._waiting:
-            waiter = next(iter(self._waiting))
-            del self._waiting[waiter]
-            if not waiter.done():
-                waiter.set_result(None)
-                break
+        self._running -= 1
+        if self._waiting:
+            self._admit()
         self.free += 1
         if self.free <= self._notify_threshold:
             self._notify()
+
+    def _admit(self) -> None:
+        while self._waiting and self._running < self._number:
+            waiter = next(iter(self._waiting))
+            del self._waiting[waiter]
+            if not waiter.done():
+                self._running += 1
+                waiter.set_result(None)
+
+    @contextlib.asynccontextmanager
+    async def paused(self, timeout_s: float) -> AsyncIterator[int]:
+        """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run."""
+        async with self._pausing:
+            number, self._number = self._number, 0
+            self._change(number)
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(timeout_s):
+                        while self._running:
+                            await asyncio.sleep(0.005)
+                yield self._running
+            finally:
+                self._number = number
+                self._admit()
+                self._change(-number)
 
     def evict(self, number: int) -> None:
         """Evict up to `number` queued requests, oldest first, so that they run on another host."""

@@ -75,7 +75,7 @@ def _bind(app: Any, routes: list[Any], instance: Any) -> None:
         included = getattr(route, "original_router", None)  # by FastAPI 0.137 and later
         if included is not None:
             _bind(app, included.routes, instance)
-        if not getattr(getattr(route, "endpoint", None), "__qualname__", "").startswith(owners):
+        if not _needs_instance(getattr(route, "endpoint", None), owners, type(instance)):
             continue
         from fastapi import APIRouter
 
@@ -84,6 +84,16 @@ def _bind(app: Any, routes: list[Any], instance: Any) -> None:
         alone.routes.append(route)
         app.include_router(alone)  # inspects the signature again, now without `self`
         routes[index] = app.router.routes.pop()
+
+
+def _needs_instance(endpoint: Any, owners: tuple[str, ...], cls: type) -> bool:
+    """Return whether an endpoint is an unbound method. That of a router that is included twice is already bound."""
+    if inspect.ismethod(endpoint) or not getattr(endpoint, "__qualname__", "").startswith(owners):
+        return False
+    scope, _, name = endpoint.__qualname__.rpartition(".")
+    if scope.endswith("<locals>"):  # defined inside a method
+        return next(iter(inspect.signature(endpoint).parameters), None) == "self"
+    return not isinstance(inspect.getattr_static(cls, name, None), staticmethod)
 
 
 def _is_foreign_method(endpoint: Any, owners: tuple[str, ...]) -> bool:

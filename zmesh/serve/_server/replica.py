@@ -16,6 +16,7 @@ from zmesh.serve._routing import event_loop, router
 from zmesh.serve._routing.load_reports import LoadReporter, RequestMetrics
 from zmesh.serve._server import forwarding
 from zmesh.serve._server.admission import ConcurrencyLimiter
+from zmesh.serve._server.input_files import InputFiles
 from zmesh.serve._server.listener import is_draining
 from zmesh.serve._server.replica_logging import start_log
 from zmesh.serve._server.user_callable import UserCallable, wait_forever
@@ -28,6 +29,7 @@ THREADS_MAX = 64  # synchronous methods that run at once in a replica
 _log = logging.getLogger("zmesh.serve")
 STREAM_FETCH_TIMEOUT_S = 10.0  # how long the rest of a response waits for the forwarding host to fetch it
 TRANSFERS_MAX = 16  # requests that another host may forward at a time
+RECONFIGURE_WAIT_S = 5.0  # how long `reconfigure` waits for running requests; a stream may never end
 _GENERATORS = (GeneratorType, AsyncGeneratorType)
 
 
@@ -57,6 +59,7 @@ class Replica:
         # {ID of a forwarded request: (the request, a timer that drops it if nobody fetches the rest)}
         self._unfinished: dict[int, tuple[forwarding.ForwardedRequest, asyncio.TimerHandle]] = {}
         self._retiring = False
+        self._inputs = InputFiles()
 
     async def exists(self) -> None:
         """Return as soon as the actor has a process."""
@@ -81,14 +84,15 @@ class Replica:
         start_log(self._logging, self._context)
         target, args, kwargs = internal.deserialize(self._blob)
         self._blob = b""
-        with event_loop.constructing():
-            servable = UserCallable(target, args, kwargs)
-        event_loop.adopt_running_loop(min(self._settings["ongoing_max"], THREADS_MAX))
-        if servable.init is not None:
-            await servable.init
-        self._servable = servable
-        self._context.servable_object = servable.object
-        await self.reconfigure(user_config)
+        with self._inputs.recording([*args, *kwargs.values()]):
+            with event_loop.constructing():
+                servable = UserCallable(target, args, kwargs)
+            event_loop.adopt_running_loop(min(self._settings["ongoing_max"], THREADS_MAX))
+            if servable.init is not None:
+                await servable.init
+            self._servable = servable
+            self._context.servable_object = servable.object
+            await self.reconfigure(user_config)
         await self.check_health()
         if self._settings["scaled"]:
             tag, name = self._context.replica_tag, self._context.deployment
@@ -219,15 +223,22 @@ class Replica:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
 
     async def reconfigure(self, user_config: Any) -> None:
-        """Call the user's `reconfigure`, unless `user_config` is None."""
+        """Call the user's `reconfigure` between requests, unless `user_config` is None."""
         assert self._servable is not None
         if user_config is None:
             return
         try:
-            await self._servable.call("reconfigure", (user_config,), {})
+            async with self._limiter.paused(RECONFIGURE_WAIT_S) as running:
+                if running:
+                    _log.warning("calling reconfigure() while %d long requests are still running", running)
+                await self._servable.call("reconfigure", (user_config,), {})
         except Exception as error:
             error.add_note(f"zmesh.serve: raised while passing user_config to {self._context.deployment}.reconfigure()")
             raise
+
+    async def is_outdated(self) -> bool:
+        """Return whether a module, or a file that the constructor read, has changed since."""
+        return bool(await event_loop.in_background_thread(self._inputs.have_changed))
 
     async def check_health(self) -> dict[str, int]:
         """Call the user's `check_health`, if there is one, and return the replica's statistics."""

@@ -1,0 +1,124 @@
+"""After any sequence of deployments, Serve responds as a fresh deployment of the last one does."""
+
+import json
+import random
+from concurrent.futures import ThreadPoolExecutor
+from urllib.request import urlopen
+
+import numpy as np
+import pytest
+
+import zmesh
+from tests.serve.updated_apps import Front, Model, Process
+from zmesh import serve
+from zmesh.serve import schema
+
+pytestmark = pytest.mark.usefixtures("nothing_else")
+pytest.importorskip("uvicorn", reason="in the extra `libraries`")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def mesh():
+    with zmesh.init("local", num_cpus=2):
+        serve.start(http_options={"port": 0})
+        yield
+        serve.shutdown()
+
+
+CHOICES = {
+    "argument": [1, 2],
+    "is_composed": [False, True],
+    "prefix": ["/a", "/b", None],
+    "num_replicas": [1, 2],
+    "user_config": [None, None, {"a": 1}, {"a": True}, {"a": 2, "b": 3}, {"a": np.arange(3)}],
+    "version": [None, "2"],
+    "max_ongoing_requests": [2, 5],
+    "ray_actor_options": [{}, {"runtime_env": {"env_vars": {"VARIABLE": "set"}}}],
+}
+
+
+def deploy(name, folder, argument, is_composed, prefix, **options):
+    model = Model.options(**options).bind(str(folder), argument)
+    serve.run(Front.bind(model) if is_composed else model, name=name, route_prefix=prefix and f"/{name}{prefix}")
+
+
+def responses(name, prefix):
+    handle = serve.get_app_handle(name)
+    values = [call.result(timeout_s=60) for call in [handle.remote() for _ in range(8)]]
+    if prefix:
+        with urlopen(f"{serve.address()}/{name}{prefix}", timeout=60) as response:
+            values.append(json.load(response))
+    return {json.dumps(value, sort_keys=True) for value in values}
+
+
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_an_update_responds_as_a_fresh_deployment(tmp_path, seed):
+    rng = random.Random(seed)
+    settings = {key: rng.choice(values) for key, values in CHOICES.items()}
+    changes = files = ["weights", "only_in_replicas.py"]
+    for step in range(7):
+        for key in changes:
+            if key in files:  # of another size, by which Python notices an edit within the same second
+                (tmp_path / key).write_text(f"VALUE = {10**step}")
+            else:
+                settings[key] = rng.choice(CHOICES[key])
+        deploy("updated", tmp_path, **settings)
+        if rng.random() < 0.25:
+            failure = rng.choice([{"argument": 0}, {"user_config": {"a": 9, "invalid": 1}}])
+            with pytest.raises(ZeroDivisionError):
+                deploy("updated", tmp_path, **settings | failure)
+            changes = [*changes, failure]
+        updated = responses("updated", settings["prefix"])
+        deploy("fresh", tmp_path, **settings)
+        assert updated == responses("fresh", settings["prefix"]), f"after changing {changes}"
+        serve.delete("fresh")
+        changes = rng.sample([*CHOICES, *2 * files, *3 * ["user_config", "num_replicas"]], rng.randint(1, 2))
+
+
+def test_only_a_changed_option_keeps_the_replicas(tmp_path, monkeypatch):
+    def pid(**options):
+        return serve.run(Process.options(**options).bind(tmp_path / "log")).pid.remote().result()
+
+    (tmp_path / "log").touch()
+    assert pid() != pid() == pid(user_config=1) != pid(user_config=2, version="new")
+    monkeypatch.setattr("zmesh._api.internal.has_ray_semantics", lambda: True)
+    assert pid() != pid(user_config=1)
+
+
+def test_a_config_file_keeps_the_replicas_until_the_version_changes():
+    def pid(version):
+        application = {"import_path": f"{__name__}:Process", "deployments": [{"name": "Process", "version": version}]}
+        return serve.run_many(schema.read({"applications": [application]})[1])[0].pid.remote().result()
+
+    assert pid("1") == pid("1") != pid("2")
+
+
+def test_a_deployment_replaces_one_in_testing_mode():
+    class Configured:
+        async def reconfigure(self, value):
+            self.value = value
+
+        def __call__(self):
+            return self.value
+
+    assert serve.run(Configured, user_config=1, _local_testing_mode=True).remote().result() == 1
+    assert serve.run(Configured, user_config=2).remote().result() == 2
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_no_request_sees_a_half_applied_config(replicas):
+    deployment = Process.options(num_replicas=replicas)
+    serve.run(deployment.bind())
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, deployment.options(user_config=1).bind())
+        while not update.done():
+            assert responses("default", "/") <= {"[0, 0]", "[1, 1]"}
+    assert update.result().remote().result() == [1, 1]
+
+
+@pytest.mark.slow
+def test_an_endless_request_does_not_prevent_reconfiguring():
+    stream = serve.run(Process.bind()).options(stream=True).endless.remote()
+    next(stream)
+    assert serve.run(Process.options(user_config=1).bind()).remote().result() == [1, 1]
+    stream.cancel()

@@ -1,0 +1,67 @@
+"""Deployments for the tests of updates. This module imports little, because every new replica imports it."""
+
+import asyncio
+import importlib
+import os
+import pathlib
+import sys
+import time
+
+from zmesh import serve
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1)
+class Model:
+    def __init__(self, folder, argument):
+        sys.path.insert(0, folder)
+        self.state = {
+            "argument": 1 / argument,
+            "weights": pathlib.Path(folder, "weights").read_text(),
+            "module": importlib.import_module("only_in_replicas").VALUE,
+            "variable": os.environ.get("VARIABLE"),
+        }
+
+    def reconfigure(self, config):
+        self.state |= {key: repr(value) for key, value in config.items()}
+        if "invalid" in config:
+            raise ZeroDivisionError
+
+    async def __call__(self):
+        await asyncio.sleep(0.02)  # so that concurrent calls reach all replicas
+        return self.state | {"replicas": serve.get_replica_context().world_size}
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class Front:
+    def __init__(self, model):
+        self.model = model
+
+    async def __call__(self):
+        return {"front": await self.model.remote()}
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class Process:
+    first = second = 0
+
+    def __init__(self, log=os.devnull):
+        self.log = log
+
+    def reconfigure(self, value):
+        self.first = value
+        time.sleep(0.2)
+        self.second = value
+
+    def pid(self):
+        with open(self.log, "a") as file:
+            file.write("called\n")
+        return os.getpid()
+
+    def __call__(self):
+        first = self.first
+        time.sleep(0.01)
+        return [first, self.second]
+
+    async def endless(self):
+        yield
+        await asyncio.Event().wait()

@@ -1,0 +1,74 @@
+"""Records the files from which a replica was built, so that an update can tell whether a new one would differ."""
+
+import contextlib
+import os
+import stat
+import sys
+import sysconfig
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+FILES_MAX = 10_000
+
+
+class InputFiles:
+    """The modules of this process, and the files that the user's constructor reads but that it never writes."""
+
+    def __init__(self) -> None:
+        self._started_ns = time.time_ns()
+        self._versions: dict[str, tuple[int, ...] | None] = {}  # by path; None for outputs and missing files
+        self._is_recording = False
+        self._excluded = ("/proc/", "/sys/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
+
+    @contextlib.contextmanager
+    def recording(self, arguments: Iterable[object]) -> Iterator[None]:
+        """Record the files that Python opens, and those among the arguments, which native code may open."""
+        self._is_recording = True
+        for argument in arguments:
+            self._add(argument, os.O_RDONLY)
+
+        def on_event(event: str, details: tuple[Any, ...]) -> None:
+            if event == "open":
+                self._add(details[0], details[2])
+
+        sys.addaudithook(on_event)
+        try:
+            yield
+        finally:
+            self._is_recording = False
+
+    def _add(self, file: object, flags: int) -> None:
+        is_output = flags & (os.O_WRONLY | os.O_RDWR)
+        if not (is_output or self._is_recording) or not isinstance(file, str | os.PathLike):
+            return
+        with contextlib.suppress(Exception):  # it must not fail the user's call
+            path = os.path.abspath(file)
+            if path in self._versions:
+                if is_output:
+                    self._versions[path] = None
+            elif self._is_recording and len(self._versions) < FILES_MAX and self._is_own(path):
+                self._versions[path] = None if is_output else _version(path)
+
+    def _is_own(self, path: str) -> bool:
+        return not path.startswith(self._excluded) and "__pycache__" not in path
+
+    def have_changed(self) -> bool:
+        """Return whether a file has been modified or replaced. A deleted one does not count."""
+        for path, before in self._versions.copy().items():
+            if before is not None and _version(path) not in (None, before):
+                return True
+        for module in sys.modules.copy().values():
+            with contextlib.suppress(Exception):  # it has no file
+                path = vars(module)["__file__"]
+                if self._is_own(path) and os.stat(path).st_ctime_ns > self._started_ns:
+                    return True
+        return False
+
+
+def _version(path: str) -> tuple[int, ...] | None:
+    try:
+        info = os.stat(path)
+    except OSError:
+        return None
+    return (info.st_ino, info.st_size, info.st_mtime_ns) if stat.S_ISREG(info.st_mode) else None
