@@ -186,3 +186,12 @@ def test_each_scheduler_resumes(tmp_path, scheduler, seed):
 @pytest.mark.parametrize("searcher", list(SEARCHERS)[1:])
 def test_each_searcher_resumes(tmp_path, searcher, seed):
     check(tmp_path, list(SCHEDULERS)[seed % len(SCHEDULERS)], searcher, seed)
+
+
+def test_a_search_that_its_stopper_ended_can_be_extended(tmp_path):
+    with zmesh.testing.mesh():
+        plateau = stopper.ExperimentPlateauStopper("x", top=2)
+        first = tune.run(
+            dict.copy, config={"x": 1}, num_samples=9, max_concurrent_trials=1, stop=plateau, storage_path=tmp_path
+        )
+        assert (len(first.trials), len(tune.Tuner.restore(first.experiment_path, dict.copy).fit())) == (2, 4)

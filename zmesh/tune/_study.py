@@ -330,7 +330,13 @@ class Study:
         self._pending.append(trial)
 
     def resume(
-        self, trials: list[Trial], *, finished: str = "skip", unfinished: str = "resume", errored: str = "skip"
+        self,
+        trials: list[Trial],
+        *,
+        finished: str = "skip",
+        unfinished: str = "resume",
+        errored: str = "skip",
+        has_ended: bool = False,
     ) -> None:
         """Adopt the trials of an earlier driver. Call this before the first `next_trial`.
 
@@ -338,6 +344,7 @@ class Study:
             trials: The trials as they were last saved.
             finished, unfinished, errored: What to do with trials in each state: "resume" from the latest checkpoint,
                 "restart" from the beginning, or "skip".
+            has_ended: The study is being extended, so the results that ended it must not reach the stopper.
         """
         rules = self.rules
         self.trials = trials
@@ -352,7 +359,7 @@ class Study:
         for _, number, at in sorted(reports) if self._needs_results else ():
             rules.scheduler.on_trial_restored(self, trials[number], trials[number].result(at))
         actions = [{ERROR: errored, TERMINATED: finished}.get(trial.status, unfinished) for trial in trials]
-        stopped = self._replay_to_stopper([(number, at) for _, number, at in sorted(reports)], actions)
+        stopped = self._replay_to_stopper([(number, at) for _, number, at in sorted(reports) if not has_ended], actions)
         for trial, how in zip(trials, actions, strict=True):
             if how == "resume" and not trial.is_finished() and (trial in stopped or self._was_ending(trial)):
                 self._finish(trial, TERMINATED)

@@ -404,7 +404,14 @@ class Tuner:
             if own is not None and "searcher" in facts:
                 restore_state(own, facts["searcher"])
             unfinished = [trial for trial in trials if not trial.is_finished()]
-            study.resume(trials, **vars(self._resumes or ResumeConfig()))
+            how = self._resumes or ResumeConfig()
+            study.resume(
+                trials,
+                finished=how.finished,
+                unfinished=how.unfinished,
+                errored=how.errored,
+                has_ended=bool(facts.get("ended")),
+            )
             for trial in unfinished:
                 if trial.is_finished():  # it is being skipped
                     db.persist_checkpoints(trial, last=True)

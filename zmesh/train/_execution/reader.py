@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from zmesh import cloudpickle
+import cloudpickle
+
 from zmesh._api import functions as api
 from zmesh.remote_function import remote
 from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy

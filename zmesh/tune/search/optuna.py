@@ -102,6 +102,9 @@ class OptunaSearch(Searcher):
         if isinstance(space, dict) and any(parts(space)):
             self._adopt(space)
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__ |= {"_unfinished": {}, "_shadowed": {}} | state  # earlier releases did not store these
+
     @property
     def _optuna(self) -> Any:
         """The package. It is not an attribute, because other searchers save this one with plain pickle."""
@@ -256,7 +259,7 @@ class OptunaSearch(Searcher):
                 self._space(replay)
                 parameters, known = replay.params, replay.distributions
                 self._optuna.trial.create_trial(params=parameters, distributions=known, values=values)  # validates
-            except (ValueError, AttributeError) as error:
+            except Exception as error:  # user code
                 _log.warning("OptunaSearch cannot use a result, because its config does not fit the space: %s", error)
                 return
         self.study.add_trial(self._optuna.trial.create_trial(params=parameters, distributions=known, values=values))
