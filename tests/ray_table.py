@@ -15,7 +15,8 @@ INTRODUCTION = """\
 
 This appendix to the [migration guide](coming-from-ray.md) has one row for each name or behavior of Ray. `ray.x` is
 `zmesh.x`, and Ray's exceptions are in `zmesh.exceptions`. A test checks the Python names, and the arguments and
-defaults shown, against zmesh's code.
+defaults shown, against zmesh's code. Another compares the decisions of Tune's schedulers and stoppers, and the
+distributions of its samplers, with those of Ray 2.61. See also the [ignored options](ignored-options.md).
 
 - **Same**: it works as in Ray, with the arguments and defaults shown. A note gives any limits or additions.
 - **Different**: the note says how.

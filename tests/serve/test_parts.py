@@ -454,7 +454,7 @@ def test_shutdown_takes_the_flag_that_scripts_for_ray_give() -> None:
 
 def test_a_surge_is_accepted_with_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", warnings.append)
+    monkeypatch.setattr(logging.getLogger("zmesh.serve"), "warning", lambda text, *args: warnings.append(text % args))
     config._warn_ignored.cache_clear()
     made = serve.deployment(max_surge_percent=None)(Recorder)
     assert not warnings

@@ -5,6 +5,7 @@ _runtime/worker/environments.py unpacks them.
 """
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -66,7 +67,9 @@ def check(given: Any) -> dict[str, Any]:
         raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {type(given).__name__}")
     checks = {"env_vars": _variables, "working_dir": _directory, "py_modules": _modules, "pip": _requirements}
     checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns}
-    given = {key: value for key, value in given.items() if key != "config"}  # it holds only timeouts and the like
+    given = dict(given)
+    if given.pop("config", None):
+        _warn_ignored("config", "an environment is set up when it is first needed")
     if (uv := given.pop("uv", None)) is not None:  # the same packages, installed by pip
         if given.get("pip") is not None:
             raise ConfigError("runtime_env must not have both pip and uv")
@@ -79,6 +82,13 @@ def check(given: Any) -> dict[str, Any]:
         if value is not None:
             checked[key] = checks[key](value)
     return checked
+
+
+@functools.cache  # once in a process
+def _warn_ignored(key: str, reason: str) -> None:
+    import logging
+
+    logging.getLogger("zmesh").warning("runtime_env: %s has no effect: %s", key, reason)
 
 
 def _variables(value: Any) -> dict[str, str]:
@@ -147,6 +157,9 @@ def _requirements(value: Any) -> Any:
     if isinstance(value, Mapping) and "packages" in value:
         if others := [key for key in value if key not in _PACKAGE_KEYS]:
             raise ConfigError(f"runtime_env: pip: {others[0]!r} is not supported; list options among the packages")
+        for key in _PACKAGE_KEYS[1:]:
+            if value.get(key):
+                _warn_ignored(key, "the node's own pip installs the packages, without a check afterwards")
         value = value["packages"]
     if isinstance(value, str | os.PathLike):
         path = os.path.expanduser(os.fspath(value))
