@@ -42,6 +42,7 @@ MODULES: dict[str, tuple[str, ...]] = {
         for path in ("", ".algorithm", ".algorithm_config", f".{name}", f".{name}.{name}")
     },
     **{f"ray.rllib.core.rl_module{path}": _RL for path in ("", ".default_model_config", ".rl_module")},
+    **{f"ray.rllib.{path}": ("zmesh.rl",) for path in ("callbacks.callbacks", "env", "env.multi_agent_env")},
     "ray.tune.analysis": ("zmesh.tune.experiment_analysis",),
     "ray.tune.analysis.experiment_analysis": ("zmesh.tune.experiment_analysis",),
     "ray.tune.error": ("zmesh.exceptions",),
