@@ -92,10 +92,7 @@ SETTERS = {
 }
 
 
-NOT_YET = {"ExecutionResources(gpu)": pytest.mark.xfail(reason="Data does not warn of it yet")}
-
-
-@pytest.mark.parametrize("key", [pytest.param(key, marks=NOT_YET.get(key, ())) for key in sorted(WARNED)])
+@pytest.mark.parametrize("key", sorted(WARNED))
 def test_an_ignored_option_warns(key, caplog):
     config._warn_ignored.cache_clear()
     environments._warn_ignored.cache_clear()

@@ -273,15 +273,14 @@ def read(task):
     return data.read_datasource(source)
 
 
-@pytest.mark.xfail(reason="Data does not apply it yet")
 def test_the_row_limit_of_a_read_task():
     assert len(read(data.ReadTask(lambda: [{"a": [1, 2, 3]}], per_task_row_limit=2)).take_all()) == 2
 
 
 def test_the_metadata_of_a_read_task():
-    failing = read(data.ReadTask(lambda: 1 / 0, metadata=BlockMetadata(input_files=["origin.bin"])))
+    failing = read(data.ReadTask(lambda: [{"a": [0]}], metadata=BlockMetadata(input_files=["origin.bin"])))
     with pytest.raises(ZeroDivisionError, match=r"origin\.bin"):
-        failing.take_all()
+        failing.map(lambda row: 1 / 0).take_all()
 
 
 @pytest.mark.slow
