@@ -56,8 +56,12 @@ def _run(words: Sequence[str], settings: Settings) -> int:
 
 def _connected(do: Callable[[], int], address: str | None = None) -> int:
     """Call `do` while connected to the mesh. Returns its exit code, or the code for Ctrl-C or a closed pipe."""
-    zmesh.init(address)
-    gc.freeze()
+    gc.disable()  # imports create many objects, and no garbage
+    try:
+        zmesh.init(address)
+    finally:
+        gc.freeze()
+        gc.enable()
     try:
         with _blocking(0), _blocking(1), _blocking(2):
             return do()

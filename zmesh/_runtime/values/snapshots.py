@@ -17,7 +17,7 @@ from time import perf_counter
 from typing import Any
 
 from zmesh._base.log import Log
-from zmesh._runtime.values import reducers
+from zmesh._runtime.values import main_module, reducers
 
 CHEAP_S = 0.00025  # a value that takes less to compare is compared before every call
 BUDGET_S = 1.0  # the time that comparisons of a more expensive value may take in a burst of calls
@@ -171,7 +171,9 @@ class _Record:
 
 class _Pickler(pickle.Pickler):
     def __init__(self, record: _Record) -> None:
-        self.dispatch_table = reducers.table()
+        # A program that has not imported cloudpickle has pickled its function without it.
+        if "cloudpickle" in sys.modules or main_module.is_worker():
+            self.dispatch_table = reducers.table()
         super().__init__(record, 5, buffer_callback=record.write)
         self._record = record
 
