@@ -207,6 +207,28 @@ def test_detached_actors_work_and_move_in_a_mixed_mesh(host, commit, tmp_path):
     assert run(CURRENT, "old", "of a", "second") == run(released, "old", "of a", "second") == "['first']"
 
 
+RL = """
+import sys, zmesh
+from zmesh import rl
+
+zmesh.init("old")
+options = {"num_learners": 1, "on_episode_step": lambda: None} if sys.argv[1:] else {}
+rl.train("CartPole-v1", steps=64, train_batch_size=64, workers=3, **options)
+"""
+
+
+@pytest.mark.parametrize("commit", SHARE_A_MESH)
+def test_rl_actors_avoid_the_hosts_that_cannot_run_them(host, commit, tmp_path):
+    pytest.importorskip("gymnasium", reason="in the extra `rl`")
+    host.up(extract_release(commit, tmp_path), "old", "--num-cpus", "3")
+    done = host.python(CURRENT, "-c", RL)
+    assert done.returncode == 0, done.stderr
+    assert "upgrade more" in host.python(CURRENT, "-c", RL, "new features").stderr
+    host.up(CURRENT, "new", "--join", "old")
+    done = host.python(CURRENT, "-c", RL, "new features")
+    assert done.returncode == 0, done.stderr
+
+
 NEWER_NUMPY = """
 import sys, zmesh
 

@@ -121,7 +121,6 @@ class Repeating(rl.MultiAgentEnv):
     ("result", "text"),
     [
         (({}, {}, {"a": True}), "no unfinished agent has received an observation"),
-        (({"a": 0}, {"A": 1}, {}), "reward for 'A', which is not in possible_agents"),
         (({"a": 0}, {"b": np.nan}, {}), "reward for 'b' is nan"),
         (({"a": 0}, {"b": None}, {}), "reward for 'b' must be a number"),
         (({"a": 0}, {}, False), "must be dicts keyed by agent"),
@@ -130,6 +129,12 @@ class Repeating(rl.MultiAgentEnv):
 def test_an_invalid_step_is_an_error(result, text):
     with pytest.raises(rl.EnvError, match=text):
         rl.train(Repeating(result), steps=20_000, num_envs_per_env_runner=1)
+
+
+def test_a_reward_for_an_unknown_agent_causes_a_warning(caplog):
+    algo = rl.train(Repeating(({}, {"a": 1, "team": 5}, {"__all__": True})), steps=64, train_batch_size=32)
+    assert {episode.total for episode in algo.episodes} == {1}
+    assert "ignoring the reward for 'team'" in caplog.text
 
 
 def test_a_reward_that_comes_too_late_causes_a_warning(caplog):

@@ -167,14 +167,14 @@ def test_defaults_that_depend_on_what_was_given():
     assert rl.PPOConfig().learners(num_learners=2).learners(num_gpus_per_learner=1).num_learners == 2
 
 
-def test_env_config_is_merged_deeply_and_never_shared():
+def test_env_config_is_merged_deeply_and_never_shared(caplog):
     config = rl.PPOConfig().environment(env_config={"a": {"b": 1}}).environment(env_config={"a": {"c": 2}})
     config.copy().env_config["d"] = rl.PPOConfig().env_config["d"] = 3
     assert (config.env_config, rl.PPOConfig().env_config) == ({"a": {"b": 1, "c": 2}}, {})
     options = {"env_config": {"bonus": {1: 5}}, **EVALUATED}
     assert outcome("PPO", **options, evaluation_config={"env_config": {"bonus": {2: 0}}}) == outcome("PPO", **options)
-    with pytest.raises(ConfigError, match="cannot be applied to an existing instance"):
-        rl.train(Corridor(), env_config={"length": 2})
+    rl.PPOConfig().environment(Corridor(), env_config={"length": 2}).build_algo()
+    assert "env_config has no effect" in caplog.text
 
 
 def test_spaces_and_rendering_reach_the_environment():

@@ -17,7 +17,7 @@ from tests.rl.environments import Drift
 from tests.rl.small import ALGORITHMS, TWO_POLICIES, outputs, random_features, small_config
 from tests.until import until
 from zmesh import rl, tune
-from zmesh.exceptions import ActorDiedError, GetTimeoutError, PlacementGroupUnschedulableError
+from zmesh.exceptions import ActorDiedError, ConfigError, GetTimeoutError, PlacementGroupUnschedulableError
 
 pytestmark = pytest.mark.slow
 PRIORITIZED = {"replay_buffer_config": {"alpha": 0.6, "capacity": 800}, "training_intensity": 0.2}
@@ -107,7 +107,7 @@ def test_errors_of_learners_are_raised_and_release_their_resources():
         trained(small_config("PPO", rl_module_spec=watched(lambda rows: os._exit(1)), num_learners=1))
     with pytest.raises(PlacementGroupUnschedulableError, match="cannot fit num_learners=3"):
         trained(small_config("PPO", num_learners=3, num_gpus_per_learner=1))
-    small_config("PPO", num_learners=1).build_algo().train()  # and never stopped
+    small_config("PPO", num_learners=1, num_cpus_per_learner=1).build_algo().train()  # and never stopped
     until(lambda: zmesh.available_resources().get("CPU") == 3)
 
 
@@ -196,3 +196,17 @@ def test_stale_samples_are_dropped(max_lag, tmp_path):
         (tmp_path / "gate").touch()
         until(lambda: algo.train()["env_runners"]["runner"] == 2)
         assert bool(algo.train()["num_env_steps_dropped_lifetime"]) == (max_lag == 1)
+
+
+@pytest.mark.parametrize("cpus", ["auto", 1])
+def test_a_trial_with_one_learner_needs_no_further_cpu(cpus, tmp_path):
+    config = small_config("PPO", num_learners=1, num_cpus_per_learner=cpus, num_env_runners=2)
+    run = tune.RunConfig(storage_path=tmp_path, stop={"training_iteration": 1})
+    (result,) = tune.Tuner("PPO", param_space=config, run_config=run).fit()
+    assert result.error is None
+
+
+def test_a_task_that_holds_the_gpus_is_its_own_learner():
+    config = small_config("PPO", num_learners=1, num_gpus_per_learner=1)
+    with pytest.raises(ConfigError, match="torch cannot find a GPU"):  # it does not accept the fake ones
+        zmesh.get(zmesh.remote(num_gpus=2)(lambda: config.build_algo().train()).remote(), timeout=120)

@@ -19,6 +19,7 @@ from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError, Trai
 from zmesh.remote_function import remote
 from zmesh.rl._learner_worker import Learner, TorchLearner
 from zmesh.rl._learners.sharding import PeerLostError
+from zmesh.rl._placement import release_options
 from zmesh.runtime_context import get_runtime_context
 from zmesh.train._execution.gang import RAISED
 from zmesh.train._execution.network import LOOPBACK
@@ -69,7 +70,9 @@ class LearnerGroup:
         """
         actor: Any = remote(self._kind).options(num_cpus=cpus, num_gpus=gpus)
         classes = [actor] * self._count
-        if (cpus or gpus) and get_current_placement_group() is None:  # a Tune trial has reserved them already
+        if bound := release_options(self._count, gpus):
+            classes = [actor.options(**options) for options in bound]
+        elif (cpus or gpus) and get_current_placement_group() is None:  # a Tune trial has reserved them already
             group = self._reserve({"CPU": cpus, "GPU": gpus})
             places = (PlacementGroupSchedulingStrategy(group, index) for index in range(self._count))
             classes = [actor.options(scheduling_strategy=place) for place in places]

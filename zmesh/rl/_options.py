@@ -346,9 +346,12 @@ def merged(base: Any, changes: Any) -> Any:
 
 
 def learner_resources(options: Mapping[str, Any]) -> tuple[float, float]:
-    """Return the CPUs and GPUs of a learner actor. As in RLlib, one with a GPU reserves no CPU by default."""
+    """Return the CPUs and GPUs of a learner actor.
+
+    By default, one with a GPU reserves no CPU, as in RLlib. Nor does a single learner, since the driver waits for it.
+    """
     cpus, gpus = options["num_cpus_per_learner"], options["num_gpus_per_learner"] or 0
-    return (0 if gpus else 1) if cpus == "auto" else cpus, gpus
+    return (0 if gpus or options["num_learners"] == 1 else 1) if cpus == "auto" else cpus, gpus
 
 
 def at_step(schedule: Any, step: int) -> float:

@@ -13,6 +13,7 @@ from zmesh.actor import kill
 from zmesh.exceptions import ActorError
 from zmesh.remote_function import remote
 from zmesh.rl._multi_agent.runner import MultiAgentEnvRunner
+from zmesh.rl._placement import release_options
 from zmesh.rl._runner import EnvRunner, RunnerConfig, TorchEnvRunner
 from zmesh.rl.envs import EnvFactory
 
@@ -33,6 +34,7 @@ class EnvRunnerGroup:
         resources: `num_cpus` and `num_gpus` for each actor.
         timeout_s: The time limit for one call, or None.
         replaces_failed: Also restart a runner after its environment raises an exception.
+        is_portable: Whether runners of the previous release would sample correctly.
 
     Attributes:
         restarts: The number of restarts so far.
@@ -48,6 +50,7 @@ class EnvRunnerGroup:
         resources: dict[str, float],
         timeout_s: float | None = None,
         replaces_failed: bool = False,
+        is_portable: bool = False,
     ) -> None:
         self._make_arguments, self._seed = (replace(factory, num_workers=count), width, runner_config), seed
         self._timeout_s, self._replaces_failed = timeout_s, replaces_failed
@@ -59,7 +62,7 @@ class EnvRunnerGroup:
             else EnvRunner
         )
         self._class: Any = remote(self._kind).options(**resources)
-        self._count = count
+        self._count, self._gpus, self._is_portable = count, resources.get("num_gpus", 0), is_portable
         self._runners: list[Any] = []  # actors, or the one runner
         self._calls: list[tuple[str, tuple[Any, ...]]] = []  # each runner's latest call
         self._refs: list[ObjectRef[Any]] = []
@@ -78,7 +81,9 @@ class EnvRunnerGroup:
         key = (*self._seed.spawn_key, number, self.restarts)
         seed = np.random.SeedSequence(self._seed.entropy, spawn_key=key)
         if self._count:
-            return self._class.remote(*self._make_arguments, seed, number)
+            places = release_options(self._count, self._gpus, self._is_portable)
+            placed = self._class.options(**places[number]) if places else self._class
+            return placed.remote(*self._make_arguments, seed, number)
         return self._kind(*self._make_arguments, seed)
 
     def submit(self, method: str, *arguments: Any, each: list[tuple[Any, ...]] | None = None) -> None:

@@ -48,6 +48,7 @@ from zmesh.rl._unused_options import check_unused, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
+from zmesh.runtime_context import get_runtime_context
 
 if TYPE_CHECKING:
     from zmesh.rl._learner_group import LearnerGroup
@@ -90,6 +91,8 @@ class Algorithm:
         if "train_batch_size" not in options:
             options["train_batch_size"] = options["train_batch_size_per_learner"] * max(1, options["num_learners"])
         check_unused(options, config.known)
+        if options["num_learners"] == 1 and _holds(*learner_resources(options)):
+            options["num_learners"] = 0  # an actor might wait forever for these very resources
         if options["num_learners"] > 1 and find_spec("torch") is None:
             raise missing_package("num_learners above 1", "torch")
         self._entropy = np.random.SeedSequence(options["seed"]).entropy
@@ -412,8 +415,11 @@ class Algorithm:
         given = self._options
         resources = {"num_cpus": cpus, "num_gpus": given["num_gpus_per_env_runner"]}
         restarts = given["restart_failed_env_runners"]
+        is_portable = not (runner_config.policy_agents or runner_config.callbacks) and all(
+            map(_is_portable, self._spaces.values())
+        )
         return EnvRunnerGroup(
-            factory, count, width, runner_config, seed, resources, given["sample_timeout_s"], restarts
+            factory, count, width, runner_config, seed, resources, given["sample_timeout_s"], restarts, is_portable
         )
 
     def _cpu_share(self) -> float:
@@ -646,6 +652,18 @@ class Algorithm:
 
     def __exit__(self, *error: object) -> None:
         self.stop()
+
+
+def _holds(cpus: float, gpus: float) -> bool:
+    """Return whether this is a task or actor, such as a trial, that has reserved a learner's resources."""
+    held = get_runtime_context().get_assigned_resources() if api.is_initialized() else {}
+    return bool(held) and (held.get("GPU", 0) > 0 if gpus else held.get("CPU", 0) >= cpus)
+
+
+def _is_portable(spaces: Spaces) -> bool:
+    """Return whether the previous release converts these observations and actions in the same way."""
+    is_scaled_alike = spaces.is_discrete or (spaces.action.dtype.kind == "f" and spaces.action.is_bounded("both"))
+    return is_scaled_alike and masks.KEY not in getattr(spaces.observation, "spaces", ())
 
 
 def _create_learner(

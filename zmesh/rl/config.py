@@ -149,7 +149,7 @@ class AlgorithmConfig(Mapping[str, Any]):
 
         Args:
             num_learners: The number of learner actors, which share each batch. The default, 0, learns in this process.
-            num_cpus_per_learner: The CPUs of each actor. The default, "auto", is 1 without a GPU and 0 with one.
+            num_cpus_per_learner: The CPUs of each actor. The default, "auto", is 1 for several CPU learners, else 0.
             given: `num_gpus_per_learner`, which may be a fraction.
         """
         counts = {"num_learners": num_learners, "num_cpus_per_learner": num_cpus_per_learner}

@@ -16,6 +16,7 @@ from zmesh.exceptions import ConfigError, EnvError
 from zmesh.rl._learners.networks import Array
 from zmesh.rl._multi_agent.adapters import TurnBasedEnv, is_multi_agent
 from zmesh.rl._pickling import extensible
+from zmesh.rl._unused_options import warn_unused
 
 COMBINATIONS_MAX = 4096  # the most action combinations of a MultiDiscrete or MultiBinary space
 CONFIG_NAMES = ("config", "env_config", "ctx")  # a parameter with one of these names receives env_config as a dict
@@ -90,7 +91,7 @@ class EnvFactory:
     worker_index: int = 0
     vector_index: int = 0
     num_workers: int = 0
-    legacy_actions: bool = False
+    legacy_actions: bool = True  # drivers of earlier releases do not send this field
 
     def make(self, render_mode: str | None = None) -> Any:
         """Create an environment.
@@ -167,10 +168,7 @@ def env_factory(env: Any, env_config: Mapping[str, Any] | None = None) -> EnvFac
     if getattr(env, "spec", None) is not None:
         return _of_spec(env.spec, given)
     if given:
-        raise ConfigError(
-            f"env_config cannot be applied to an existing instance of {type(env).__name__}. Pass its class or a "
-            "function instead"
-        )
+        warn_unused("env_config", f"this {type(env).__name__} already exists. Pass its class or a function instead")
     return EnvFactory(type(env).__name__, env, {})
 
 

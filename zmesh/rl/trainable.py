@@ -22,8 +22,12 @@ class AlgorithmTrainable(Trainable):
         evaluator = actor if full["evaluation_parallel_to_training"] else actor | {"CPU": 0}
         actors = [actor] * full["num_env_runners"] + [evaluator] * full["evaluation_num_env_runners"]
         cpus, gpus = learner_resources(full)
-        actors = [{"CPU": cpus, "GPU": gpus}] * full["num_learners"] + actors  # in the order in which they start
-        own = {"CPU": 1, "GPU": gpus} if gpus and not full["num_learners"] else {"CPU": 1.0}
+        count = full["num_learners"]
+        own = {"CPU": max(1.0, cpus) if count == 1 else 1.0}  # a single learner runs in the trial's process
+        if count > 1:
+            actors = [{"CPU": cpus, "GPU": gpus}] * count + actors  # in the order in which they start
+        elif gpus:
+            own["GPU"] = gpus
         booked = [{kind: number for kind, number in one.items() if number} for one in actors if any(one.values())]
         return PlacementGroupFactory([own, *booked]) if booked else {kind.lower(): own[kind] for kind in own}
 

@@ -25,7 +25,7 @@ class MultiAgentEnvRunner(EnvRunner):
     """Steps environments in which agents act simultaneously or in turns. See `EnvRunner`."""
 
     _policy: Any  # {name: policy}
-    _has_warned = False
+    _has_warned = _has_warned_unknown = False
 
     def _read_spaces(self) -> None:
         env, policy_agents = self._envs[0], self._runner_config.policy_agents
@@ -166,7 +166,12 @@ class MultiAgentEnvRunner(EnvRunner):
     def _reward(self, at: int, agent: Any, value: Any) -> None:
         """Add a reward to an agent's return, and credit it to the agent's latest action, if it has acted."""
         if agent not in self._fitting:
-            raise EnvError(f"got a reward for {agent!r}, which is not in possible_agents")
+            if not self._has_warned_unknown:
+                self._has_warned_unknown = True
+                _log.warning(
+                    "%s: ignoring the reward for %r, which is not in possible_agents", self._location(at), agent
+                )
+            return
         try:
             reward = float(value)
         except (TypeError, ValueError):

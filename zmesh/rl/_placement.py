@@ -1,0 +1,42 @@
+"""Keeps actors off hosts of other releases, whose runners and learners have other code."""
+
+from typing import Any
+
+from zmesh._api import cluster
+from zmesh._version import __version__
+from zmesh.exceptions import ConfigError
+from zmesh.util.placement_group import get_current_placement_group
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+
+def release_options(count: int, gpus: float, is_portable: bool = False) -> list[dict[str, Any]]:
+    """Return options that bind each of `count` actors to a host of this release, or [] to leave them unbound.
+
+    Bound actors reserve no CPUs, because they could not move to another host if theirs had none left.
+
+    Args:
+        count: The number of actors.
+        gpus: The GPUs of each.
+        is_portable: Whether they may run on another release if the hosts of this one cannot fit them.
+
+    Raises:
+        ConfigError: The hosts of this release cannot fit the actors.
+    """
+    members = [member for member in cluster._members() if member["state"] in ("alive", "suspect")]
+    current = [member for member in members if member.get("version", __version__) == __version__]
+    if len(current) == len(members) or (gpus and get_current_placement_group()):  # the group holds the GPUs
+        return []
+    resource = "GPU" if gpus else "CPU"
+    slots = sorted(  # (the host's load with this actor, the host)
+        (number / total, member["node"])
+        for member in current
+        if (total := member["total"].get(resource, 0))
+        for number in range(1, count + 1)
+        if number * gpus <= total
+    )
+    if len(slots) >= count:
+        places = (NodeAffinitySchedulingStrategy(node, soft=False) for _, node in slots[:count])
+        return [{"num_cpus": 0, "scheduling_strategy": place} for place in places]
+    if is_portable:
+        return []
+    raise ConfigError(f"the hosts with zmesh {__version__} have too few {resource}s for this algorithm; upgrade more")
