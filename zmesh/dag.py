@@ -67,16 +67,7 @@ class DAGNode:
                 results[node] = node._run(given, lambda value: _replaced(value, results))
         return results[self]
 
-    def experimental_compile(
-        self,
-        _submit_timeout: float | None = None,
-        _buffer_size_bytes: int | None = None,
-        enable_asyncio: bool = False,
-        _max_inflight_executions: int | None = None,
-        _max_buffered_results: int | None = None,
-        _overlap_gpu_communication: bool | None = None,
-        _default_communicator: Any = "create",
-    ) -> "CompiledDAG":
+    def experimental_compile(self, *args: Any, **kwargs: Any) -> "CompiledDAG":
         """Return this graph with the methods of Ray's compiled graphs. It runs on ordinary tasks and actor calls.
 
         The arguments configure Ray's channels, and have no effect: nothing limits the size or number of executions,

@@ -34,7 +34,7 @@ class FunctionCache:
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: Excerpt | None) -> PickledFunction:
         """Return the function with the current values of its variables. Raises SerializationError."""
         latest = self._latest
-        by_value = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
+        by_value: set[str] = getattr(sys.modules.get("cloudpickle"), "list_registry_pickle_by_value", set)()
         context = retry_classes, by_value, change_detection.edited_modules()
         if latest is not None and latest.context == context and not latest.excerpt.outdated(exactly=True):
             return latest
