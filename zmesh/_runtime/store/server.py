@@ -39,6 +39,7 @@ from zmesh._wire.ids import PeerID
 
 LOST, NO_ROOM = -1, -2  # instead of an extent: the bytes are lost, or there is no room to read them from disk
 NEIGHBOURS_MAX = 32  # segments in one answer
+COPIES_S = 1.0  # once everything in memory was found to be in use, readers get copies for this time
 SMALL_SHARE = 1000  # a segment is small if the store holds this many of its size
 
 
@@ -95,6 +96,7 @@ class SegmentServer:
         self._disk = disk
         self._unmap = unmap
         self._has_memory = has_memory
+        self._copies_until_s = 0.0
         self._orders: list[Order] = []
         self.ledger = Spilling(capacity_bytes, disk_bytes_max if disk is not None else 0, self._orders)
         self._segments: dict[int, _Segment] = {}  # {id: segment}
@@ -522,6 +524,7 @@ class SegmentServer:
         def opened(why: str, text: str) -> None:
             found = self._segments.get(segment)
             if why == FULL and not text and found is not None and self._disk is not None and self._has_memory():
+                self._copies_until_s = monotonic() + COPIES_S
                 self._copy(connection, number, found)
             elif why:
                 self._answer(connection, [number, why, text])
@@ -538,12 +541,13 @@ class SegmentServer:
         self.ledger.open(segment, connection.peer, monotonic(), opened, copies=self._disk is not None)
 
     def _is_quicker_to_copy(self, segment: int) -> bool:
-        """Return whether a small spilled segment would wait until thousands of others have been asked for."""
+        """Return whether a spilled segment would wait for room in vain, or for thousands of others to be asked for."""
         ledger = self.ledger
         if ledger.state(segment) != SPILLED:
             return False
         free_bytes, size = ledger.capacity_bytes - ledger.used_bytes, self._segments[segment].size
-        return free_bytes < size < ledger.capacity_bytes // SMALL_SHARE and self._has_memory()
+        is_slow = size < ledger.capacity_bytes // SMALL_SHARE or monotonic() < self._copies_until_s
+        return free_bytes < size and is_slow and self._has_memory()
 
     def _send_file(self, connection: _Connection, number: int, extent: Extent) -> None:
         try:
