@@ -84,10 +84,11 @@ def total_resources(settings: dict[str, Any]) -> dict[str, int]:
     Raises:
         ConfigError: an amount or a name is invalid.
     """
+    usable_bytes = min(filter(None, (memory_bytes(), memory_limit(settings))), default=0)
     given: dict[str, Any] = {
         "CPU": cpus() if settings.get("num_cpus") is None else settings["num_cpus"],
         "GPU": len(gpus.visible()) if settings.get("num_gpus") is None else settings["num_gpus"],
-        "memory": memory_bytes() if settings.get("memory") is None else settings["memory"],
+        "memory": usable_bytes if settings.get("memory") is None else settings["memory"],
     }
     for name in settings.get("resources") or {}:
         if name in given:
