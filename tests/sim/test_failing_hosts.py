@@ -5,7 +5,7 @@ import pytest
 from tests.sim.degraded import Degraded
 from tests.sim.programs import program
 from tests.sim.simulator import NODE, node_id
-from zmesh._core.records import Limits
+from zmesh._core.records import Limits, Siblings
 from zmesh._core.tasks import host_failures
 from zmesh._wire import messages as m
 
@@ -148,3 +148,13 @@ def test_an_idle_worker_that_was_stopped_for_memory_can_be_replaced():
     mesh.run(11.0)
     assert len(mesh.live_workers()) == 1
     assert mesh.statuses(4, program("work"), 5) == [m.INLINE] * 4
+
+
+def test_a_name_for_each_call_does_not_hide_a_broken_host():
+    mesh, siblings, tasks = Mesh(0, {OTHER: "crashes"}), Siblings("f"), []
+    for number in range(40):
+        spec = mesh.program.core.new_spec(mesh.program.peer, f"f {number}", {"CPU": m.UNIT})
+        spec.siblings = siblings
+        tasks.append(mesh.submit(mesh.program, spec, program("work", seconds=0.5)))
+    mesh.run_until(lambda: all(task.status == m.INLINE for task in tasks), 30)
+    assert mesh.problems() == [OTHER]

@@ -34,6 +34,7 @@ BUNDLE_TASKS_MAX = 1000  # at once in one bundle
 class Siblings:
     """What the specs of one function with different options share: the latest run times of any of them."""
 
+    name: str  # of the first
     peak_s: float | None = None
     least_s: float = inf
 
@@ -120,6 +121,11 @@ class Spec:
         self.turns = Turns(self) if SPREAD in shape else None  # of the hosts, if its calls are to be spread
         self.plain = num_returns == 1 and self.turns is None  # a call without inputs is queued, and that is all
         self.host = ""  # the constraint of the host that has this turn, if it is for one
+
+    @property
+    def function_name(self) -> str:
+        """A name that is the same for all calls of the function, even if each has a `name` of its own."""
+        return self.name if self.siblings is None else self.siblings.name
 
     def inherit_times(self) -> float | None:
         """Assume the run times of its siblings until it has its own. Return `peak_s`."""

@@ -82,7 +82,7 @@ class HostFailures:
 
     def excluded(self, task: Task) -> Collection[NodeID]:
         """Return the hosts to which a task must not be sent now."""
-        history, retry = self._histories.get(task.spec.name), self._retries.get(task.seq)
+        history, retry = self._histories.get(task.spec.function_name), self._retries.get(task.seq)
         if history is None:
             return ()
         if retry is not None and retry.timer and (untried := self._untried(retry, history)):
@@ -93,7 +93,7 @@ class HostFailures:
 
     def is_failing(self, spec: Spec, host: NodeID) -> bool:
         """Return whether the latest call of a function on a host has failed. It then gets no batches."""
-        history = self._histories.get(spec.name)
+        history = self._histories.get(spec.function_name)
         return history is not None and host in history.streaks
 
     def _untried(self, retry: Retry, history: History) -> dict[NodeID, bool]:
@@ -122,7 +122,7 @@ class HostFailures:
 
     def overrides_spreading(self, task: Task) -> bool:
         """Return whether a SPREAD task must use the queue for any host, where the filter has a choice."""
-        history = self._histories.get(task.spec.name)
+        history = self._histories.get(task.spec.function_name)
         return history is not None and (task.seq in self._retries or bool(history.avoided))
 
     # Outcomes.
@@ -132,7 +132,11 @@ class HostFailures:
         is_repeated = task.seq in self._retries and host in self._retries[task.seq].hosts
         self.failed(task, host, reason, 1, now)
         retry = self._retries.get(task.seq)
-        return retry is not None and not is_repeated and bool(self._untried(retry, self._histories[task.spec.name]))
+        return (
+            retry is not None
+            and not is_repeated
+            and bool(self._untried(retry, self._histories[task.spec.function_name]))
+        )
 
     def failed(self, task: Task, host: NodeID, reason: str, retries_left: float, now: float) -> None:
         """Record a failure that the host may have caused. Call this before the task is queued again."""
@@ -143,7 +147,7 @@ class HostFailures:
         if not self._histories:
             self._timers.set(now + MEMORY_S, self._forget_old)
             self._victim.host_filter = self
-        history = self._histories.setdefault(spec.name, History())
+        history = self._histories.setdefault(spec.function_name, History())
         history.failed_s[host], history.expiry_s = now, max(history.expiry_s, now + MEMORY_S)
         streak, retry = history.streaks.setdefault(host, Streak()), self._take_retry(task) or Retry(task)
         streak.tasks += host not in retry.hosts
@@ -162,7 +166,7 @@ class HostFailures:
 
     def succeeded(self, task: Task, host: NodeID, now: float) -> None:
         """Record a success. It clears the host, and counts against those that have failed."""
-        history, retry = self._histories.get(task.spec.name), self._take_retry(task)
+        history, retry = self._histories.get(task.spec.function_name), self._take_retry(task)
         if history is None:
             return
         history.succeeded[host] = True
@@ -189,7 +193,7 @@ class HostFailures:
         """Return whether a host without recent failures is running the function."""
         queue = self._victim.queues.get(spec.shape_key)
         return queue is not None and any(
-            any(task.spec.name == spec.name for task in thief.leased.values())
+            any(task.spec.function_name == spec.function_name for task in thief.leased.values())
             for peer, thief in queue.thieves.items()
             if peer not in queue.blocked and self._is_sound(history, peer[:NODE_ID_BYTES], now)
         )
@@ -199,7 +203,7 @@ class HostFailures:
     def _wait_for_another_host(self, retry: Retry, streak: Streak, is_last: bool, since: float) -> None:
         def expire(now: float) -> None:
             spec, retry.timer = retry.task.spec, 0
-            history = self._histories.get(spec.name)
+            history = self._histories.get(spec.function_name)
             if history is None or retry.task.state != QUEUED:
                 return
             is_doomed = is_last and streak.tasks >= FAILURES_TO_AVOID
@@ -248,7 +252,7 @@ class HostFailures:
     def _forget_old(self, now: float) -> None:
         self._histories = {name: history for name, history in self._histories.items() if history.expiry_s > now}
         for retry in list(self._retries.values()):
-            if retry.task.state == RESOLVED or retry.task.spec.name not in self._histories:
+            if retry.task.state == RESOLVED or retry.task.spec.function_name not in self._histories:
                 self._take_retry(retry.task)
         if self._histories:
             self._timers.set(now + MEMORY_S, self._forget_old)

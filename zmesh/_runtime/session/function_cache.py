@@ -30,6 +30,7 @@ class FunctionCache:
 
     def __init__(self) -> None:
         self._latest: PickledFunction | None = None
+        self._name = ""
 
     def pickle(self, function: Any, retry_classes: Any, name: str, previous: Excerpt | None) -> PickledFunction:
         """Return the function with the current values of its variables. Raises SerializationError."""
@@ -42,6 +43,9 @@ class FunctionCache:
         blob, excerpt.refs = serialization.dumps_function((function, retry_classes), name, excerpt)
         parts = function if isinstance(function, tuple) else (function,)  # of an actor: its class, and a description
         modules = preload.heavy_modules((*parts, *excerpt.used.values()))
-        pickled = PickledFunction(blob, blake2b(blob, digest_size=16).digest(), excerpt, modules, context, Siblings())
+        self._name = self._name or name
+        pickled = PickledFunction(
+            blob, blake2b(blob, digest_size=16).digest(), excerpt, modules, context, Siblings(self._name)
+        )
         self._latest = None if excerpt.refs or len(blob) > CACHED_BYTES_MAX else pickled
         return pickled
