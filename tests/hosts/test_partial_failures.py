@@ -97,3 +97,32 @@ print(json.dumps(zmesh.get(read.options(scheduling_strategy=On("{cluster.node_id
         done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", sys.executable, "-c", code])
         assert json.loads(done.stdout or "0") == [2, "RATE = 2\n", "large\n", rate_there == 2], done.stderr
         assert ("differs from the program's file" in done.stderr) == (rate_there == 1)
+
+
+def test_an_outdated_module_in_another_directory_is_named():
+    with Cluster(2) as cluster:
+        cluster.start()
+        for host in range(2):
+            shell(cluster, host, f"mkdir /tmp/job /tmp/lib; cd /tmp/lib; echo RATE = {host} >rates.py; touch same.py")
+        code = f"""{PREAMBLE}{FIREWALL}
+import same, rates
+zmesh.get(where.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=False)).remote())
+"""
+        done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", "PYTHONPATH=/tmp/lib", sys.executable, "-c", code])
+        assert "/tmp/lib/rates.py on " in done.stderr
+
+
+@pytest.mark.parametrize("port", ["sport 27702", "dport 27700"], ids=["objects", "messages"])
+def test_a_path_that_loses_large_packets_is_named(port):
+    with Cluster(2) as cluster:
+        cluster.start()
+        code = f"""{FIREWALL}
+here, there = (dict(scheduling_strategy=On(node, soft=False)) for node in {[cluster.node_id(0), cluster.node_id(1)]})
+make = zmesh.remote(os.urandom).options(**there)
+read = zmesh.remote(lambda: len(zmesh.get([make.remote(50_000), make.remote(500_000)]))).options(**here)
+zmesh.get(read.remote())
+drop("tcp {port} meta length > 1200")
+zmesh.wait([read.remote()], timeout=40)
+"""
+        with cluster.program(0, code) as program:
+            assert "check the MTU" in program.communicate()[1]

@@ -34,14 +34,21 @@ class Detours:
     Args:
         hosts: the other members, without guests.
         give_up: called with (member, now) if its link makes no progress on any route.
+        stalled: called with (member, now) if its link makes no progress although it is connected.
     """
 
     def __init__(
-        self, rng: random.Random, hosts: Mapping[NodeID, Shape], give_up: Callable[[NodeID, float], None]
+        self,
+        rng: random.Random,
+        hosts: Mapping[NodeID, Shape],
+        give_up: Callable[[NodeID, float], None],
+        stalled: Callable[[NodeID, float], None] = lambda node, now: None,
     ) -> None:
         self._rng = rng
         self._hosts = hosts
         self._give_up = give_up
+        self._stalled = stalled
+        self._timeouts: dict[NodeID, tuple[float, float]] = {}  # {connected member: (its first, its last) in a row}
         self._outages: dict[NodeID, Outage] = {}
         self._complaints: dict[NodeID, float] = {}  # when each member was last heard to give up on this node
 
@@ -71,14 +78,24 @@ class Detours:
         self.repeated(node, now)
         outage = self._outages.get(node)
         if outage is None:
+            self._timed_out_connected(node, now)
             return
         if outage.stalled_s is None:
             outage.stalled_s = now
         elif now - outage.stalled_s >= GIVE_UP_S:
             self._give_up(node, now)
 
+    def _timed_out_connected(self, node: NodeID, now: float) -> None:
+        self._timeouts = {other: times for other, times in self._timeouts.items() if now - max(times) < NEXT_RELAY_S}
+        if node in self._hosts:
+            first_s, _ = self._timeouts.get(node, (now, now))
+            self._timeouts[node] = first_s, now
+            if now - first_s >= GIVE_UP_S:
+                self._stalled(node, now)
+
     def recovered(self, node: NodeID) -> None:
         """An acknowledgement has arrived after a timeout."""
+        self._timeouts.pop(node, None)
         if node in self._outages:
             self._outages[node].stalled_s = None
 
@@ -92,4 +109,6 @@ class Detours:
 
     def forget(self, node: NodeID) -> None:
         """A member is connected again, or gone."""
+        if node not in self._hosts:
+            self._timeouts.pop(node, None)
         self._outages.pop(node, None)

@@ -30,7 +30,7 @@ from zmesh._core.records import Limits
 from zmesh._core.roles.clients import Clients
 from zmesh._core.roles.foreign_work import ForeignWork
 from zmesh._core.roles.job_workers import JobWorkers
-from zmesh._core.roles.status import NodeStatus
+from zmesh._core.roles.status import NO_TRAFFIC, NodeStatus
 from zmesh._core.scheduling.matchmaking import Matchmaking
 from zmesh._core.scheduling.memory_monitor import MemoryMonitor
 from zmesh._core.scheduling.node_leases import NodeLeases, lease_key
@@ -110,7 +110,7 @@ class NodeCore:
         )
         self.remote_nodes = RemoteNodes(node, effects)
         self.clients = Clients(node, host, effects, timers, self.resources, self.remote_nodes)
-        self.detours = Detours(rng, self.remote_nodes.hosts, self._cannot_reach)
+        self.detours = Detours(rng, self.remote_nodes.hosts, self._cannot_reach, self.traffic_stalled)
         self.links = Links(effects, timers, known=self.remote_nodes.hears, detours=self.detours)
         self.offered_links = OfferedLinks(node, rng, effects, self.links, address=host.address)
         self.unknown_nodes = UnknownNodes(effects, timers, send=self.forward, dead=self.links.ended)
@@ -542,9 +542,19 @@ class NodeCore:
         total, python = self.remote_nodes.totals[node], self.remote_nodes.foreign.get(node, "")
         text = f"node {node.hex()} is alive, but {why}: check the firewall"
         self._effects.append(Warn(text))
-        self._effects += [Send(peer, Notice(text)) for peer, one in self.clients.here.items() if one.kind == "driver"]
+        self._notify_programs(text)
         self.member_down(node, why, now)
         self.member_up(node, total, now, python)
+
+    def traffic_stalled(self, node: NodeID, now: float) -> None:
+        """Messages or objects do not get through to or from a member, although it is alive and connected."""
+        why = f"{NO_TRAFFIC} {self._address_of(node)}: check the MTU, firewall and load"
+        if self.status.note_stall(why, now):
+            self._effects.append(Warn(why))
+            self._notify_programs(f"on node {self.node.hex()}, {why}")
+
+    def _notify_programs(self, text: str) -> None:
+        self._effects += [Send(peer, Notice(text)) for peer, one in self.clients.here.items() if one.kind == "driver"]
 
     def _address_of(self, node: NodeID) -> str:
         return next((row["address"] for row in self.host.members() if row["node"] == node.hex()), node.hex())
@@ -553,6 +563,8 @@ class NodeCore:
         """Gossip has brought the load of a member."""
         if self.node in load.get("unreachable", ()) and self.detours.is_new_complaint(node, now):
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
+        if load.get("problem", "").startswith(NO_TRAFFIC):  # a program prints equal notices once
+            self._notify_programs(f"on node {node.hex()}, {load['problem']}")
         self.foreign_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:

@@ -40,6 +40,8 @@ WORK_SHAPES_MAX = 4  # the same, for which hosts may be started
 REPLACED = "_"  # begins the namespaces of actors whose work goes on elsewhere without them
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
+NO_TRAFFIC = "no data is exchanged with"
+STALL_SHOWN_S = 10.0  # a stall is reported again within this time if it lasts
 UNREACHABLE_S = 15.0  # less than GIVE_UP_S of detours.py, within which a member takes the complaint for the same one
 NAMES_MAX = 8  # named of what ends with a node
 
@@ -82,6 +84,7 @@ class NodeStatus:
         self._avoided = ""  # why a program has lately avoided this node
         self._avoided_timer = 0
         self._unreachable: dict[NodeID, str] = {}
+        self._stall, self._stall_timer = "", 0
         self._store = (0, 0, 0)  # bytes used, capacity, bytes on disk
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             StatusRequest: self._ask_status,
@@ -108,11 +111,22 @@ class NodeStatus:
         self._unreachable[node] = why
         self._timers.set(now + UNREACHABLE_S, expire)
 
+    def note_stall(self, why: str, now: float) -> bool:
+        """Show for a while that traffic with a member has stalled. Return whether none was shown before."""
+
+        def expire(then: float) -> None:
+            self._stall = ""
+
+        is_new, self._stall = not self._stall, why
+        self._timers.cancel(self._stall_timer)
+        self._stall_timer = self._timers.set(now + STALL_SHOWN_S, expire)
+        return is_new
+
     def _problem(self) -> str:
         """Return why this node gets less work than its resources allow, or ""."""
         avoided = self._avoided and f"avoided because {self._avoided}"
         cut_off = next(iter(self._unreachable.values()), "")
-        text = cut_off or self._matchmaking.start_problem or avoided or self._memory_monitor.short
+        text = cut_off or self._stall or self._matchmaking.start_problem or avoided or self._memory_monitor.short
         return "".join(filter(str.isprintable, text.encode()[:PROBLEM_BYTES_MAX].decode(errors="ignore")))
 
     def load(self) -> dict[str, Any]:

@@ -28,6 +28,7 @@ TRANSFER_BYTES_MIN = CHUNK_BYTES // 2  # a transfer counts as at least this much
 FANOUT = 2
 GONE = "the node that stores it is gone"
 PATIENCE_S = 5.0  # without any chunk, before a source is given up
+SILENT_S = 15.0  # after that, before the user is told
 FORGET_S = 60.0  # a served object without requests is forgotten
 
 
@@ -106,6 +107,7 @@ class Receiver:
     def __init__(self, effects: list[Any], *, reachable: Callable[[NodeID], bool], lanes: int = 1) -> None:
         self._lanes = cycle(range(lanes))
         self._rates: dict[NodeID, Rate] = {}
+        self._silent_s: dict[NodeID, float] = {}  # {source of a stalled transfer: since when}
         self._effects = effects
         self._reachable = reachable
         self.transfers: dict[ObjectID, Transfer] = {}
@@ -187,6 +189,7 @@ class Receiver:
         elif offset in transfer.wanted:
             transfer.wanted.remove(offset)
         transfer.chunks[offset] = True
+        self._silent_s.pop(node, None)
         length = min(CHUNK_BYTES, transfer.nbytes - offset)
         transfer.here += length
         self._count(node, length, now)
@@ -262,6 +265,12 @@ class Receiver:
         for transfer in self.transfers.values():
             if transfer.source == node and transfer.asked:
                 self._turn_to(transfer, node, now)
+
+    def silent_sources(self, now: float) -> list[NodeID]:
+        """Return the nodes from which nothing has come for SILENT_S, although it was requested again."""
+        stalled = dict.fromkeys(one.source for one in self.transfers.values() if one.has_stalled)
+        self._silent_s = {node: self._silent_s.get(node, now) for node in stalled}
+        return [node for node, since_s in self._silent_s.items() if now - since_s >= SILENT_S]
 
     def look(self, now: float) -> None:
         """Give up sources that have been silent for long. Called every second while there are transfers."""

@@ -44,7 +44,10 @@ class RunningReasons:
             how = reason.how if reason.how in (CIRCLE, TOLD) else RUNS if own is not None else STUCK
             self._reasons.reply(peer, m, Reason(f"{what}, and waits: {reason.text}", how))
 
-        if awaited is None:
+        if not call.may_yield():
+            text = f"{what}, and waits until the reader of its stream takes an item: that program may be suspended"
+            self._reasons.reply(peer, m, Reason(text, STUCK if own is None else RUNS))
+        elif awaited is None:
             how = STUCK if own is None and seconds >= LONG_S else RUNS
             self._reasons.reply(peer, m, Reason(what, how))
         else:

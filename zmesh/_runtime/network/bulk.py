@@ -121,6 +121,7 @@ class Bulk:
         # {member whose port for objects has not answered: True}. The control sockets are used until it does.
         self._blocked: dict[NodeID, bool] = {}
         self.on_blocked: Callable[[Address], None] = lambda address: None  # called in the loop thread
+        self.on_silent: Callable[[NodeID], None] = lambda node: None  # likewise
         self._orders = Mailbox()
         self._answers = Mailbox()
         self._effects: list[Any] = []
@@ -266,6 +267,8 @@ class Bulk:
 
     def _look(self, now: float) -> None:
         self._receiver.look(now)
+        if silent := self._receiver.silent_sources(now):
+            self._answers.put(lambda: self.on_silent(silent[0]))
         self._server.look(now)
         self._segments.expire(now)
 

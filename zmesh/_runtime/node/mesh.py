@@ -116,6 +116,7 @@ class Mesh:
         )
         self._bulk = self.copies.bulk
         self._bulk.on_blocked = _log_blocked_port
+        self._bulk.on_silent = lambda node: core.traffic_stalled(node, monotonic())
         meta = {
             "total": dict(core.resources.total),
             "version": __version__,

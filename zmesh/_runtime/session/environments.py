@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._options import archives
 from zmesh._options import environments as envs
-from zmesh._runtime.program import ray_mode
+from zmesh._runtime.program import outdated_modules, ray_mode
 from zmesh._runtime.program.files import program_place, program_root
 from zmesh._runtime.program.outdated_files import fingerprint
 from zmesh._runtime.program.state import library_variables, logging_state
@@ -127,7 +127,7 @@ class Environments:
         """Return the task options for hosts that lack the directory of the program, or have an outdated copy.
 
         "program" is (digest, ObjectID, directory) of its package, and "fingerprint" describes the files. There are none
-        if no other hosts run the program's tasks, or the directory is empty.
+        if no other hosts run the program's tasks, or the directory is empty. For "modules", see outdated_modules.py.
         """
         if not (self._far_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
@@ -135,10 +135,11 @@ class Environments:
         with _packing:
             root = program_root()
             files = archives.files_beside(root, [path for path in paths if path]) if root else []
+            others = {"modules": outdated_modules.summary(root)}
             if not files:
-                return {}
+                return others
             summary = fingerprint(root, [file.name for file in files])
-            return {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
+            return others | {"program": (*self._packed(root, files), root), "fingerprint": tuple(summary)}
 
     def _packed(self, key: Any, files: list[archives.File]) -> envs.Package:
         """Return a package of these files, packed again only if they have changed. The caller holds `_packing`."""

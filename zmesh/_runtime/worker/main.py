@@ -32,7 +32,7 @@ from zmesh._runtime.monitoring.profiler import Profiles
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
-from zmesh._runtime.program import generators, loggers, preload  # noqa: F401  # loggers, preload: as above
+from zmesh._runtime.program import generators, loggers, outdated_modules, preload  # noqa: F401  # as above
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session import numpy_versions, session
@@ -318,10 +318,13 @@ class Worker:
         if "working_dir" in (described or {}):
             program = None
         self.environment.follow(place)
+        modules = spec.options.get("modules")
+        if modules and self.environment.program.elsewhere and not {"working_dir", "py_modules"} & {*(described or ())}:
+            outdated_modules.warn_of_differences(modules)
         if program is not None:
             fingerprint = spec.options.get("fingerprint")
             self.environment.enter_program(program, fingerprint)
-            program = {"program": program, "fingerprint": fingerprint}
+            program = {"program": program, "fingerprint": fingerprint, "modules": modules}
         if described is not None:
             is_new = not self.environment.variables
             self.environment.enter(described)
