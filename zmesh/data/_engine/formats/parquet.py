@@ -196,6 +196,11 @@ class ParquetSource:
         if self.keep is not None:
             schema, flat = footer.schema(), footer.columns.flat
             bounds, reads = directory_bounds(file, schema.names), referenced_columns(self.keep)
+            if bounds and self.target_schema is not None:
+                fields = _extended(pa.schema([]), file)
+                bounds = {
+                    name: own for name, own in bounds.items() if _has_bounds(fields.field(name), self.target_schema)
+                }
             names = [one.name for one in schema if one.name in reads and _has_bounds(one, self.target_schema)]
             compared = {name: footer.bounds(flat[name]) for name in names if name in flat}
         for number, rows in enumerate(footer.lengths):
@@ -371,7 +376,7 @@ def _read_with_polars(
         rows: of each group of the file, up to the last that is wanted.
     """
     fields = [one for one in schema if columns is None or one.name in columns]
-    if not all(map(_is_for_polars, fields)) or groups[-1] - groups[0] != len(groups) - 1:
+    if not all(map(_is_for_polars, fields)) or list(groups) != list(range(groups[0], groups[-1] + 1)):
         return None
     frame = kernels.read_parquet(path, columns, sum(rows[: groups[0]]), sum(rows[groups[0] :]), conditions)
     # polars reads dates that were written from date64 as timestamps.
@@ -395,6 +400,8 @@ def _is_for_polars(field: pa.Field) -> bool:
 
 def _has_bounds(field: pa.Field, target: pa.Schema | None) -> bool:
     """Return whether the statistics of a column are ordered like the values that an expression will see."""
+    if pa.types.is_duration(field.type) or field.type == pa.time64("ns"):
+        return False  # in Python, their statistics lack the unit or the nanoseconds
     is_converted = target is not None and field.name in target.names and target.field(field.name).type != field.type
     return not (is_converted or categories.is_ordered(field.type) or isinstance(field.type, pa.BaseExtensionType))
 

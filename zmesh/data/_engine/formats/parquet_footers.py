@@ -96,11 +96,15 @@ class Footer:
     def bounds(self, leaf: int) -> list[tuple[Any, Any] | None]:
         """Return the minimum and maximum of a column in each row group, where they are recorded."""
         if leaf not in self._bounds:
-            self._bounds[leaf] = [
-                (statistics.min, statistics.max) if statistics is not None and statistics.has_min_max else None
-                for statistics in (group.column(leaf).statistics for group in self._groups)
-            ]
+            self._bounds[leaf] = [_min_max(group.column(leaf).statistics) for group in self._groups]
         return self._bounds[leaf]
+
+
+def _min_max(statistics: Any) -> tuple[Any, Any] | None:
+    try:
+        return (statistics.min, statistics.max) if statistics is not None and statistics.has_min_max else None
+    except (OverflowError, ValueError):  # Python has no such value, as for the date "infinity"
+        return None
 
 
 def read_footer(stream: Any) -> Footer:
