@@ -124,3 +124,12 @@ def test_parquet_files_with_equal_leaves_keep_their_own_columns(tmp_path):
     for name in "ab":
         pq.write_table(pa.table({name: [[1]]}), tmp_path / f"{name}.parquet", store_schema=False)
     assert data.read_parquet(tmp_path).take_all() == [{"a": [1], "b": None}, {"a": None, "b": [1]}]
+
+
+def test_a_json_file_that_exceeds_a_limit_is_refused_among_others(tmp_path):
+    for number in range(11):
+        (tmp_path / f"{number:02}.json").write_text('{"a": {"b": 1}}\n')
+    (tmp_path / "11.json").write_text('{"a": {"b": 1, "c": ' + "[" * 70 + "]" * 70 + "}}\n")
+    with pytest.raises(ValueError, match=r"11\.json: values are nested deeper"):
+        data.read_json(tmp_path, override_num_blocks=1).take_all()
+    assert data.read_json(tmp_path, override_num_blocks=1, on_error="skip").count() == 11

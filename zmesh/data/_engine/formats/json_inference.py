@@ -28,12 +28,12 @@ class JsonInference(SchemaInference):
     def __init__(self, options: Options, found: Sequence[File], ordered: Sequence[File], wanted: int) -> None:
         super().__init__(found, ordered, wanted)
         self._options = options
-        self.bundling = bundles.Format(partial(classify, options), partial(detect, options=options), has_header=False)
         self.reset()
 
     def reset(self) -> None:
         """See `SchemaInference`."""
-        self._options = replace(self._options, usual={})
+        self._options = options = replace(self._options, usual={})
+        self.bundling = bundles.Format(partial(classify, options), partial(detect, options=options), has_header=False)
         self._plan: Plan | None = None if self.found else Plan({}, frozenset(), {})
         self._types: dict[str, Any] = {}
         self._layouts: dict[str, Layout] = {}
@@ -58,6 +58,8 @@ class JsonInference(SchemaInference):
                 return
         self._layouts = {path: found.layout for path, found in results}
         refusals = {path: found.refusal for path, found in results if found.refusal}
+        if refusals:  # they are looked up by path, and a bundle has only that of its first file
+            self.bundling = bundles.SEPARATE
         rows, source = Shape(), files.describe_files(self.found)
         for path, found in results:
             if path not in refusals:
