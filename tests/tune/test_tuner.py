@@ -5,9 +5,11 @@ import functools
 import json
 import pathlib
 import shutil
+import signal
 import sqlite3
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -662,3 +664,32 @@ def test_a_trial_that_resumes_at_its_last_iteration_does_not_pass_it():
     tune.run(train, **settings)
     (trial,) = tune.run(train, resume_config=tune.ResumeConfig(finished="resume"), **settings).trials
     assert trial.last_result["training_iteration"] == 3
+
+
+def test_trials_that_outlast_the_heartbeat_keep_their_own_reports(monkeypatch):
+    monkeypatch.setattr("zmesh.tune._execution.slots.HEARTBEAT_S", 0.01)
+
+    def trial(config):
+        for _ in range(3):
+            time.sleep(0.1)
+            tune.report({"x": config["x"]})
+
+    space = {"x": tune.grid_search([1, 2])}
+    results = tune.maximize(tune.with_resources(trial, {"cpu": 0.5}), space, metric="x")
+    assert [[report["x"] for report in result.reports] for result in results] == [[1, 1, 1], [2, 2, 2]]
+
+
+def test_one_ctrl_c_stops_a_trial_in_this_process(tmp_path):
+    def trial(config):
+        signal.raise_signal(signal.SIGINT)
+        for _ in range(3000):
+            time.sleep(0.01)
+        (tmp_path / "finished").touch()
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            Tuner(trial).fit()
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert not (tmp_path / "finished").exists()

@@ -50,3 +50,9 @@ class DeferredInterrupt:
         if self._is_due:
             self._is_due = False
             self._previous(signal.SIGINT, None)
+
+
+def has_deferred_interrupt() -> bool:
+    """Return whether a Ctrl-C is waiting for a controller in this process to end its step."""
+    owner = getattr(signal.getsignal(signal.SIGINT), "__self__", None)
+    return isinstance(owner, DeferredInterrupt) and owner._is_due

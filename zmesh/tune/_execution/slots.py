@@ -18,7 +18,7 @@ from typing import Any
 from zmesh._api import functions as api
 from zmesh._api import internal
 from zmesh._runs.checkpoints import LENT_DIR
-from zmesh._runs.interrupt import interrupt, is_clean_exit
+from zmesh._runs.interrupt import has_deferred_interrupt, interrupt, is_clean_exit
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh.exceptions import TuneError
@@ -163,7 +163,10 @@ class Slot:
                 signal = self._signals.get(timeout=max(0.0, until - time.monotonic()))
             except Empty:
                 if until == deliver_at:
-                    return REPORTED
+                    if self._has_own_process or has_deferred_interrupt() or time.time() >= self._deadline:
+                        return REPORTED
+                    deliver_at += HEARTBEAT_S  # trials in the driver's process share one session, so none may overlap
+                    continue
                 self._ends_at = inf
                 interrupt(self._thread, TrialStopped)  # a trial that reports would have stopped itself
                 continue
