@@ -286,3 +286,14 @@ def test_the_exported_study_has_the_parameters_of_the_searchers_own_space(space,
     study = results.to_optuna()
     assert study.best_params == results.get_best_result().config
     assert [one.distributions for one in study.trials] == [one.distributions for one in searcher.study.trials]
+
+
+@pytest.mark.parametrize("restored", range(4))
+def test_a_grid_does_not_repeat_the_points_of_unfinished_trials(restored):
+    searcher = OptunaSearch(sampler=optuna.samplers.GridSampler({"x": [1, 2, 3]}))
+    searcher.set_search_properties("loss", "min", {"x": tune.choice([1, 2, 3])})
+    searcher.resume(None, restored)
+    for number in range(restored, 3):
+        searcher.suggest(f"s_{number:05d}")
+    assert searcher.suggest("s_00003") == searcher.FINISHED
+    assert sorted(trial.params["x"] for trial in searcher.study.trials) == [1, 2, 3]

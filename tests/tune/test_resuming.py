@@ -128,8 +128,7 @@ def search(folder, scheduler_name, searcher_name, seed, interruptions):
                 train,
                 space | {"period": rng.choice(periods), "fails_below": rng.choice([0, 0.3])},
                 metric="score",
-                # While trials are unfinished, Optuna repeats the points of an exhausted grid.
-                num_samples=4 if scheduler.pauses and searcher_name == "optuna-grid" else rng.randint(5, 8),
+                num_samples=rng.randint(5, 8),
                 scheduler=scheduler,
                 search_alg=searcher,
                 stop=rng.choice(stops),

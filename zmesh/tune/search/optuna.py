@@ -282,7 +282,7 @@ class OptunaSearch(Searcher):
     def suggest(self, trial_id: str) -> Any:
         """Return a config with the values that Optuna proposes, or FINISHED."""
         self._begin_without_tuner()
-        if self._is_exhausted:
+        if self._is_exhausted or self._is_rest_of_grid_running():
             return self.FINISHED
         if self._memory is None:
             return self._suggest(trial_id)
@@ -291,6 +291,16 @@ class OptunaSearch(Searcher):
             return self._suggest(trial_id)
         finally:
             self._memory.is_short = False
+
+    def _is_rest_of_grid_running(self) -> bool:
+        """Return whether a GridSampler could only repeat the points of this search's unfinished trials."""
+        sampler = self.study.sampler
+        if self._next or not isinstance(sampler, self._optuna.samplers.GridSampler):
+            return False
+        numbers = {trial.number for trial in self._trials.values()} | set(self._unfinished.values())
+        trials = self.study.get_trials(deepcopy=False)
+        running = {trial.system_attrs.get("grid_id") for trial in trials if trial.number in numbers}
+        return bool(running) and running.issuperset(sampler._get_unvisited_grid_ids(self.study))
 
     def _suggest(self, trial_id: str) -> Any:
         if self._next:
@@ -386,7 +396,9 @@ class OptunaSearch(Searcher):
         """Continue a restored experiment. Reseeds the sampler, which would otherwise repeat its first configs."""
         if self._place["storage"] is not None:
             running = self.study.get_trials(deepcopy=False, states=[self._optuna.trial.TrialState.RUNNING])
-            self._unfinished = {trial.user_attrs.get(_TRIAL_ID, ""): trial.number for trial in running}
+            numbers = {trial.user_attrs.get(_TRIAL_ID, ""): trial.number for trial in running}
+            saved = {f"{number:05d}" for number in range(done)}  # later trials were lost, and will not finish
+            self._unfinished = {key: number for key, number in numbers.items() if key.rpartition("_")[2] in saved}
         elif isinstance(self._sampler, self._optuna.samplers.GridSampler):  # it counts only points that it proposed
             for number in range(done):
                 self._suggest("")
