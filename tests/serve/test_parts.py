@@ -5,6 +5,7 @@ import logging
 import pathlib
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -479,3 +480,29 @@ def test_background_work_for_a_client_of_another_host_outlives_the_response():
         await asyncio.wait_for(finished.wait(), 60)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("configs", [[{"a": 1}, {"a": 2}, {"a": 3}], [{"a": 1, "b": 2}, {"a": 3}]])
+def test_a_starting_replica_ends_with_the_latest_user_config(configs, monkeypatch):
+    options = [DeploymentOptions("Model", user_config=value) for value in configs]
+    site = HostContext("app", "host", None, None)
+    group = ReplicaSet(site, (b"", [], []), options.pop(0), serves_http=False, changed=list, successors=list)
+    state = {}
+
+    async def reconfigure(value):
+        state.update(value)
+        if options:
+            group.options = options.pop(0)
+
+    async def start(listener, controller, value, path):
+        state.clear()
+        await reconfigure(value)
+
+    actor = Mock(start=Mock(remote=start), reconfigure=Mock(remote=reconfigure))
+    monkeypatch.setattr(group, "_create_actor", lambda *_: actor)
+    monkeypatch.setattr(group, "_scheduling_strategy", lambda: (None, None))
+    monkeypatch.setattr("zmesh.serve._controller.replica_set.ManagedReplica.kill", Mock())
+    for name in ("_wait_for_process", "_watch", "_check"):
+        monkeypatch.setattr(group, name, AsyncMock())
+    asyncio.run(group._start())
+    assert (state, len(group.replicas), len(group.running)) == ({"a": 3}, 1, 1)

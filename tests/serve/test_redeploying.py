@@ -1,5 +1,6 @@
 """After any sequence of deployments, Serve responds as a fresh deployment of the last one does."""
 
+import contextlib
 import json
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -122,3 +123,26 @@ def test_an_endless_request_does_not_prevent_reconfiguring():
     next(stream)
     assert serve.run(Process.options(user_config=1).bind()).remote().result() == [1, 1]
     stream.cancel()
+
+
+def test_a_file_that_a_lifespan_has_read_is_loaded_again(tmp_path):
+    from starlette.applications import Starlette
+    from starlette.responses import PlainTextResponse
+    from starlette.routing import Route
+
+    path = str(tmp_path / "weights")
+
+    @contextlib.asynccontextmanager
+    async def lifespan(app):
+        with open(path) as file:
+            weights = file.read()
+        yield {"weights": weights}
+
+    app = Starlette(routes=[Route("/", lambda request: PlainTextResponse(request.state.weights))], lifespan=lifespan)
+    deployment = serve.deployment(app)
+    for replicas, weights in enumerate([b"old", b"newer"], start=1):
+        (tmp_path / "weights").write_bytes(weights)
+        serve.run(deployment.options(num_replicas=replicas).bind())
+        for _ in range(8):
+            with urlopen(f"{serve.address()}/", timeout=60) as response:
+                assert response.read() == weights

@@ -310,8 +310,9 @@ class ReplicaSet:
                 await self._wait_for_process(replica)
                 config = self.options.user_config
                 await actor.start.remote(context.listener, context.controller, config, path)
-                if self.options.user_config is not config:  # it has changed meanwhile
-                    await actor.reconfigure.remote(self.options.user_config)
+                while (latest := self.options.user_config) is not config and not _removes_setting(config, latest):
+                    config = latest  # it has changed meanwhile
+                    await actor.reconfigure.remote(config)
             except Exception as error:
                 if tag not in self.replicas:  # it was stopped on purpose
                     return
@@ -322,6 +323,11 @@ class ReplicaSet:
                 self._message = f"{type(error).__name__}: {error}"
                 if self._failures >= options.max_constructor_retry_count:
                     raise
+                continue
+            if latest is not config:  # a rollback has removed a setting that it started with
+                if tag not in self.replicas:
+                    return
+                self._drop(replica)
                 continue
             self._failures, self._message = 0, ""
             replica.state = "RUNNING"

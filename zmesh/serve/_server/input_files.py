@@ -18,7 +18,7 @@ class InputFiles:
     def __init__(self) -> None:
         self._started_ns = time.time_ns()
         self._versions: dict[str, tuple[int, ...] | None] = {}  # by path; None for outputs and missing files
-        self._is_recording = False
+        self._is_recording = self._has_hook = False
         self._excluded = ("/proc/", "/sys/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
 
     @contextlib.contextmanager
@@ -32,7 +32,9 @@ class InputFiles:
             if event == "open":
                 self._add(details[0], details[2])
 
-        sys.addaudithook(on_event)
+        if not self._has_hook:  # it cannot be removed, and runs for each audited call, such as id()
+            self._has_hook = True
+            sys.addaudithook(on_event)
         try:
             yield
         finally:

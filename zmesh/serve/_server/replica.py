@@ -110,7 +110,8 @@ class Replica:
             self._http_server = HTTPServer(
                 app, servable, self._limiter, known, http, self._settings, path, self._metrics, is_draining
             )
-            await self._http_server.start()
+            with self._inputs.recording([]):  # an ASGI app loads its model in its lifespan
+                await self._http_server.start()
         await asyncio.sleep(0)  # so that start-up does not count as blocking the loop
         _on_blocked_loop(self._warn_blocked)
 
