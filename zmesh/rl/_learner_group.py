@@ -108,9 +108,9 @@ class LearnerGroup:
         else:
             self._check_network(infos)
         master = {"MASTER_ADDR": infos[0]["address"], "MASTER_PORT": str(infos[0]["port"])}
-        for actor, rank, info in zip(self._actors, rank_infos(infos), infos, strict=True):
-            variables = {} if is_thread else rank.variables() | master | gpu_variables(infos, info)
-            api.get(actor.begin.remote((rank, "learners", None, 1, ""), {}, variables))
+        for actor, place, info in zip(self._actors, rank_infos(infos), infos, strict=True):
+            variables = {} if is_thread else place.variables() | master | gpu_variables(infos, info)
+            api.get(actor.begin.remote((place, "learners", None, 1, ""), {}, variables))
         calls = {actor.advance.remote(): rank for rank, actor in enumerate(self._actors)}
         broadcast = {}
         while calls:

@@ -45,7 +45,7 @@ class Learner(RankWorker):
     prepare = None
     shares_gpus = True
 
-    def function(self, gpus: float) -> None:  # type: ignore[override]
+    def function(self, gpus: float) -> None:
         """Select a device and join the process group."""
         self._device = str(get_device()) if gpus else "cpu"
         if gpus and self._device == "cpu":

@@ -52,7 +52,7 @@ def encode(value: Any) -> Any:
     Raises:
         TypeError: The value cannot be restored exactly. That includes subclasses of the supported types.
     """
-    kind = np.generic if isinstance(value, np.generic) else type(value)
+    kind: type[Any] = np.generic if isinstance(value, np.generic) else type(value)
     if value is None or kind in (bool, int, float, str):
         return value
     if kind is list:

@@ -434,7 +434,8 @@ class Algorithm:
         if not self._has_warned:
             self._has_warned = True
             _log.warning("actors that need %g CPUs are sharing %g; fewer actors would be just as fast", needed, there)
-        return floor(1000 / ceil(needed / there)) / 1000  # rounding up could leave no room for the last actor
+        share: float = floor(1000 / ceil(needed / there)) / 1000  # rounding up could leave no room for the last actor
+        return share
 
     def _cpus(self) -> float:
         """Return the CPUs to reserve per runner actor."""
