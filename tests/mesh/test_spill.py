@@ -422,3 +422,13 @@ def test_a_value_that_nearly_fills_the_store_fits():
         for size in (17_000_000, 19_990_000):
             assert len(zmesh.get(zmesh.put(bytes(size)))) == size
             assert len(zmesh.get(zmesh.remote(lambda size: bytes(size)).remote(size))) == size
+
+
+@pytest.mark.slow
+def test_two_hosts_read_each_others_spilled_objects_at_once(nodes):  # noqa: F811
+    hosts = [nodes.start(store_bytes=16 << 20) for _ in range(2)]
+    nodes.await_members(hosts[0], 2)
+    zmesh.init(hosts[0].name)
+    refs = [array.options(**on(hosts[number % 2])).remote(number) for number in range(80)]
+    firsts = zmesh.remote(lambda *arrays: [one[0] for one in arrays])
+    assert zmesh.get([firsts.options(**on(host)).remote(*refs) for host in hosts], timeout=120) == [list(range(80))] * 2

@@ -3,6 +3,7 @@
 _core/store/copies.py decides what is copied, and when a copy is dropped.
 """
 
+from collections import deque
 from collections.abc import Callable
 from time import monotonic
 from typing import Any
@@ -20,6 +21,8 @@ from zmesh._runtime.store.slabs import segment_size
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
 
 SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: at most capacity / 4
+# Unfinished copies cannot be spilled. If they filled two stores, neither host could restore what the other wants.
+INCOMING_SHARE = 2
 
 
 class FetchedCopies:
@@ -46,6 +49,9 @@ class FetchedCopies:
         self._segments = segments
         self._me = node_peer(core.node)
         self._copies: dict[ObjectID, tuple[int, int, int]] = {}  # {object: (segment, bytes of it, nbytes)}
+        self._queued: deque[fx.FetchCopy] = deque()
+        self._incoming: dict[ObjectID, int] = {}  # {object that has left that queue: its bytes}
+        self._incoming_bytes = 0
         self._crowded: dict[ObjectID, bool] = {}  # {object that found no room before others were dropped: True}
         self._spares = RecycledSegments(timers, segments.ledger.capacity_bytes // SPARE_BYTES_SHARE, self._drop_segment)
         self.bulk = Bulk(core.node, host, port, keys, self._open, self._arrived, post)
@@ -59,7 +65,21 @@ class FetchedCopies:
         """Return how many bytes of objects were sent to and received from other hosts."""
         return {"sent": self.bulk.sent_bytes, "received": self.bulk.received_bytes}
 
+    def _admit(self, finished: ObjectID = b"") -> None:
+        """Start queued fetches while the unfinished ones take at most their share of the store."""
+        self._incoming_bytes -= self._incoming.pop(finished, 0)
+        most = self._segments.ledger.capacity_bytes // INCOMING_SHARE
+        while self._queued and (not self._incoming or self._incoming_bytes + self._queued[0].nbytes <= most):
+            effect = self._queued.popleft()
+            self._incoming[effect.oid] = effect.nbytes
+            self._incoming_bytes += effect.nbytes
+            self._effects.append(effect)
+
     def _fetch(self, effect: fx.FetchCopy) -> None:
+        if effect.oid not in self._incoming:
+            self._queued.append(effect)
+            self._admit()
+            return
         size = segment_size(effect.nbytes, self._segments.ledger.capacity_bytes)
         segment = self._spares.take(size)
         if segment:
@@ -70,6 +90,7 @@ class FetchedCopies:
             if isinstance(result, Extent):
                 self._fill(effect, segment, result)
                 return
+            self._admit(effect.oid)
             used, capacity = self._segments.used_bytes, self._segments.ledger.capacity_bytes
             error = f"{size:,} bytes do not fit into the store of this host, where {used:,} of {capacity:,} are in use"
             text = error if result == FULL else f"{error}: {result}"
@@ -91,6 +112,7 @@ class FetchedCopies:
         self.bulk.fetch(effect.oid, effect.segment, effect.nbytes, origin, extent, segment)
 
     def _arrived(self, oid: ObjectID, error: str, full: bool) -> None:
+        self._admit(oid)
         found = self._copies.get(oid)
         if found is None:
             return
