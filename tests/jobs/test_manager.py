@@ -126,6 +126,7 @@ def test_a_host_that_restarts_alone_defers_to_its_former_peers(tmp_path, has_pee
     for seconds, outcomes in zip((10, 310), expected, strict=True):
         table.step(ALONE, [], now + seconds)
         assert [record.over for record in table.records.values()] == outcomes
+        assert ("unconfirmed" in table.listed()[0].why) == (outcomes == [""])
 
 
 def test_an_expired_job_is_listed_without_affecting_a_run_on_another_host():

@@ -116,6 +116,14 @@ class JobTable:
         """Whether a saved record may still be outdated."""
         return any(job_id in self.records for job_id in self._restored_s)
 
+    def listed(self) -> list[Record]:
+        """Return all records, with a note on those that may be outdated."""
+        why = f"unconfirmed since this node restarted; it waits up to {RESTORE_ALONE_S:g} s for its former peers"
+        unconfirmed = self._restored_s if self._had_peers else ()
+        return [
+            replace(one, why=why) if key in unconfirmed and not one.over else one for key, one in self.records.items()
+        ]
+
     def on_reply(self, node: str, records: Iterable[Record], reply: SyncReply) -> None:
         """Process another host's reply to the records that were sent to it."""
         for record in records:

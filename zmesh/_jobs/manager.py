@@ -105,7 +105,7 @@ class JobManager:
     def all(self) -> list[Record]:
         """Return all records on this host."""
         with self._changed:
-            return list(self._table.records.values())
+            return self._table.listed()
 
     def read(self, run: Run, start: int) -> bytes | int | None:
         """Return a chunk of a local run's output from offset `start`, or None if its log is not on this host.
