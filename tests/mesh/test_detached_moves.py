@@ -211,3 +211,37 @@ def test_a_new_actor_is_not_tied_to_a_draining_host(nodes, programs, tmp_path):
     get(running)
     spare = nodes.start()
     assert get(zmesh.get_actor("kept").where.remote()) == spare.id
+
+
+def test_the_last_of_three_hosts_restarts_an_actor_together_with_its_group(nodes, programs):
+    survivor, other, creator = nodes.start(), nodes.start(num_cpus=0), nodes.start()
+    nodes.await_members(creator, 3)
+    code = """
+group = zmesh.util.placement_group([{"CPU": 1}], name="places", lifetime="detached")
+assert group.wait(60)
+inside = Counter.options(name="inside", lifetime="detached", max_restarts=1, placement_group=group).remote()
+zmesh.get(inside.add.remote())
+"""
+    programs.run(creator, code)
+    os.kill(other.pid, signal.SIGKILL)
+    kill(nodes, creator, 1)
+    zmesh.init(survivor.name)
+    inside = zmesh.get_actor("inside")
+    assert get(inside.where.remote()) == survivor.id
+    remove_placement_group(get_placement_group("places"))
+    until(lambda: not zmesh.util.list_named_actors())
+    with pytest.raises(ActorNotFoundError):
+        zmesh.get_actor("inside")
+
+
+def test_an_unfinished_argument_does_not_tie_an_actor_to_the_creating_node(nodes, programs):
+    server, desk = nodes.start(num_cpus=2), nodes.start(num_cpus=0)
+    code = """
+slowly = zmesh.remote(lambda seconds: time.sleep(seconds) or 5)
+zmesh.get(slowly.remote(0))
+zmesh.get(Counter.options(name="kept", lifetime="detached", max_restarts=1).remote(slowly.remote(0.5)).add.remote())
+"""
+    programs.run(desk, code)
+    lifecycle.stop(desk.name)
+    zmesh.init(server.name)
+    assert get(zmesh.get_actor("kept").add.remote()) == 7

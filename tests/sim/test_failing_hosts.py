@@ -158,3 +158,13 @@ def test_a_name_for_each_call_does_not_hide_a_broken_host():
         tasks.append(mesh.submit(mesh.program, spec, program("work", seconds=0.5)))
     mesh.run_until(lambda: all(task.status == m.INLINE for task in tasks), 30)
     assert mesh.problems() == [OTHER]
+
+
+def test_an_actor_that_crashes_twice_moves_to_another_host():
+    mesh, hosts = Mesh(0, {}), []
+    handle = mesh.create(mesh.program, program("actor"), restarts=5)
+    for _ in range(3):
+        mesh.run(mesh.now + 1)
+        hosts.append(handle.actor.peer[:8])
+        mesh.kill(mesh.processes[handle.actor.peer])
+    assert (hosts, mesh.problems()) == ([NODE, NODE, OTHER], [])

@@ -4,6 +4,7 @@ It is to them what the job manager is to jobs. It is a separate actor because th
 run its records as commands.
 """
 
+import contextlib
 import json
 import logging
 import pickle
@@ -17,8 +18,9 @@ from zmesh._base.validation import INT32_MAX
 from zmesh._core.actors.directory import OWNER_EXITED
 from zmesh._core.effects import Send
 from zmesh._core.records import Actor
+from zmesh._core.shapes import group_of
 from zmesh._detached import orders
-from zmesh._detached.records import record_id, record_name, supervisor_name
+from zmesh._detached.records import Records, record_id, record_name, supervisor_name
 from zmesh._detached.table import ACTOR, GROUP, DetachedTable, restarts_left
 from zmesh._jobs.job_table import Member, Run, SyncReply
 from zmesh._jobs.manager import BUSY_INTERVAL_S, HANDOVER_TIMEOUT_S, MIN_INTERVAL_S, POLL_INTERVAL_S
@@ -28,7 +30,7 @@ from zmesh._jobs.runner import NoStore
 from zmesh._runtime.session.detached import can_supervise, suitable_hosts
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.session.session import current
-from zmesh._wire.ids import detached_key, home_of
+from zmesh._wire.ids import detached_key, home_of, is_durable
 from zmesh._wire.messages import ERROR
 from zmesh._wire.messages.actors import SUPERSEDED, SUPERVISORS, KillActor
 from zmesh.exceptions import ConfigError, MeshError
@@ -38,6 +40,7 @@ from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 COPY_TIMEOUT_S = 20.0  # how long to wait for other hosts to start their supervisors and store a record
 START_TIMEOUT_S = 30.0  # how long to retry, for example while the previous instance still has the name
+GROUP_REMOVED = "ActorPlacementGroupRemovedError"
 
 _log = logging.getLogger("zmesh.detached")
 
@@ -215,6 +218,8 @@ class Supervisor:
         why = failure[1][1].split(" is dead: ", 1)[-1] if failure[0] == ERROR else "an argument of its __init__ failed"
         if why == OWNER_EXITED:  # the next step of the table restarts it
             del self._instances[run]
+        elif failure[0] == ERROR and failure[1][0] == GROUP_REMOVED and _group_of(self._table.records.get(run[0])):
+            self._ended(run, SUPERSEDED, now)  # the group may only be out of reach, which `_start` finds out
         else:
             self._ended(run, why, now)
 
@@ -254,8 +259,10 @@ class Supervisor:
             return _Instance(self._core.actors.find(ref._entry, "detached actor", ordered=False), ref)
 
     def _start(self, record: Record) -> None:
-        run, deadline = (record.job_id, record.attempt), time.monotonic() + START_TIMEOUT_S
-        instance, why = None, "its host died, and it has no restarts left"
+        instance, why, timeout_s = None, "its host died, and it has no restarts left", START_TIMEOUT_S
+        if not self._wait_for_group(record):
+            why, timeout_s = "its placement group was removed", 0.0
+        run, deadline = (record.job_id, record.attempt), time.monotonic() + timeout_s
         while (
             instance is None and restarts_left(record) >= 0 and run in self._instances and time.monotonic() < deadline
         ):
@@ -271,6 +278,17 @@ class Supervisor:
                 self._instances[run] = instance  # if it is obsolete by now, the next step ends it
                 self._table.on_started(run, time.time())
             self._wake()
+
+    def _wait_for_group(self, record: Record) -> bool:
+        """Wait until an actor's group has a coordinator, or return False. A minority moves it only on request."""
+        group, records = _group_of(record), Records(self._session)
+        with contextlib.suppress(MeshError):  # the node is shutting down
+            node = records.locate_group(group) if group else None
+            if node:
+                row = self._session.status(COPY_TIMEOUT_S, node.hex())["placement_groups"].get(group.hex())
+                return row is not None and row["state"] != "REMOVED"
+            return node is None
+        return True
 
     def _start_actor(self, record: Record) -> _Instance:
         session, detached = self._session, self._session.actors.detached
@@ -320,6 +338,13 @@ class Supervisor:
                     self._instances[run] = _Instance(group=group)
                 elif record.output:
                     self._instances[run] = self._watch(self._hold(record.output))
+
+
+def _group_of(record: Record | None) -> bytes:
+    """Return the durable placement group in which the actor of a record runs, or b""."""
+    shapes = json.loads(record.order.metadata.get("shapes", "[]")) if record else []
+    group = group_of(shapes[0]) if shapes else b""
+    return group if group and is_durable(group) else b""
 
 
 def ensure_supervisor(node: str) -> Any:

@@ -255,9 +255,10 @@ class TaskLeases:
             self._victim.returned(thief, charged)
             how = self._describe_status(message.status)
             has_served = type(charged) is Creation and charged.actor.peer
-            if message.reason in _HOST_CAUSES and not (charged.cancelled or has_served):
+            if message.reason in _HOST_CAUSES and not charged.cancelled and (charged.attempt or not has_served):
                 host, reason = message.worker[:NODE_ID_BYTES], _HOST_CAUSES[message.reason] or f"its worker {how[2]}"
-                self._host_failures.failed(charged, host, reason, self._tasks.retries_left(charged), now)
+                retries = self._tasks.retries_left(charged)
+                self._host_failures.failed(charged, host, reason, retries, now, blames_host=not has_served)
             self._tasks.worker_died(charged, message.pid, how, message.reason, message.tail, now, detail=message.detail)
         self._victim.thief_gone(thief, now)
         self._victim.serve(now)

@@ -138,8 +138,14 @@ class HostFailures:
             and bool(self._untried(retry, self._histories[task.spec.function_name]))
         )
 
-    def failed(self, task: Task, host: NodeID, reason: str, retries_left: float, now: float) -> None:
-        """Record a failure that the host may have caused. Call this before the task is queued again."""
+    def failed(
+        self, task: Task, host: NodeID, reason: str, retries_left: float, now: float, *, blames_host: bool = True
+    ) -> None:
+        """Record a failure that the host may have caused. Call this before the task is queued again.
+
+        Args:
+            blames_host: False for an actor that had started. That it starts elsewhere says nothing about this host.
+        """
         spec = task.spec if task.spec.turns is None else task.spec.turns.base
         if len(self._suitable(spec)) < 2:
             return
@@ -150,7 +156,7 @@ class HostFailures:
         history = self._histories.setdefault(spec.function_name, History())
         history.failed_s[host], history.expiry_s = now, max(history.expiry_s, now + MEMORY_S)
         streak, retry = history.streaks.setdefault(host, Streak()), self._take_retry(task) or Retry(task)
-        streak.tasks += host not in retry.hosts
+        streak.tasks += blames_host and host not in retry.hosts
         streak.reason = reason
         retry.hosts[host] = True
         if retries_left > 0:

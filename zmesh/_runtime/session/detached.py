@@ -42,6 +42,7 @@ NAME = "DetachedActors"  # name of the owner in errors and in the status
 ARGUMENTS_BYTES_MAX = 32 * 1024  # sum of the arguments of an actor; larger ones become objects of their own
 ORDER_BYTES_MAX = 256 << 20  # of a durable actor's arguments and files, which three hosts hold in memory
 BOOKING_TIMEOUT_S = 5.0  # how long an owner waits for its actor to take the free resources of its node
+ARGUMENTS_TIMEOUT_S = 5.0  # how long to wait for the size of arguments that tasks are still computing
 HOSTS_ASKED_MAX = 16  # for free resources
 
 
@@ -255,6 +256,8 @@ class Detached:
 
     def _can_record(self, node: NodeID, inputs: Inputs) -> bool:
         """Return whether an owner on this node is sure to get a record for an actor with these arguments."""
+        if inputs.deps:
+            self._session.wait(inputs.deps, len(inputs.deps), ARGUMENTS_TIMEOUT_S)
         if any(entry.status == PENDING for entry in inputs.deps):
             return False
         if sum(entry.value[1] for entry in inputs.deps if entry.status == STORED) > ORDER_BYTES_MAX // 2:
