@@ -1,14 +1,17 @@
-"""The shards of an iterable are disjoint, whatever order it yields."""
+"""The shards of an iterable are read in the ranks, and never overlap silently."""
 
 import multiprocessing
 import random
 import threading
+from itertools import islice
 
 import pytest
 
 import zmesh
 from zmesh import train
-from zmesh.train._execution import reader
+from zmesh.exceptions import ConfigError
+from zmesh.train._execution.order import fingerprinted
+from zmesh.train.datasets import DataConfig, Datasets
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -42,15 +45,82 @@ def read(make, consume=list, epochs=1):
     return seen
 
 
-def test_each_epoch_has_each_row_once():
-    def peek_and_read(shard):
-        next(iter(shard))
+def rank():
+    return train.get_context().get_world_rank()
+
+
+def shuffled():
+    return random.sample(range(100), 100)
+
+
+@pytest.mark.parametrize("peeked", [0, 1, 100])
+def test_the_seed_of_the_ranks_decides_the_order(peeked, caplog):
+    def consume(shard):
+        if peeked and rank() == 0:
+            list(islice(shard, peeked))
+        random.seed(1)
         return list(shard)
 
-    first, second = read(lambda: random.SystemRandom().sample(range(3000), 3000), peek_and_read, epochs=2)
-    assert first != second
-    for shards in first, second:
-        assert sorted(row for shard in shards for row in shard) == list(range(3000))
+    order = random.Random(1).sample(range(100), 100)
+    assert read(shuffled, consume, epochs=2) == 2 * [[order[first:99:3] for first in range(3)]]
+    assert peeked or "overlap" not in caplog.text
+
+
+def test_an_iterable_makes_collective_calls():
+    assert read(lambda: train.collective.broadcast_from_rank_zero("abc")) == [[["a"], ["b"], ["c"]]]
+
+
+def test_different_orders_fail_a_run_without_reports():
+    trainer = train.DataParallelTrainer(
+        lambda: list(train.get_dataset_shard("rows")),
+        datasets={"rows": Rows(shuffled)},
+        scaling_config=train.ScalingConfig(num_workers=2),
+    )
+    with pytest.raises(ConfigError, match="'rows' in different orders"):
+        trainer.fit()
+
+
+def test_a_peek_that_changes_the_order_of_one_rank_is_an_error():
+    def consume(shard):
+        random.seed(1)
+        if rank() == 0:
+            next(iter(shard))
+        return list(shard)
+
+    with pytest.raises(ConfigError, match="shards overlap"):
+        read(shuffled, consume)
+
+
+def test_an_extra_pass_that_shifts_the_epochs_of_one_rank_warns(caplog):
+    def consume(shard):
+        random.seed(1)
+        return [list(shard) for _ in range(1 if rank() else 2)][-1]
+
+    read(shuffled, consume)
+    assert "shards overlap" in caplog.text
+
+
+def test_different_orders_of_unfinished_passes_warn(caplog):
+    read(shuffled, lambda shard: list(islice(shard, 9)), epochs=2)
+    assert caplog.text.count("shards overlap") == 1
+
+
+def test_random_augmentation_is_allowed():
+    shards = read(lambda: (row + random.random() / 2 for row in range(6)), lambda shard: list(map(int, shard)))
+    assert shards == [[[0, 3], [1, 4], [2, 5]]]
+
+
+@pytest.mark.slow
+def test_tensors_are_compared_by_value():
+    def fingerprint(rows):
+        recorded = []
+        list(fingerprinted(map(Rows, rows), recorded.append, pytest.fail))
+        return recorded[-1]
+
+    rows = pytest.importorskip("torch").arange(9)
+    original, copied, flipped = map(fingerprint, [rows, rows.clone(), rows.flip(0)])
+    assert original == copied != flipped
+    assert original.contents == flipped.contents
 
 
 def test_rows_that_cannot_be_pickled_are_read_by_each_rank():
@@ -74,10 +144,7 @@ def test_an_error_of_the_iterable_fails_the_run():
         read(lambda: (1 / number for number in range(-1000, 9)))
 
 
-def test_the_backlog_of_a_rank_that_does_not_read_is_limited(monkeypatch):
-    monkeypatch.setattr(reader, "BACKLOG_BYTES_MAX", 1000)
-    shared = reader.IterableReader(range(4000), 2)
-    epoch = shared.open(0)
-    assert sum(map(len, iter(lambda: shared.read(0, epoch), []))) == 2000
-    with pytest.raises(LookupError, match="behind another rank"):
-        shared.read(1, shared.open(1))
+def test_an_order_that_cannot_be_checked_warns(caplog):
+    shard = Datasets({"rows": Rows("a b".split)}, DataConfig()).shards(2, per_process=True)[1]["rows"]
+    assert list(shard) == list(shard) == ["b"]
+    assert caplog.text.count("cannot check the order") == 1

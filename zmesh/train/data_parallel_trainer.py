@@ -109,7 +109,8 @@ class DataParallelTrainer:
             TrainingFailedError: The run failed more than `max_failures` times. The `WorkerGroupError` subclass holds
                 each rank's exception, with the first as its `__cause__`.
             PlacementGroupUnschedulableError: The cluster cannot fit the ranks.
-            ConfigError: Another program is running a run with this name, or the directory is not writable.
+            ConfigError: Another program is running a run with this name, the directory is not writable, or the ranks
+                read an iterable dataset in different orders.
             OSError: At the end, checkpoints could not be written or uploaded.
         """
         name = TrainableSpec(self._function).__name__

@@ -5,19 +5,16 @@ every n-th item.
 """
 
 import logging
-import multiprocessing
-import pickle
+import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import islice
+from functools import cached_property, partial
 from typing import Any
 
-from zmesh._api import functions as api
-from zmesh.actor import get_actor
-from zmesh.exceptions import ConfigError, MeshError
-from zmesh.train._execution import reader
+from zmesh.exceptions import ConfigError
+from zmesh.train._execution.order import fingerprinted
+from zmesh.train._execution.worker import _ActorSession
+from zmesh.train.context import current
 
 _log = logging.getLogger("zmesh.train")
 
@@ -91,7 +88,7 @@ class Datasets:
             split = dataset.split if per_process and size > 1 else dataset.streaming_split
             parts: Sequence[Any] = split(size, equal=True)
             return parts
-        return [_part(dataset, rank, size) for rank in range(size)]
+        return [_part(dataset, rank, size, name) for rank in range(size)]
 
 
 def _is_function(dataset: Any) -> bool:
@@ -118,10 +115,10 @@ def _check(name: str, dataset: Any) -> None:
         )
 
 
-def _part(dataset: Any, rank: int, size: int) -> Any:
+def _part(dataset: Any, rank: int, size: int, name: str) -> Any:
     """Return every n-th item, of the same type if the dataset can be sliced."""
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
-        return _EveryNth(dataset, rank, size)
+        return _EveryNth(dataset, rank, size, name)
     length = _length(dataset) // size
     if not length and not rank:
         _log.warning(
@@ -142,56 +139,29 @@ def _length(dataset: Any) -> int:
 class _EveryNth:
     """Every n-th item of an iterable, starting at index `rank`."""
 
-    _reader_name = ""  # a name rather than a handle, so that a DataLoader can pickle the shard
+    _name: str | None = None  # None if the driver is of an earlier release, which accepts no fingerprints
     _has_warned = False
 
-    def __init__(self, dataset: Any, rank: int, size: int) -> None:
-        self._dataset, self._rank, self._size = dataset, rank, size
+    def __init__(self, dataset: Any, rank: int, size: int, name: str | None = None) -> None:
+        self._dataset, self._rank, self._size, self._name = dataset, rank, size, name
 
     def __iter__(self) -> Iterator[Any]:
-        count = 0
+        items, session = iter(self._dataset), current()
         if self._size > 1:
-            try:
-                for item in self._shared_items():
-                    yield item
-                    count += 1
-                return
-            except Exception as error:  # if it is the dataset's own, it is raised again below
-                if not self._has_warned:
-                    self._has_warned = True
-                    _log.warning(
-                        "rank %d reads its own copy of a %s (%s). The shards overlap unless all copies yield the "
-                        "same order",
-                        self._rank,
-                        type(self._dataset).__name__,
-                        error,
-                    )
-        groups = zip(*[iter(self._dataset)] * self._size, strict=False)
-        yield from (group[self._rank] for group in islice(groups, count, None))
+            if self._name is not None and isinstance(session, _ActorSession) and session.pid == os.getpid():
+                items = fingerprinted(items, partial(session.record_order, self._name), self._warn_unchecked)
+            else:
+                self._warn_unchecked("in this process")
+        return (group[self._rank] for group in zip(*[items] * self._size, strict=False))
 
-    def _shared_items(self) -> Iterator[Any]:
-        if not self._reader_name or (multiprocessing.parent_process() is not None and not api.is_initialized()):
-            raise LookupError("this process was not started by the trainer")
-        actor = get_actor(self._reader_name, reader.NAMESPACE)
-        epoch = api.get(actor.open.remote(self._rank))
-        try:
-            while chunk := api.get(actor.read.remote(self._rank, epoch)):
-                yield from map(pickle.loads, chunk)
-        finally:
-            with suppress(MeshError):
-                actor.close.remote(self._rank, epoch)
-
-
-def _start_readers(shards: list[dict[str, Any]], node: str) -> list[Any]:
-    """Connect the shards of each plain iterable to one reader on a node. Return the actors."""
-    actors = []
-    for name, first in shards[0].items():
-        if type(first) is _EveryNth and len(shards) > 1:
-            reader_name, actor = reader.start_reader(first._dataset, len(shards), node)
-            actors.append(actor)
-            for own in shards:
-                own[name]._reader_name = reader_name
-    return actors
+    def _warn_unchecked(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "cannot check the order of a %s %s. Its shards overlap unless it yields the same order on every rank",
+                type(self._dataset).__name__,
+                reason,
+            )
 
 
 class _EveryNthOfSequence(_EveryNth):

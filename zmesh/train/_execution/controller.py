@@ -38,11 +38,12 @@ from zmesh.train._execution.gang import (
     Gang,
 )
 from zmesh.train._execution.network import LOOPBACK
+from zmesh.train._execution.order import OrderCheck
 from zmesh.train._execution.placement import count_fitting_ranks, gpu_variables, rank_infos, rank_order
 from zmesh.train._execution.progress import Progress
 from zmesh.train._execution.run import RunRecorder
-from zmesh.train._execution.worker import BUSY, COLLECTIVE, RETURNED, RankWorker
-from zmesh.train.datasets import Datasets, _start_readers
+from zmesh.train._execution.worker import BUSY, COLLECTIVE, ORDER, RETURNED, RankWorker
+from zmesh.train.datasets import Datasets
 from zmesh.train.scaling import ScalingConfig
 from zmesh.util.placement_group import PlacementGroup, create_owned_group, remove_placement_group
 from zmesh.util.scheduling_strategies import PlacementGroupSchedulingStrategy
@@ -91,7 +92,7 @@ class TrainController:
         self._can_close = False  # whether rank 0 has the method `close`
         self._group: PlacementGroup | None = None
         self._ranks: list[Any] = []  # handles of the actors, by rank
-        self._readers: list[Any] = []  # the actors that read iterable datasets
+        self._orders = OrderCheck()
         self._calls: dict[ObjectRef[Any], int] = {}  # {pending call: rank}
         self._lines: dict[int, str] = {}  # {rank: the source line at which it was last seen busy}
         self._checked_at = 0.0
@@ -140,8 +141,6 @@ class TrainController:
         """Kill all ranks and release their resources."""
         if self._group is not None:
             remove_placement_group(self._group)
-        while self._readers:
-            kill(self._readers.pop())
         self._group, self._ranks, self._calls, self._lines = None, [], {}, {}
 
     def _start(self) -> None:
@@ -199,7 +198,7 @@ class TrainController:
         here = get_runtime_context().get_node_id(), os.getpid()
         lend_dir = self._run.lend_dir if all(one["node"] == here[0] for one in found) else ""
         checkpoint, shards = self._checkpoint(is_local=bool(lend_dir)), self._datasets.shards(len(found))
-        self._readers = _start_readers(shards, found[0]["node"])
+        self._orders = OrderCheck()
         begun = []
         for actor, rank_info, one in zip(self._ranks, rank_infos(found), found, strict=True):
             is_thread = (one["node"], one["pid"]) == here  # an in-process test; leave its environment unchanged
@@ -303,6 +302,11 @@ class TrainController:
                 self._handle_collective(rank, *what)
             elif event == RETURNED:
                 gang.on_rank_returned(rank, what, now)
+                if gang.status == FINISHED:
+                    self._orders.check(is_final=True)
+            elif event == ORDER:
+                self._orders.add(rank, *what)
+                self._calls[self._ranks[rank].advance.remote()] = rank
             elif event == BUSY:
                 self._lines[rank] = what
                 self._calls[self._ranks[rank].advance.remote()] = rank
@@ -346,6 +350,7 @@ class TrainController:
         metrics: Sequence[dict[str, Any]] = ()
         answer = met[0] if call == BROADCAST else None
         if call == REPORT:
+            self._orders.check()
             for _, part in met:
                 if part is not None:
                     part.own()

@@ -19,11 +19,13 @@ from zmesh.exceptions import TrainingFailedError
 from zmesh.runtime_context import get_gpu_ids, get_runtime_context
 from zmesh.train._execution import network
 from zmesh.train._execution.gang import BROADCAST, RAISED
+from zmesh.train._execution.order import Fingerprint
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 from zmesh.tune import reporting
 
 # Events from a rank: it entered a collective call, returned, raised (RAISED), or is still running (BUSY).
 COLLECTIVE, RETURNED, BUSY, WAITING = "meets", "returned", "busy", "waiting"
+ORDER = "order"  # an event with the name and a fingerprint of an iterable dataset
 HEARTBEAT_S = 1.0  # `advance` returns at least this often, to report the current line and unblock `stop`
 
 STOP = object()  # sent instead of a reply to interrupt a waiting rank
@@ -39,6 +41,10 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
+        self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
+
+    def record_order(self, name: str, fingerprint: Fingerprint) -> None:
+        self.events.put((ORDER, (name, fingerprint)))
 
     def collective_call(self, call: str, given: Any) -> Any:
         self.is_waiting = True

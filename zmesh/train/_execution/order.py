@@ -1,0 +1,103 @@
+"""Checks that the ranks' copies of an iterable dataset yield the same order. Otherwise their shards overlap."""
+
+import hashlib
+import logging
+import pickle
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from zmesh.exceptions import ConfigError
+
+_log = logging.getLogger("zmesh.train")
+_ADVICE = "Shuffle with the same seed on every rank before each pass, or pass a list or a zmesh.data dataset"
+
+
+class Fingerprint(NamedTuple):
+    """Describes the first `length` items of one pass over a dataset."""
+
+    length: int
+    order: bytes
+    contents: int | None = None  # independent of the order; only at the end of a pass
+
+
+class _ValuePickler(pickle.Pickler):
+    """Writes the same bytes for equal items in different processes. They are never loaded."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type) and value is not tuple:  # it may not be importable
+            return tuple, (value.__name__,)
+        if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):  # its pickle contains an address
+            return tuple, (value.numpy(force=True),)
+        return NotImplemented
+
+
+def fingerprinted(
+    items: Iterator[Any], record: Callable[[Fingerprint], None], give_up: Callable[[str], None]
+) -> Iterator[Any]:
+    """Yield the items. Record a fingerprint at the end and, because a pass may not get there, at each power of two."""
+    order, contents, length = hashlib.sha256(), 0, 0
+    for length, item in enumerate(items, start=1):
+        digest = hashlib.sha256()
+        pickler = _ValuePickler(SimpleNamespace(write=digest.update), protocol=4)
+        pickler.fast = True  # ignore the identity of objects
+        try:
+            pickler.dump(item)
+        except Exception as error:
+            give_up(f"because its items cannot be compared ({error})")
+            break
+        order.update(digest.digest())
+        contents += int.from_bytes(digest.digest())
+        if length.bit_count() == 1:
+            record(Fingerprint(length, order.digest()))
+        yield item
+    else:
+        record(Fingerprint(length, order.digest(), contents))
+        return
+    yield item
+    yield from items
+
+
+class OrderCheck:
+    """Compares the fingerprints of the ranks.
+
+    Passes are not matched by number, because a rank may make extra ones. Only the same items without any common order
+    prove an overlap. Other differences get a warning: random augmentation, for example, is harmless.
+    """
+
+    def __init__(self) -> None:
+        # {(dataset, length, contents): {rank: the orders that it has seen}}
+        self._orders: defaultdict[tuple[str, int, int | None], dict[int, set[bytes]]] = defaultdict(dict)
+        self._changed: set[tuple[str, int, int | None]] = set()
+        self._warned: set[str] = set()
+
+    def add(self, rank: int, name: str, fingerprint: Fingerprint) -> None:
+        """Record a rank's fingerprint of a dataset."""
+        for key in (name, fingerprint.length, None), (name, fingerprint.length, fingerprint.contents):
+            self._orders[key].setdefault(rank, set()).add(fingerprint.order)
+            self._changed.add(key)
+
+    def check(self, *, is_final: bool = False) -> None:
+        """Warn or raise ConfigError if the orders differ. Call it when all ranks have reached the same point."""
+        suspects = set()
+        for key in self._orders if is_final else self._changed:
+            name, _, contents = key
+            first, *others = self._orders[key].values()
+            differs = any(first.isdisjoint(other) for other in others)
+            if differs and contents is not None:
+                raise ConfigError(
+                    f"the ranks read the dataset {name!r} in different orders, so their shards overlap. {_ADVICE}"
+                )
+            if differs or (is_final and any(first != other for other in others)):
+                suspects.add(name)
+        for name in sorted(suspects - self._warned):
+            _log.warning(
+                "the ranks' copies of the dataset %r yielded different items. If their order differs, the shards "
+                "overlap. %s",
+                name,
+                _ADVICE,
+            )
+        self._warned |= suspects
+        self._changed.clear()
