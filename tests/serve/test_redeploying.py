@@ -3,6 +3,7 @@
 import contextlib
 import json
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 from urllib.request import urlopen
 
@@ -10,7 +11,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.serve.updated_apps import Front, Model, Process
+from tests.serve.updated_apps import Front, Gated, Model, Process, WarmsUp
 from zmesh import serve
 from zmesh.serve import schema
 
@@ -123,6 +124,41 @@ def test_an_endless_request_does_not_prevent_reconfiguring():
     next(stream)
     assert serve.run(Process.options(user_config=1).bind()).remote().result() == [1, 1]
     stream.cancel()
+
+
+@pytest.mark.parametrize(
+    ("route", "replicas"), [("handle", 1), ("handle", 2), ("stream", 1), pytest.param("", 1, marks=pytest.mark.slow)]
+)
+def test_reconfigure_calls_its_own_deployment(route, replicas):
+    deployment = WarmsUp.options(num_replicas=replicas)
+    serve.run(deployment.bind())
+    handle = serve.run(deployment.options(user_config=route or serve.address()).bind())
+    assert handle.last_reply.remote().result() == "warm"
+
+
+@pytest.mark.parametrize("outcome", ["working", "broken"])
+def test_a_rollback_keeps_a_replica_until_its_replacement_runs(tmp_path, outcome):
+    handle = serve.run(Gated.bind(tmp_path.as_uri()))
+    (tmp_path / "closed").touch()
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, Gated.options(user_config={"a": 2, "invalid": 1}).bind(tmp_path.as_uri()))
+        try:
+            while not (update.done() or (tmp_path / "waiting").exists()):
+                time.sleep(0.01)
+            assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1, "invalid": 1}
+        finally:
+            (tmp_path / "closed").rename(tmp_path / outcome)
+    assert isinstance(update.exception(), ZeroDivisionError)
+    assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1} | ({"invalid": 1} if outcome == "broken" else {})
+
+
+@pytest.mark.slow
+def test_a_rollback_replaces_a_replica_without_room_for_both(tmp_path):
+    deployment = Gated.options(ray_actor_options={"num_cpus": 2})
+    handle = serve.run(deployment.bind(tmp_path.as_uri()))
+    with pytest.raises(ZeroDivisionError):
+        serve.run(deployment.options(user_config={"a": 2, "invalid": 1}).bind(tmp_path.as_uri()))
+    assert handle.remote().result(timeout_s=30) == {"rank": 0, "a": 1}
 
 
 def test_a_file_that_a_lifespan_has_read_is_loaded_again(tmp_path):

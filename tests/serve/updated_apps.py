@@ -6,6 +6,7 @@ import os
 import pathlib
 import sys
 import time
+from urllib.request import urlopen
 
 from zmesh import serve
 
@@ -65,3 +66,46 @@ class Process:
     async def endless(self):
         yield
         await asyncio.Event().wait()
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, rolling_update_percentage=1.0)
+class WarmsUp:
+    reply = None
+
+    def reconfigure(self, route):
+        handle = serve.get_deployment_handle("WarmsUp", "default")
+        if route == "handle":
+            self.reply = handle.remote().result(timeout_s=8)  # before the pause would expire
+        elif route == "stream":
+            [self.reply] = handle.options(stream=True).stream.remote()
+        else:
+            with urlopen(route, timeout=60) as response:
+                self.reply = response.read().decode()
+
+    def __call__(self):
+        return "warm"
+
+    def stream(self):
+        yield "warm"
+
+    def last_reply(self):
+        return self.reply
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1, max_constructor_retry_count=1, user_config={"a": 1})
+class Gated:
+    def __init__(self, uri):  # changes under a path argument would prevent an update in place
+        folder = pathlib.Path(uri.removeprefix("file://"))
+        self.state = {"rank": int(serve.get_replica_context().rank)}
+        while (folder / "closed").exists():
+            (folder / "waiting").touch()
+            time.sleep(0.01)
+        assert not (folder / "broken").exists()
+
+    def reconfigure(self, config):
+        self.state |= config
+        if "invalid" in config:
+            raise ZeroDivisionError
+
+    def __call__(self):
+        return self.state

@@ -80,6 +80,7 @@ class ManagedReplica:
         self.state = "STARTING"
         self.placed = False  # it has its resources and a process
         self.user_config: Any = None  # the last one that it was sent
+        self.is_outgoing = False  # it serves until its replacement runs
         self.stats: dict[str, int] = {}
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -235,8 +236,9 @@ class ReplicaSet:
         self._beyond = max(0, share - (self.options.max_replicas_per_node or share))
         self.share = share = max(0, share - self._beyond - self._lent)
         while len(self.running) > share:
-            self._retire(min(self.running, key=lambda one: one.stats.get("ongoing", 0)))
-        for replica in [one for one in self.replicas.values() if not one.placed][: max(0, len(self.replicas) - share)]:
+            self._retire(min(self.running, key=lambda one: (not one.is_outgoing, one.stats.get("ongoing", 0))))
+        staying = sum(not replica.is_outgoing for replica in self.replicas.values())
+        for replica in [one for one in self.replicas.values() if not one.placed][: max(0, staying - share)]:
             self._drop(replica)  # another host has capacity for it
         if len(self.replicas) < share and (self._filling is None or self._filling.done()):
             self._filling = self._spawn(self._fill())
@@ -296,7 +298,7 @@ class ReplicaSet:
 
     # One replica.
 
-    async def _start(self) -> None:
+    async def _start(self, outgoing: ManagedReplica | None = None) -> None:
         """Start one replica. If its constructor raises, retry up to `max_constructor_retry_count` attempts."""
         context, options = self._context, self.options
         while True:
@@ -305,9 +307,11 @@ class ReplicaSet:
             strategy, bundles = self._scheduling_strategy()
             actor = self._create_actor(tag, strategy, options.ray_actor_options)
             replica = self.replicas[tag] = ManagedReplica(tag, actor, path, bundles)
+            if outgoing is not None:
+                replica.local_rank = outgoing.local_rank
             self.assign_ranks(*self._ranks)
             try:
-                await self._wait_for_process(replica)
+                await self._wait_for_process(replica, outgoing)
                 config = self.options.user_config
                 await actor.start.remote(context.listener, context.controller, config, path)
                 while (latest := self.options.user_config) is not config and not _removes_setting(config, latest):
@@ -354,13 +358,13 @@ class ReplicaSet:
             )
         return PlacementGroupSchedulingStrategy(made, 0, placement_group_capture_child_tasks=True), made
 
-    async def _wait_for_process(self, replica: ManagedReplica) -> None:
+    async def _wait_for_process(self, replica: ManagedReplica, outgoing: ManagedReplica | None) -> None:
         """Wait until a replica has a process. If that is slow or impossible, report this host as full.
 
         Raises:
             TaskUnschedulableError: This host lacks the resources that the replica needs.
         """
-        timer = self._spawn(self._placement_timeout())
+        timer = self._spawn(self._placement_timeout(outgoing))
         try:
             await replica.actor.exists.remote()
             replica.placed = True
@@ -370,14 +374,18 @@ class ReplicaSet:
         finally:
             timer.cancel()
 
-    async def _placement_timeout(self) -> None:
+    async def _placement_timeout(self, outgoing: ManagedReplica | None = None) -> None:
         await asyncio.sleep(PLACEMENT_TIMEOUT_S)
-        while self._context.short_of_resources:  # other hosts have no free resources either
+        while self._context.short_of_resources and outgoing is None:  # other hosts have no free resources either
             await asyncio.sleep(PLACEMENT_TIMEOUT_S)
         if self._probing is None or self._probing.done():
             self._probing = self._spawn(self._probe())
         await asyncio.shield(self._probing)
         await asyncio.sleep(REASSIGN_DELAY_S)
+        if outgoing and outgoing in self.running and self.options.resources:  # there is no room for both
+            self._retire(outgoing)
+            self._changed()
+            await asyncio.sleep(self.options.graceful_shutdown_timeout_s + PLACEMENT_TIMEOUT_S)
         self._set_capacity(0)
 
     async def _probe(self) -> None:
@@ -468,18 +476,38 @@ class ReplicaSet:
         Raises:
             Exception: Whatever the user's `reconfigure` raised.
         """
-        for replica in self.running:
-            if _removes_setting(replica.user_config, self.options.user_config):  # as a rollback may
-                self._retire(replica)
         running = self.running
+        # Only a rollback removes a setting. These replicas get the config too, since they serve until replaced.
+        stale = [replica for replica in running if _removes_setting(replica.user_config, self.options.user_config)]
         step = max(1, int(len(running) * (self.options.rolling_update_percentage or 0)))
-        for first in range(0, len(running), step):
-            for replica in running[first : first + step]:
-                replica.user_config = self.options.user_config
-            calls = [one.actor.reconfigure.remote(self.options.user_config) for one in running[first : first + step]]
-            for result in await asyncio.gather(*calls, return_exceptions=True):  # let all finish before a rollback
-                if isinstance(result, BaseException):
-                    raise result
+        try:
+            for first in range(0, len(running), step):
+                batch = running[first : first + step]
+                for replica in batch:
+                    replica.user_config = self.options.user_config
+                calls = [replica.actor.reconfigure.remote(replica.user_config) for replica in batch]
+                results = await asyncio.gather(*calls, return_exceptions=True)  # let all finish before a rollback
+                for replica, result in zip(batch, results, strict=True):
+                    if isinstance(result, BaseException) and replica not in stale:
+                        raise result
+        finally:
+            for replica in stale:
+                if replica in self.running and not self._context.retiring:
+                    await self._replace(replica)
+
+    async def _replace(self, replica: ManagedReplica) -> None:
+        """Start a replacement for a replica, and then retire it. It keeps serving if the replacement fails."""
+        replica.is_outgoing = True
+        try:
+            await self._start(replica)
+        except Exception as error:
+            _log.error("cannot replace %s, which may retain part of a rejected user_config: %s", replica.tag, error)
+            self._failures, self._message = 0, ""
+        else:
+            if replica in self.running and not self._context.retiring:
+                self._retire(replica)
+        replica.is_outgoing = False
+        self._changed()
 
 
 def _class_of(app: str, deployment: str, modules: list[str]) -> type[Replica]:

@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections.abc import AsyncIterator, Callable
 
 from zmesh.serve.exceptions import ElsewhereError
+
+_log = logging.getLogger("zmesh.serve")
 
 
 class ConcurrencyLimiter:
@@ -31,6 +34,11 @@ class ConcurrencyLimiter:
     def ongoing(self) -> int:
         """The number of running and queued requests."""
         return self._number - self.free
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether all new requests are queued; see `paused`."""
+        return not self._number
 
     def add_callback(self, callback: Callable[[], None], free_max: float = math.inf) -> None:
         """Call a function after each change that leaves at most `free_max` slots free, and possibly after others."""
@@ -92,21 +100,32 @@ class ConcurrencyLimiter:
                 waiter.set_result(None)
 
     @contextlib.asynccontextmanager
-    async def paused(self, timeout_s: float) -> AsyncIterator[int]:
-        """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run."""
-        async with self._pausing:
-            number, self._number = self._number, 0
-            self._change(number)
-            try:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(timeout_s):
-                        while self._running:
-                            await asyncio.sleep(0.005)
-                yield self._running
-            finally:
+    async def paused(self, timeout_s: float, limit_s: float) -> AsyncIterator[int]:
+        """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run.
+
+        The pause ends after another `limit_s` at the latest, because the block may be waiting for a queued request.
+        """
+
+        def resume() -> None:
+            if self.is_paused:
                 self._number = number
                 self._admit()
                 self._change(-number)
+
+        def expire() -> None:
+            _log.warning("resuming requests although reconfigure() is still running after %g s", limit_s)
+            resume()
+
+        async with self._pausing, contextlib.AsyncExitStack() as cleanup:
+            number, self._number = self._number, 0
+            self._change(number)
+            cleanup.callback(resume)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    while self._running:
+                        await asyncio.sleep(0.005)
+            cleanup.callback(asyncio.get_running_loop().call_later(limit_s, expire).cancel)
+            yield self._running
 
     def evict(self, number: int) -> None:
         """Evict up to `number` queued requests, oldest first, so that they run on another host."""

@@ -30,6 +30,8 @@ _log = logging.getLogger("zmesh.serve")
 STREAM_FETCH_TIMEOUT_S = 10.0  # how long the rest of a response waits for the forwarding host to fetch it
 TRANSFERS_MAX = 16  # requests that another host may forward at a time
 RECONFIGURE_WAIT_S = 5.0  # how long `reconfigure` waits for running requests; a stream may never end
+RECONFIGURE_PAUSE_S = 10.0  # how long requests wait for `reconfigure`, which may have sent one of them over HTTP
+RECONFIGURE_ID = "zmesh-reconfigure"  # the request ID of the handle calls that `reconfigure` makes
 _GENERATORS = (GeneratorType, AsyncGeneratorType)
 
 
@@ -52,6 +54,7 @@ class Replica:
         self._refs = refs
         self._context = ReplicaContext(app, settings["name"], tag)
         self._limiter = ConcurrencyLimiter(settings["ongoing_max"])
+        self._reconfigure_limiter = ConcurrencyLimiter(settings["ongoing_max"])
         self._logging: LoggingConfig = settings["logging"] or LoggingConfig()
         self._metrics = RequestMetrics(app, settings["name"], log=self._logging.enable_access_log)
         self._servable: UserCallable | None = None
@@ -139,13 +142,15 @@ class Replica:
         context.request.set(RequestContext(request_id, model_id, repeatable))
         status, began = "error", time.perf_counter()
         try:
-            if not self._limiter.try_acquire():
-                await self._limiter.acquire()
+            limiter = self._limiter
+            if not limiter.try_acquire():
+                limiter = self._limiter_for(request_id)
+                await limiter.acquire()
             try:
                 assert self._servable is not None
                 value = await self._servable.call(method, args, kwargs)
             finally:
-                self._limiter.release()
+                limiter.release()
             if isinstance(value, _GENERATORS):
                 raise TypeError(f"{method}() is a generator; call it with handle.options(stream=True)")
             status = "ok"
@@ -161,7 +166,7 @@ class Replica:
         context.request.set(RequestContext(request_id, model_id, repeatable))
         status, began = "error", time.perf_counter()
         try:
-            async with self._limiter:
+            async with self._limiter_for(request_id):
                 assert self._servable is not None
                 items = self._servable.stream(method, args, kwargs)
                 try:
@@ -219,6 +224,10 @@ class Replica:
         if forward_id in self._unfinished:
             self._unfinished[forward_id][0].put_message(message)
 
+    def _limiter_for(self, request_id: str) -> ConcurrencyLimiter:
+        """Let calls from `reconfigure` bypass the pause, which would otherwise wait for them."""
+        return self._reconfigure_limiter if request_id == RECONFIGURE_ID and self._limiter.is_paused else self._limiter
+
     def _check_open(self) -> None:
         if self._retiring or self._servable is None:
             raise RetiredError(f"replica {self._context.replica_tag} is not accepting requests")
@@ -228,14 +237,17 @@ class Replica:
         assert self._servable is not None
         if user_config is None:
             return
+        token = context.request.set(RequestContext(RECONFIGURE_ID))
         try:
-            async with self._limiter.paused(RECONFIGURE_WAIT_S) as running:
+            async with self._limiter.paused(RECONFIGURE_WAIT_S, RECONFIGURE_PAUSE_S) as running:
                 if running:
                     _log.warning("calling reconfigure() while %d long requests are still running", running)
                 await self._servable.call("reconfigure", (user_config,), {})
         except Exception as error:
             error.add_note(f"zmesh.serve: raised while passing user_config to {self._context.deployment}.reconfigure()")
             raise
+        finally:
+            context.request.reset(token)
 
     async def is_outdated(self) -> bool:
         """Return whether a module, or a file that the constructor read, has changed since."""
