@@ -71,7 +71,7 @@ def test_write_delta_commits_all_rows_or_none(tmp_path):
         data.range(1).write_delta(path, mode="error")
     with pytest.raises(SchemaError, match="cast it first"):
         data.from_items([{"id": 1.5, "odd": 1}]).write_delta(path)
-    with pytest.raises(Exception, match="would lose data"):
+    with pytest.raises(SchemaError, match="would lose data"):
         data.from_arrow(pa.table({"odd": [1], "at": pa.array([1], pa.timestamp("ns", "UTC"))})).write_delta(path)
     assert (delta.DeltaTable(path).version(), data.read_delta(path).sum("id")) == (1, 16)
     data.read_delta(path).filter(expr="id > 5").write_delta(path, mode=data.SaveMode.OVERWRITE)
@@ -94,6 +94,11 @@ def test_iceberg_with_deleted_rows_a_renamed_column_and_snapshots(tmp_path):
             "size", library("pyiceberg.types").LongType()
         ).commit()
         table.append(pa.table({"id": [3], "city": ["c"], "size": [7]}))
+        table.update_schema().add_column("town", library("pyiceberg.types").StringType()).commit()
+        assert read(snapshot_id=snapshot, row_filter="town is null").count() == 0
+        table.update_schema().delete_column("town").commit()
+    for name in ("town", "city"):
+        assert read(snapshot_id=snapshot, row_filter=f"{name} = 'b'").sum("id") == 2
     assert read().sort("id").take_all() == [{"id": 1, "city": "a", "size": None}, {"id": 3, "city": "c", "size": 7}]
     assert read(snapshot_id=snapshot).take_all() == first.to_pylist()
     assert read(row_filter="city = 'a'").sum("id") == 1
@@ -170,6 +175,20 @@ def test_doubtful_cells_of_a_workbook(tmp_path, caplog):
     with pytest.raises(ValueError, match="formula in A2"):
         data.read_excel(workbook(tmp_path, [["a"], ["=1+1"]])).count()
     assert data.read_excel(workbook(tmp_path, [["a", "b"], [1, 2], [], [3, 4, "a", "note"]])).sum("a") == 4
+
+
+def test_a_workbook_whose_first_column_has_no_name(tmp_path):
+    assert data.read_excel(workbook(tmp_path, [[None, "v"], ["x", 5], ["y", 6]])).sum("v") == 11
+
+
+def test_delta_refuses_partition_values_that_would_change(tmp_path):
+    library("deltalake")
+    with pytest.raises(SchemaError, match="has bytes"):
+        data.from_items([{"key": b"a", "v": ""}]).write_delta(tmp_path, partition_by=["key"])
+    data.from_items([{"key": "a", "v": ""}]).write_delta(tmp_path, partition_by="key")
+    with pytest.raises(SchemaError, match="empty string"):
+        data.from_items([{"key": "", "v": ""}]).write_delta(tmp_path)
+    assert data.read_delta(tmp_path).take_all() == [{"key": "a", "v": ""}]
 
 
 def test_audio(tmp_path):

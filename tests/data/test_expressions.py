@@ -141,3 +141,15 @@ def test_polars_and_arrow_keep_the_same_rows(cells, literals):
         assert (
             polars_filters.filter_rows(condition, frame, None).to_dicts() == where(condition, table, None).to_pylist()
         ), condition
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Sao_Paulo"])  # the second skips this midnight
+def test_a_date_begins_in_the_zone_of_the_times_it_is_compared_with(zone, tmp_path):
+    day = dt.date(2017, 10, 15)
+    times = pa.array(range(1507939200, 1508112000, 3600), pa.timestamp("s", zone))
+    later = [{"a": time} for time in times.to_pylist() if time.date() >= day]
+    data.from_arrow(pa.table({"a": times})).write_parquet(tmp_path, row_group_size=4)
+    source = data.read_parquet(tmp_path)
+    assert source.filter(expr=a >= day).take_all() == later
+    assert source.filter(expr=a.is_in([day])).take_all() == later[:1]
+    assert source.filter(expr=a.cast("date32") <= a).count() == len(times)

@@ -53,3 +53,15 @@ def test_an_earlier_table_is_not_skipped_as_a_title(earlier, save):
 def test_a_header_of_numbers_with_exponents_gives_a_warning(save, caplog):
     data.read_csv(save("1.0e+00,2.0e+00\n3.0e+00,4.0e+00\n")).count()
     assert "the header has only numbers" in caplog.text
+
+
+@pytest.mark.parametrize("mode", [{}, {"ragged_rows": "pad"}])
+def test_tabs_in_neighboring_values_do_not_split_a_row(mode, save):
+    source = data.read_csv(save('a\tb\tc\nx\ty\tz\n"q\tr"\t"l\nm"\t"s\tt"\n'), **mode)
+    assert source.take_all()[1:] == [{"a": "q\tr", "b": "l\nm", "c": "s\tt"}]
+
+
+@pytest.mark.parametrize(("header", "count"), [("a\tb", 3), ('"a"\t"b"', 2)])
+def test_quotes_around_tab_separated_rows_give_a_warning(header, count, save, caplog):
+    assert data.read_csv(save(header + '\n1\t"x"\n2\t"l\nm"\tz\n'), ragged_rows="truncate").count() == count
+    assert "newlines_in_values" in caplog.text

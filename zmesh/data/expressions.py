@@ -18,7 +18,7 @@ round.
 - The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
   blocks. The result must fit in 64 bits, or 38 digits for decimals.
 - `.str.find` counts characters. In `.dt.strftime`, `%S` is whole seconds and `%f` is microseconds, as in Python.
-- A string that is compared with zoned times is in their zone, unless it has an offset. `.dt.floor`, `ceil` and `round`
+- A date or string compared with zoned times is in their zone, unless it has an offset. `.dt.floor`, `ceil` and `round`
   follow the local clock.
 - `<` and `>` compare ordered categories by their order. `.list[n]` counts from the end if `n` is negative, and is null
   for a list that is too short.
@@ -533,9 +533,11 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
 
 
 def _as_time(value: Any, other: object) -> Any:
-    """Return a text that is compared with times as one of them; anything else as it is."""
+    """Return a text or date that is compared with times as one of them; anything else as it is."""
     kind = _type_of(other)
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    if getattr(kind, "tz", None) and (type(value) is datetime.date or pa.types.is_date(_type_of(value))):
+        return temporal.start_of_day(value, kind.tz)
     return temporal.parse_time(value, kind) if isinstance(value, str) and pa.types.is_temporal(kind) else value
 
 

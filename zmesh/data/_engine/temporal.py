@@ -24,6 +24,12 @@ def round_time(how: str, value: Any, unit: str) -> Any:
     return pc.add_checked(value, pc.subtract(rounded, local))
 
 
+def start_of_day(dates: Any, zone: str) -> Any:
+    """Return the times at which dates begin in a zone."""
+    local = arithmetic.operand(dates).cast(pa.timestamp("s"))
+    return pc.assume_timezone(local, zone, ambiguous="earliest", nonexistent="latest")
+
+
 def parse_time(text: str, kind: pa.DataType) -> pa.Scalar:
     """Return a string as a value to compare with a column. Without an offset, it is in the zone of the column.
 

@@ -105,6 +105,13 @@ class _Rows:
                 f"{self._file.path}: backslashes were read as escapes only in some quoted values; if they are "
                 "escapes everywhere, pass parse_options=pyarrow.csv.ParseOptions(escape_char='\\\\')",
             )
+        for start in checked.stray[:1]:
+            warn(
+                "quote",
+                f"{self._file.path}: the lines in quotes near byte {self._offset + start:,} were read as separate "
+                "rows; pass parse_options=pyarrow.csv.ParseOptions(quote_char=False) to confirm that, or "
+                "newlines_in_values=True if they are one value",
+            )
         for start in checked.suspicious[:1]:
             shown = text[start : start + 60].decode(errors="replace")
             warn(

@@ -23,6 +23,7 @@ class CheckedChunk:
         spans_lines: Some quote is not closed in its line, so not every line begins a row.
         unclosed: Offsets of quotes that are never properly closed. Their rows are blank in `text`.
         suspicious: Offsets of quoted values that hold lines which look like rows.
+        stray: The same, where the lines were read as rows.
         has_doubtful_escapes: A backslash may be an escape character where the dialect has none.
     """
 
@@ -31,6 +32,7 @@ class CheckedChunk:
     spans_lines: bool = False
     unclosed: list[int] = field(default_factory=list)
     suspicious: list[int] = field(default_factory=list)
+    stray: list[int] = field(default_factory=list)
     has_doubtful_escapes: bool = False
 
 
@@ -79,6 +81,7 @@ class _QuoteRepairer:
         q, edge = re.escape(quote), re.escape(self._delimiter) + rb"\r\n"
         self._opening = re.compile(rb"(?<![^%b])%b(%b)" % (edge, b" *" if dialect.is_padded else b"", q))
         self._quoted = re.compile(rb"%b[^%b]*(?:%b%b[^%b]*)*%b(?!%b)" % ((q,) * 7))
+        self._whole_field = re.compile(rb"(?<![^%b])%b(?![^%b])" % (edge, self._quoted.pattern, edge))
         self._escape = re.compile(rb"\\[\\%b]" % q)
         self._bare_escape = re.compile(rb"\\%b" % q)
         if dialect.has_backslashes:
@@ -123,8 +126,9 @@ class _QuoteRepairer:
         is_multiline = close is None or self._masked.find(self._newline, start, close) >= 0
         self._result.spans_lines |= is_multiline
         if close is not None and not self._text[close : self._end(close)].strip(b" "):
-            if is_multiline and not self._trusts_newlines and self._holds_rows(start, close):
-                if is_tsv:  # most writers of TSV do not quote at all
+            if is_multiline and not self._trusts_newlines and self._holds_rows(row, start, close):
+                if is_tsv and not self._dialect.quotes_text:  # most writers of TSV do not quote at all
+                    self._result.stray.append(start)
                     return self._replace(start, self._end(start))
                 self._result.suspicious.append(start)
             if self._dialect.has_backslashes and self._text.find(b"\\", start, close) >= 0:
@@ -146,13 +150,17 @@ class _QuoteRepairer:
     def _unescaped(self, value: bytes) -> bytes:
         return self._escape.sub(lambda found: found[0][1:], value)
 
-    def _holds_rows(self, start: int, close: int) -> bool:
+    def _holds_rows(self, row: int, start: int, close: int) -> bool:
         """Return whether every line that a quoted value touches has the delimiters of a whole row."""
-        first = self._masked.rfind(self._newline, 0, start) + 1
-        lines = self._masked[first : self._line_end(close)].split(self._newline)
+        before = self._whole_field.sub(self._line_breaks, self._masked[row:start]).rpartition(self._newline)[2]
+        after = self._whole_field.sub(b"", self._masked[close : self._line_end(close)])
+        lines = (before + self._masked[start:close] + after).split(self._newline)
         least = self._dialect.width - 1
         counts = [line.count(self._delimiter) for line in lines if line.strip()]
         return least > 0 and len(counts) > 1 and min(counts) >= least and bool(lines[1].strip())
+
+    def _line_breaks(self, found: re.Match[bytes]) -> bytes:
+        return self._newline * found[0].count(self._newline)
 
     def _replace(self, start: int, end: int, value: bytes | None = None) -> int:
         """Write a field as a regular quoted one. By default its quotes become part of the value."""

@@ -100,6 +100,8 @@ def _find_header(rows: Rows) -> int:
     for number, row in sample.items():
         run = itertools.takewhile(sample.__contains__, itertools.count(number))
         if 2 * len(row) > width and any(len(rows[below]) == width for below in run):
+            if not _has_names(row) and set(rows.get(number - 1, ())) == set(row) - {min(row)} and width == 2:
+                return number - 1  # the first column has no name, like the index of a pandas Series
             # Without names, it is a row of data with notes beside it.
             named = (above for above in sample if above < number and len(rows[above]) > 1 and _has_names(rows[above]))
             return number if _has_names(row) else next(named, number)

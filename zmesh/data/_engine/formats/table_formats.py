@@ -1,6 +1,7 @@
 """Reads Delta Lake and Iceberg tables, and writes Delta Lake tables, through their own libraries."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -77,9 +78,17 @@ def _scan_delta(tables: Sequence[Any], schema: pa.Schema) -> Iterator[Any]:
 def iceberg_source(identifier: str, catalog: Mapping[str, Any], options: Mapping[str, Any], wanted: int | None) -> Read:
     """Return the source of one snapshot of an Iceberg table. `options` are those of its scan."""
     from pyiceberg.catalog import load_catalog
+    from pyiceberg.expressions.visitors import bind
 
     with load_catalog(**catalog) as opened:
         scan = opened.load_table(identifier).scan(**options)
+        snapshot = scan.snapshot()
+        if scan.snapshot_id is not None and snapshot is not None and snapshot.schema_id is not None:
+            # PyIceberg binds the filter to the latest schema, in which a name may belong to another column.
+            metadata = scan.table_metadata.model_copy(update={"current_schema_id": snapshot.schema_id})
+            with suppress(ValueError):  # the filter uses later names
+                bind(metadata.schema(), scan.row_filter, scan.case_sensitive)
+                scan.table_metadata = metadata
         tasks = list(scan.plan_files())
     read = partial(_scan_iceberg, scan.table_metadata, scan.io, scan.projection(), scan.row_filter, scan.case_sensitive)
     return _source("read_iceberg", read, tasks, scan.projection().as_arrow(), wanted)
@@ -117,7 +126,9 @@ def write_delta(
         raise FileExistsError("the Delta table already exists; pass mode='append' or mode='overwrite'")
     if exists and mode == "ignore":
         return
-    stored = pa.schema(deltalake.DeltaTable(path, None, storage_options).schema().to_arrow() if exists else [])
+    target = deltalake.DeltaTable(path, None, storage_options) if exists else None
+    stored = pa.schema(target.schema().to_arrow() if target else [])
+    partitions = partition_by or (target.metadata().partition_columns if target else [])
     rows = pa.RecordBatchReader.from_stream(dataset)
     replaces_schema = mode == "overwrite" and schema_mode == "merge"
     fields = []
@@ -127,10 +138,38 @@ def write_delta(
             kind = _appended_type(field.name, kind, stored.field(field.name).type)
         fields.append(pa.field(field.name, kind))
     schema = pa.schema(fields)
-    batches = (part for batch in rows for part in conform(pa.table(batch), schema).to_batches())
+    errors: list[SchemaError] = []
+
+    def batches() -> Iterator[Any]:
+        try:
+            for batch in rows:
+                table = conform(pa.table(batch), schema)
+                _check_partitions(table, partitions)
+                yield from table.to_batches()
+        except SchemaError as error:
+            errors.append(error)
+            raise
+
     options: dict[str, Any] = {"mode": mode, "partition_by": partition_by, "storage_options": storage_options}
     options["schema_mode"] = "overwrite" if replaces_schema else "merge" if schema_mode == "merge" else None
-    deltalake.write_deltalake(path, pa.RecordBatchReader.from_batches(schema, batches), **options)
+    try:
+        deltalake.write_deltalake(path, pa.RecordBatchReader.from_batches(schema, batches()), **options)
+    except Exception:
+        if errors:  # deltalake keeps only the text
+            raise errors[0] from None
+        raise
+
+
+def _check_partitions(table: Table, names: Sequence[str]) -> None:
+    """Refuse partition values that would be read back as other values."""
+    for name in set(names) & set(table.column_names):
+        kind = blocks.canonical_type(table[name].type)
+        if kind == pa.binary() or pa.types.is_fixed_size_binary(kind):
+            raise SchemaError(f"the partition column {name!r} has bytes, which would change; convert them to strings")
+        if kind == pa.string() and "" in table[name].unique().to_pylist():
+            raise SchemaError(
+                f"the partition column {name!r} has an empty string, which Delta Lake reads as null; replace it first"
+            )
 
 
 def _appended_type(name: str, own: pa.DataType, stored: pa.DataType) -> pa.DataType:
