@@ -191,6 +191,17 @@ def test_delta_refuses_partition_values_that_would_change(tmp_path):
     assert data.read_delta(tmp_path).take_all() == [{"key": "a", "v": ""}]
 
 
+def test_times_ascend_in_an_avi_file_with_b_frames(tmp_path):
+    av = library("av")
+    with av.open(tmp_path / "a.avi", "w") as container:
+        stream = container.add_stream("libx264", rate=10, width=32, height=16, options={"x264-params": "b-adapt=0"})
+        for _ in range(30):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((16, 32, 3), np.uint8))))
+        container.mux(stream.encode())
+    starts = [row["frame_timestamp"][0] for row in data.read_videos(tmp_path, include_timestamps=True).take_all()]
+    assert np.diff(starts) == pytest.approx([0.1] * 29)
+
+
 def test_audio(tmp_path):
     stereo = np.array([[0.5, -0.25]] * 30)
     library("soundfile").write(tmp_path / "a.wav", stereo, 8000)

@@ -153,3 +153,9 @@ def test_a_date_begins_in_the_zone_of_the_times_it_is_compared_with(zone, tmp_pa
     assert source.filter(expr=a >= day).take_all() == later
     assert source.filter(expr=a.is_in([day])).take_all() == later[:1]
     assert source.filter(expr=a.cast("date32") <= a).count() == len(times)
+
+
+@pytest.mark.parametrize("filler", ["2026-01-31", dt.date(2026, 1, 31), dt.datetime(2026, 1, 31)])
+def test_a_filler_without_a_zone_is_in_that_of_the_column(filler):
+    source = data.from_arrow(pa.table({"a": pa.array([None], pa.timestamp("s", "Asia/Tokyo"))}))
+    assert str(source.with_column("a", a.fill_null(filler)).take()[0]["a"]) == "2026-01-31 00:00:00+09:00"

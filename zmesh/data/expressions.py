@@ -13,7 +13,7 @@ round.
 - `//` and `%` follow Python: `//` rounds down, and `%` has the sign of the divisor.
 - Comparisons and `is_in` compare integers exactly, even with floats. A decimal and a float are compared as floats, and
   a date and a timestamp as timestamps.
-- `fill_null` keeps the column's type if that can hold the value.
+- `fill_null` keeps the column's type if that can hold the value. A time without a zone is in the column's.
 - `floor`, `ceil` and `trunc` of integers are float64, so they overflow beyond `2**53`.
 - The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
   blocks. The result must fit in 64 bits, or 38 digits for decimals.
@@ -117,6 +117,14 @@ class Expr:
         if self._function is arithmetic.is_in:
             values = [values[0], [_as_time(value, values[0]) for value in values[1]]]
             values[1] = [value.as_py() if isinstance(value, pa.Scalar) else value for value in values[1]]
+        if self._function is arithmetic.fill_null and getattr(_type_of(values[0]), "tz", None):
+            times, filler = values
+            if (
+                isinstance(filler, Text | datetime.date)
+                and getattr(filler, "tzinfo", None) is None
+                and Text(filler) != "NaT"
+            ):
+                values = [times, temporal.parse_time(Text(filler), times.type).as_py()]
         is_comparison = self._function in (*_range_predicates(), pc.not_equal)
         if is_comparison:
             values = [_as_time(*values), _as_time(*reversed(values))]

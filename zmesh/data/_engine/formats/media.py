@@ -1,7 +1,9 @@
 """Decodes audio with soundfile, and video with PyAV."""
 
+import heapq
 import io
 import itertools
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,6 +17,7 @@ from zmesh.data._engine.formats.files import whole_file_pieces
 from zmesh.data._engine.formats.paths import File
 from zmesh.data._engine.pieces import Piece, SizeHints
 
+REORDERED_FRAMES_MAX = 16  # as in H.264
 FRAMES_PER_TABLE = 8
 # Playlists and similar formats could make FFmpeg open other files or URLs.
 _CONTAINERS = {"format_whitelist": "mov,matroska,avi,mpeg,mpegts,flv,asf,ogg,gif"}
@@ -38,6 +41,21 @@ def video_pieces(include_timestamps: bool, files: Sequence[File], wanted: int, s
     return [replace(piece, is_single_task=True) for piece in pieces]
 
 
+def _with_sorted_times(frames: Iterator[Any]) -> Iterator[Any]:
+    """Give frames ascending times. AVI has only decoding times, which are out of order if there are B-frames."""
+    waiting: deque[Any] = deque()
+    times: list[int] = []
+    for frame in itertools.chain(frames, [None]):
+        if frame is not None:
+            waiting.append(frame)
+            if frame.pts is not None:
+                heapq.heappush(times, frame.pts)
+        while len(waiting) > (0 if frame is None else REORDERED_FRAMES_MAX):
+            if waiting[0].pts is not None:
+                waiting[0].pts = heapq.heappop(times)
+            yield waiting.popleft()
+
+
 def read_video(include_timestamps: bool, file: File) -> Iterator[Table]:
     """Yield the frames of the first video stream of a file."""
     import av
@@ -53,7 +71,10 @@ def read_video(include_timestamps: bool, file: File) -> Iterator[Table]:
         with file.open() as stream, av.open(stream, "r", container_options=_CONTAINERS) as container:
             if not container.streams.video:
                 raise ValueError(f"{file.path} has no video stream")
-            rows = itertools.starmap(row, enumerate(container.decode(video=0)))
+            frames = container.decode(video=0)
+            if include_timestamps and container.format.name == "avi":
+                frames = _with_sorted_times(frames)
+            rows = itertools.starmap(row, enumerate(frames))
             while some := list(itertools.islice(rows, FRAMES_PER_TABLE)):
                 yield from_rows(some, "read_videos")
     except av.FFmpegError as error:
