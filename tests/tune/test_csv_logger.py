@@ -18,3 +18,10 @@ def test_text_cannot_become_a_formula_and_numbers_stay_numbers(tmp_path):
             ["'=a", "b", "c", "d", "config/e"],
             ["'=1+1", "-1.5e-09", "-2.0", "", "'-1+Größe"],
         ]
+
+
+def test_a_resumed_trial_keeps_its_rows_and_columns(tmp_path):
+    trial = types.SimpleNamespace(trial_id="0", local_path=str(tmp_path))
+    for result in ({"=a": 1, "b": 2}, {"b": 4, "=a": 3}):
+        CSVLoggerCallback().log_trial_result(0, trial, result)
+    assert (tmp_path / "progress.csv").read_text().split() == ["'=a,b", "1,2", "3,4"]

@@ -74,19 +74,27 @@ class CSVLoggerCallback(LoggerCallback):
 
     def log_trial_result(self, iteration: int, trial: "Trial", result: dict[str, Any]) -> None:
         """Write a row."""
-        row = flat(result)
-        begins = trial.trial_id not in self._columns
-        columns = self._columns.setdefault(trial.trial_id, list(row))
+        row = {_header(name): value for name, value in flat(result).items()}
         path = os.path.join(trial.local_path, "progress.csv")
-        with open(path, "w" if begins else "a", newline="", encoding="utf-8", errors="backslashreplace") as file:
+        with open(path, "a+", newline="", encoding="utf-8", errors="backslashreplace") as file:
             writer = csv.writer(file)
-            if begins:
-                writer.writerow(map(_cell, columns))
+            if not file.tell():
+                writer.writerow(row)
+            if trial.trial_id not in self._columns:  # a resumed trial keeps its file's columns
+                file.seek(0)
+                self._columns[trial.trial_id] = next(csv.reader(file))
+                file.seek(0, os.SEEK_END)
+            columns = map(_header, self._columns[trial.trial_id])
             writer.writerow(_cell(row.get(name)) for name in columns)
 
     def log_trial_end(self, trial: "Trial", failed: bool = False) -> None:
         """Discard the trial's column names."""
         self._columns.pop(trial.trial_id, None)
+
+
+def _header(name: Any) -> str:
+    """Return a column name as it is read back from the file."""
+    return _cell(name).encode(errors="backslashreplace").decode()
 
 
 def _cell(value: Any) -> str:
