@@ -182,3 +182,17 @@ def test_a_file_that_a_lifespan_has_read_is_loaded_again(tmp_path):
         for _ in range(8):
             with urlopen(f"{serve.address()}/", timeout=60) as response:
                 assert response.read() == weights
+
+
+def test_user_configs_that_differ_only_in_order_or_types_are_applied():
+    @serve.deployment
+    class Rules:
+        def reconfigure(self, config):
+            self.config = config
+
+        def __call__(self):
+            return repr(self.config)
+
+    for period, config in enumerate([{"a": [1], "b": 2}, {"b": 2, "a": [1]}, {"b": 2, "a": [True]}], 10):
+        handle = serve.run(Rules.options(user_config=config, health_check_period_s=period).bind())
+        assert handle.remote().result() == repr(config)

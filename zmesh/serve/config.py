@@ -423,7 +423,9 @@ def _warn_ignored(name: str, reason: str) -> None:
 def _is_same_value(old: Any, new: Any) -> bool:
     """Compare two values of an option. A `user_config` may hold arrays or objects without `==`, and 1 is not True."""
     if isinstance(old, dict) and isinstance(new, dict):
-        return old.keys() == new.keys() and all(_is_same_value(old[key], new[key]) for key in old)
+        return _is_same_value(list(old.items()), list(new.items()))
+    if isinstance(old, list | tuple) and type(old) is type(new):
+        return len(old) == len(new) and all(map(_is_same_value, old, new))
     with contextlib.suppress(Exception):
         if type(old) is type(new) and (old == new) is True:
             return True
