@@ -17,7 +17,7 @@ from zmesh.rl._learners.ppo import PPO
 
 
 class RandomTurns(rl.MultiAgentEnv):
-    """Observes, rewards and removes random agents, and records what each action should be learned from.
+    """Observes, rewards, removes and respawns random agents, and records what each action should be learned from.
 
     Each observation is a new serial number, in an array that is reused.
     """
@@ -51,7 +51,7 @@ class RandomTurns(rl.MultiAgentEnv):
         rewards = {agent: int(self.np_random.integers(9)) for agent in self.some(0.5) if agent not in self.finished}
         self.total += sum(rewards.values())
         observations, leaving, end = self.observe(), self.some(0.1), self.np_random.random()
-        self.finished.update(leaving)
+        self.finished = self.finished - self.seen.keys() | set(leaving)
         for agent, step in list(self.open.items()):
             step[2] += rewards.get(agent, 0)
             if agent in self.seen or agent in leaving or end < 0.1:
@@ -155,3 +155,8 @@ def test_a_callback_can_choose_the_policies_of_a_wrapped_pettingzoo_game():
     algo = rl.train(tictactoe.env, steps=1, train_batch_size=64, num_envs_per_env_runner=1, **options)
     assert {episode.total for episode in algo.episodes} == {0}, "an illegal move would cost 1"
     assert all(5 <= episode.length <= 9 for episode in algo.episodes)
+
+
+def test_training_no_policies_of_a_single_agent_causes_a_warning(caplog):
+    small_config("PPO", policies_to_train=[]).build_algo()
+    assert "policies_to_train has no effect" in caplog.text

@@ -138,6 +138,8 @@ class Algorithm:
         finally:
             if hasattr(env, "close"):
                 env.close()
+        if self._policy_agents is None and self._options["policies_to_train"] is not None:
+            warn_unused("policies_to_train", "the environment has a single agent")
         for spaces in self._spaces.values():
             if self.config.name == "SAC" and is_image_space(spaces.observation):
                 raise ConfigError("SAC does not support image observations. Use PPO, or use vector observations")
@@ -203,11 +205,13 @@ class Algorithm:
         options |= {name: value for name, value in named.items() if value is not None}
         options, missing = _stored_options.load_options(facts, options)
         made = cls(config_of(facts["algo"]).environment(found).set(**options))
-        made._missing = missing
+        made._missing, entropy = missing, made._entropy
         if facts["format"] == 1 and options.get("rl_module_spec"):  # the original seed recreates its random buffers
             made._entropy = facts["entropy"]
             made._build_learner()
         made._restore(facts, arrays)
+        if options.get("seed") != facts["options"].get("seed"):
+            made._entropy = entropy
         return made
 
     @property

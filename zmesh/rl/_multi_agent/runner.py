@@ -83,10 +83,10 @@ class MultiAgentEnvRunner(EnvRunner):
         return rows
 
     def _observe(self, at: int, rows: dict[Any, Array]) -> None:
-        """Complete the last step of each observed agent, and choose policies for those that are new."""
+        """Complete the last step of each observed agent, and start trajectories for new and respawned ones."""
         agents, episode = self._agents[at], self._running[at]
         for agent in self._turns[at].acting:
-            if agent not in agents:
+            if agent not in agents or agents[agent].is_finished:
                 name = episode.module_for(agent)
                 if name not in self._fitting[agent]:
                     raise ConfigError(f"policy_mapping_fn maps {agent!r} to {name!r}, which has different spaces")

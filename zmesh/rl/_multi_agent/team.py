@@ -178,7 +178,8 @@ class JointEnv:
     def step(self, actions: dict[Any, Any]) -> tuple[Any, ...]:
         """Take a step."""
         seen, rewards, terminated, truncated, info = self._env.step(actions)
-        self._turns.advance(seen, terminated, truncated)
+        for agent in self._turns.advance(seen, terminated, truncated):
+            self._states.pop(agent, None)  # it may respawn
         return seen, sum(rewards.values()), self._turns.is_over, False, info
 
 

@@ -36,8 +36,10 @@ class Turns:
         Raises:
             EnvError: The episode neither ends nor lets any agent act.
         """
-        self._live |= {agent: None for agent in observed if agent not in self._finished}
         ends_all = bool(terminated.get(ALL) or truncated.get(ALL))
+        if not ends_all:  # a finished agent respawns if it is observed without a flag
+            self._finished -= {agent for agent in observed if not (terminated.get(agent) or truncated.get(agent))}
+        self._live |= {agent: None for agent in observed if agent not in self._finished}
         self._finished.update(agent for flags in (terminated, truncated) for agent in flags if flags[agent])
         ended = {
             agent: bool(terminated.get(agent) or (terminated.get(ALL) and not truncated.get(agent)))
