@@ -12,6 +12,8 @@ import pytest
 pytest.importorskip("gymnasium", reason="in the extra `rl`")
 pytest.importorskip("torch", reason="in the extra `rl-torch`")
 
+from gymnasium import spaces
+
 from tests.rl.small import ALGORITHMS, TWO_POLICIES, outputs, random_features, small_config, untimed
 from zmesh import rl
 from zmesh.rl.config import config_of
@@ -69,3 +71,17 @@ def test_a_resumed_run_equals_the_original(algo, seed, tmp_path):
         assert (outputs(resumed) == outputs(original)).all(), "the loaded policy differs"
         np.testing.assert_equal(untimed(resumed.train()), untimed(original.train()), "the next iteration differs")
         assert (outputs(resumed) == outputs(original)).all(), "the next policy differs"
+
+
+def test_loading_with_another_seed_changes_the_run(tmp_path):
+    small_config("PPO").build_algo().save_to_path(tmp_path)
+    stored, same, other = (
+        untimed(rl.Algorithm.from_checkpoint(tmp_path, **options).train()) for options in ({}, {"seed": 0}, {"seed": 1})
+    )
+    assert stored == same != other
+
+
+def test_loading_restores_a_boolean_box(tmp_path):
+    space = spaces.Box(0, 1, (3,), bool)
+    small_config("PPO", env_config={"space": space}).build_algo().save_to_path(tmp_path)
+    assert rl.Algorithm.from_checkpoint(tmp_path).config.env_config["space"] == space

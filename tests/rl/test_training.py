@@ -272,7 +272,7 @@ class Endless(Corridor):
 def test_an_evaluation_may_take_steps_and_ends_if_episodes_do_not(caplog: pytest.LogCaptureFixture) -> None:
     evaluation = {"evaluation_duration": 9, "evaluation_duration_unit": "timesteps"}
     with rl.PPOConfig().environment(Target).evaluation(**evaluation).build_algo() as algo:
-        assert algo.evaluate()["env_runners"]["num_episodes"] == 5  # the step after an end only resets
+        assert algo.evaluate()["env_runners"]["num_episodes"] == 9
     algo = rl.train(Endless, steps=64, **SMALL)
     played = algo.evaluate()["env_runners"]
     assert played["num_episodes"] == 10

@@ -289,8 +289,13 @@ class EnvRunner:
     def play_steps(self, policy: Policy, seed: np.random.SeedSequence, steps: int) -> list[Episode]:
         """Run `steps` steps in total over all environments, and return the episodes that finished."""
         self._begin_evaluation(policy, seed)
+        episodes: list[Episode] = []
         with self._generators, one_thread():
-            return self._sample(policy, -(-steps // len(self._envs))).episodes
+            while steps > 0:
+                fragment = self._sample(policy, -(-steps // len(self._envs)))
+                steps -= int(fragment.real.sum())  # resets do not count
+                episodes += fragment.episodes
+        return episodes
 
     def _begin_evaluation(self, policy: Policy, seed: np.random.SeedSequence) -> None:
         """Start new episodes that do not depend on earlier evaluations."""

@@ -26,7 +26,7 @@ CODECS: dict[type, tuple[Callable[[Any], Any], Callable[..., Any]]] = {
         lambda value: [value.ravel().tolist(), value.dtype.str, value.shape],
         lambda items, dtype, shape: np.array(items, dtype).reshape(shape),
     ),
-    spaces.Box: (lambda box: [*_bounds(box), box.shape, box.dtype.str], spaces.Box),
+    spaces.Box: (lambda box: [*_bounds(box), box.shape, box.dtype.str], lambda *parts: _box(*parts)),
     spaces.Discrete: (lambda space: [int(space.n), None, int(space.start)], spaces.Discrete),
     spaces.MultiDiscrete: (lambda space: [space.nvec, space.dtype.str, None, space.start], spaces.MultiDiscrete),
     spaces.MultiBinary: (lambda space: [space.n], spaces.MultiBinary),
@@ -44,6 +44,12 @@ def _bounds(box: Any) -> list[Any]:
     pairs = (box.low, box.bounded_below, -np.inf), (box.high, box.bounded_above, np.inf)
     bounds = [limit if finite.all() else np.where(finite, limit, infinite) for limit, finite, infinite in pairs]
     return [bound.flat[0].item() if len(np.unique(bound)) == 1 else bound for bound in bounds]
+
+
+def _box(low: Any, high: Any, shape: tuple[int, ...], dtype: str) -> spaces.Box:
+    """Rebuild a Box, whose constructor rejects Boolean scalars as bounds."""
+    low, high = (int(bound) if isinstance(bound, bool) else bound for bound in (low, high))
+    return spaces.Box(low, high, shape, np.dtype(dtype).type)
 
 
 def encode(value: Any) -> Any:

@@ -225,8 +225,12 @@ class AlgorithmConfig(Mapping[str, Any]):
             callbacks_class: A class that defines the callbacks as methods.
             given: Individual callback functions, by name.
         """
-        made = None if callbacks_class is None else callbacks_class()
-        return self._set("callbacks", {**methods_of(made), **given})
+        if callbacks_class is not None and not callable(callbacks_class):
+            raise ConfigError(f"callbacks() takes a single class; got {callbacks_class!r}")
+        methods = methods_of(None if callbacks_class is None else callbacks_class())
+        for name in sorted(methods.keys() & given.keys()):
+            warn_unused(f"the method {name}", "the argument of the same name replaces it")
+        return self._set("callbacks", {**methods, **given})
 
     def framework(self, framework: str = "torch", **given: Any) -> Self:
         """Accept RLlib's `framework("torch")`, and warn about anything else."""
