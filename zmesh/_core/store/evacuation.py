@@ -97,7 +97,8 @@ class Evacuation:
                 f"{ours} object(s) that other hosts hold belong to programs on this node, and are lost when it stops"
             )
         notes += [
-            f"node {node.hex()} did not confirm that it has copied what it needs from this node"
+            f"node {node.hex()} did not confirm that it has copied what it needs from this node. If a program there "
+            "is suspended, its results that were stored here are lost, and only those of tasks can be recomputed"
             for node in self._asked or ()
         ]
         return LeaveReport(told.moved, told.lost + ours, notes)
