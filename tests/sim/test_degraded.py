@@ -66,6 +66,11 @@ def test_work_that_a_healthy_host_can_do_finishes(seed):
         run_seed(number)
 
 
+@pytest.mark.parametrize("number", [2298, 3027])
+def test_a_last_retry_waits_for_a_busy_host_if_its_own_is_known_to_be_broken(number):
+    run_seed(number)
+
+
 if __name__ == "__main__":
     failures = 0
     for number in range(int(sys.argv[1]), int(sys.argv[2]) + 1):

@@ -28,7 +28,7 @@ MEMORY_S = 60.0  # failures are forgotten this long after the last one, or after
 BLIND_HOSTS_MAX = 3  # after failing on this many, a task goes only to this host or to one that has run the function
 TRIED_HOSTS_MAX = 5  # after failing on this many, it is not the fault of the hosts
 # How long a task waits for a worker of another host: for a retry, for its last chance, and for its last chance while
-# its host keeps failing and other hosts are running the same function.
+# its host keeps failing and other hosts are running the same function, or have run one that fails there.
 RETRY_WAIT_S, LAST_WAIT_S, LAST_WAIT_MAX_S = 2.0, 10.0, 600.0
 
 
@@ -195,6 +195,10 @@ class HostFailures:
     def _is_sound(history: History, host: NodeID, now: float) -> bool:
         return now - history.failed_s.get(host, -inf) >= MEMORY_S and host not in history.streaks
 
+    def _is_broken(self, host: NodeID) -> bool:
+        """Return whether any function has lately kept failing on a host, but succeeded elsewhere."""
+        return any(host in one.streaks and one.streaks[host].is_reported for one in self._histories.values())
+
     def _runs_elsewhere(self, spec: Spec, history: History, now: float) -> bool:
         """Return whether a host without recent failures is running the function."""
         queue = self._victim.queues.get(spec.shape_key)
@@ -212,8 +216,8 @@ class HostFailures:
             history = self._histories.get(spec.function_name)
             if history is None or retry.task.state != QUEUED:
                 return
-            is_doomed = is_last and streak.tasks >= FAILURES_TO_AVOID
-            if is_doomed and now < since + LAST_WAIT_MAX_S and self._runs_elsewhere(spec, history, now):
+            is_doomed = streak.tasks >= FAILURES_TO_AVOID and self._runs_elsewhere(spec, history, now)
+            if is_last and now < since + LAST_WAIT_MAX_S and (is_doomed or all(map(self._is_broken, retry.hosts))):
                 history.expiry_s = max(history.expiry_s, now + MEMORY_S)
                 retry.timer = self._timers.set(now + LAST_WAIT_S, expire)
                 return
