@@ -24,6 +24,7 @@ from zmesh._core.links.direct_links import LINK_NAME
 from zmesh._core.records import Entry, Executing, Handle, Inputs, Limits, Spec, Task
 from zmesh._core.roles.client import ClientCore
 from zmesh._core.roles.node import NodeCore
+from zmesh._core.roles.status import NO_TRAFFIC
 from zmesh._core.roles.worker import WorkerCore
 from zmesh._core.timers import Timers
 from zmesh._wire import messages as m
@@ -380,6 +381,8 @@ class Simulation(UserCode, Network):
                         del self.makers[segment]
             case fx.UnhandledError():
                 pass  # programs let go of refs as they like
+            case fx.Warn() if NO_TRAFFIC in effect.text and (self.cuts or self.partitioned):
+                self._note(effect.text)  # the network really has stalled
             case fx.Warn() if self.warnings is not None:
                 self.warnings.append(effect.text)
             case fx.Warn():

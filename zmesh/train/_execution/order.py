@@ -29,7 +29,8 @@ class _ValuePickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, type) and value is not tuple:  # it may not be importable
             return tuple, (value.__name__,)
-        if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):  # its pickle contains an address
+        tensor: Any = getattr(sys.modules.get("torch"), "Tensor", ())
+        if isinstance(value, tensor):  # its pickle contains an address
             return tuple, (value.numpy(force=True),)
         return NotImplemented
 
