@@ -48,7 +48,6 @@ class Detours:
         self._hosts = hosts
         self._give_up = give_up
         self._stalled = stalled
-        self._timeouts: dict[NodeID, tuple[float, float]] = {}  # {connected member: (its first, its last) in a row}
         self._outages: dict[NodeID, Outage] = {}
         self._complaints: dict[NodeID, float] = {}  # when each member was last heard to give up on this node
 
@@ -73,29 +72,21 @@ class Detours:
         if outage is not None and now - outage.chosen_s >= NEXT_RELAY_S:
             self._choose(outage, now)
 
-    def timed_out(self, node: NodeID, now: float) -> None:
-        """This node has waited in vain for an acknowledgement."""
+    def timed_out(self, node: NodeID, now: float, retried_s: float = 0.0) -> None:
+        """This node has waited in vain for an acknowledgement, and has been retransmitting for `retried_s`."""
         self.repeated(node, now)
         outage = self._outages.get(node)
         if outage is None:
-            self._timed_out_connected(node, now)
+            if retried_s >= GIVE_UP_S and node in self._hosts:
+                self._stalled(node, now)
             return
         if outage.stalled_s is None:
             outage.stalled_s = now
         elif now - outage.stalled_s >= GIVE_UP_S:
             self._give_up(node, now)
 
-    def _timed_out_connected(self, node: NodeID, now: float) -> None:
-        self._timeouts = {other: times for other, times in self._timeouts.items() if now - max(times) < NEXT_RELAY_S}
-        if node in self._hosts:
-            first_s, _ = self._timeouts.get(node, (now, now))
-            self._timeouts[node] = first_s, now
-            if now - first_s >= GIVE_UP_S:
-                self._stalled(node, now)
-
     def recovered(self, node: NodeID) -> None:
         """An acknowledgement has arrived after a timeout."""
-        self._timeouts.pop(node, None)
         if node in self._outages:
             self._outages[node].stalled_s = None
 
@@ -109,6 +100,4 @@ class Detours:
 
     def forget(self, node: NodeID) -> None:
         """A member is connected again, or gone."""
-        if node not in self._hosts:
-            self._timeouts.pop(node, None)
         self._outages.pop(node, None)

@@ -69,6 +69,7 @@ class Link:
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
     progress_s: float = 0.0  # since when the same parcel has been the oldest one
     backoff_s: float = 0.0  # the timeout after a retransmission, until the next progress
+    stalled_s: float = 0.0  # the time of the first of these retransmissions
     resends: int = 0  # since the last progress or redial
     redial_after: int = REDIAL_RESENDS
 
@@ -160,6 +161,8 @@ class Links:
             if link.resends >= link.redial_after:
                 link.resends, link.redial_after = 0, min(2 * link.redial_after, REDIAL_RESENDS_MAX)
                 self._effects.append(Redial(link.node))
+            if not link.backoff_s:
+                link.stalled_s = now
             link.backoff_s = 2 * self._timeout_s(link)
             link.progress_s = now
             for parcel in itertools.islice(link.unacked, RESEND_FRAMES):
@@ -168,7 +171,7 @@ class Links:
                 self._post(link, link.unacked[-1])
             self._pump(link, now)
             if self._detours is not None:
-                self._detours.timed_out(link.node, now)
+                self._detours.timed_out(link.node, now, now - link.stalled_s)
 
     def reconnected(self, node: NodeID, now: float) -> None:
         """Our connection to that node was made anew: what was on the old one may be lost."""
