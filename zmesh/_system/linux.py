@@ -40,6 +40,7 @@ RECEIVE_FLAGS = 0x40000000  # MSG_CMSG_CLOEXEC: children do not inherit descript
 NVIDIA_GPUS = "/proc/driver/nvidia/gpus"
 AMD_NODES = "/sys/class/kfd/kfd/topology/nodes"
 OWN_DESCRIPTOR_DIRECTORIES = ("/dev/fd", "/proc/self/fd")  # through which a command line can name a descriptor
+KERNEL_DIRECTORIES = ("/proc/", "/sys/")  # whose files the kernel generates
 
 _MOUNTS = "/proc/self/mountinfo"
 _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034

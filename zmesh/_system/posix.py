@@ -42,6 +42,7 @@ RECEIVE_FLAGS = 0  # FramedSocket makes descriptors non-inheritable
 NVIDIA_GPUS = ""
 AMD_NODES = ""
 OWN_DESCRIPTOR_DIRECTORIES = ("/dev/fd",)
+KERNEL_DIRECTORIES = ()
 
 _F_PUNCHHOLE, _PUNCHHOLE = 99, struct.Struct("IIqq")  # struct fpunchhole: flags, reserved, offset, length
 _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED = 0, 1, struct.Struct("IIh16I")  # struct xucred: version, uid, groups

@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from zmesh import _system
+
 FILES_MAX = 10_000
 
 
@@ -19,7 +21,7 @@ class InputFiles:
         self._started_ns = time.time_ns()
         self._versions: dict[str, tuple[int, ...] | None] = {}  # by path; None for outputs and missing files
         self._is_recording = self._has_hook = False
-        self._excluded = ("/proc/", "/sys/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
+        self._excluded = (*_system.KERNEL_DIRECTORIES, sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"))
 
     @contextlib.contextmanager
     def recording(self, arguments: Iterable[object]) -> Iterator[None]:
