@@ -56,7 +56,9 @@ def test_minimize_needs_a_function_and_a_space() -> None:
 
 
 def test_trials_that_report_are_compared_and_the_bad_ones_end_early() -> None:
-    results = tune.minimize(curve, {"x": tune.uniform(0, 1)}, num_samples=30, metric="loss")
+    values = np.random.default_rng(0).random(30).tolist()
+    results = tune.minimize(curve, {"x": tune.grid_search(values)}, num_samples=1, metric="loss")
+    assert len(results) == 30
     lengths = [len(result.reports) for result in results]
     assert len(results.best.reports) == 10
     assert sum(lengths) < 30 * 10 / 2
