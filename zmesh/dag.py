@@ -67,7 +67,7 @@ class DAGNode:
                 results[node] = node._run(given, lambda value: _replaced(value, results))
         return results[self]
 
-    def experimental_compile(self, *args: Any, **kwargs: Any) -> "CompiledDAG":
+    def experimental_compile(self, *args: Any, enable_asyncio: bool = False, **kwargs: Any) -> "CompiledDAG":
         """Return this graph with the methods of Ray's compiled graphs. It runs on ordinary tasks and actor calls.
 
         The arguments configure Ray's channels, and have no effect: nothing limits the size or number of executions,
