@@ -38,7 +38,7 @@ class Family:
     by_size: list[ShapeKey] = field(default_factory=list)
     shown: dict[ShapeKey, None] = field(default_factory=dict)
     in_turn: list[ShapeKey] = field(default_factory=list)
-    is_changed: bool = False  # a timer is about to choose anew
+    is_changed: bool = False  # a timer is about to choose again
     turn_timer: int = 0
 
 
