@@ -112,6 +112,19 @@ zmesh.get(where.options(scheduling_strategy=On("{cluster.node_id(1)}", soft=Fals
         assert "/tmp/lib/rates.py on " in done.stderr
 
 
+def test_an_outdated_script_of_a_job_is_named():
+    with Cluster(2) as cluster:
+        cluster.up(0, None, "--num-cpus", "0")
+        cluster.up(1, 0)
+        cluster.await_members(0, 2)
+        for rates in ((1, 1), (2, 1)):
+            for host, rate in enumerate(rates):
+                shell(cluster, host, f"mkdir -p /tmp/job/lib; echo RATE = {rate} >/tmp/job/lib/rates.py")
+            done = cluster.hosts.run(0, ["env", "-C", "/tmp/job", ZMESH, "run", "--", "cat lib/*"])
+            assert done.stdout == "RATE = 1\n"
+            assert ("/tmp/job/lib/rates.py on " in done.stderr) == (rates[0] != rates[1])
+
+
 @pytest.mark.parametrize("port", ["sport 27702", "dport 27700"], ids=["objects", "messages"])
 def test_a_path_that_loses_large_packets_is_named(port):
     with Cluster(2) as cluster:

@@ -13,6 +13,7 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._jobs import outdated_scripts
 from zmesh._jobs.manager import ensure_manager, find_manager
 from zmesh._jobs.record import COPIES, FOLLOWED, PENDING, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
@@ -90,6 +91,8 @@ class Jobs:
                     f"working_dir {working_dir} is too large for a job: {len(package):,} bytes when packed, and the "
                     f"limit is {PACKAGE_BYTES_MAX:,}"
                 )
+        else:
+            environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
         job_id = check_id(job_id) if job_id else new_id()
         own = internal.node_info().id
         versions = cluster.python_versions()

@@ -13,7 +13,7 @@ import zipfile
 from zmesh import _system
 from zmesh._api import functions as api
 from zmesh._api.internal import python_path_here
-from zmesh._jobs import streams
+from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
 from zmesh._runtime.session.object_ref import ObjectRef
@@ -60,6 +60,7 @@ class JobRunner:
             OSError: Its working directory does not exist.
         """
         environment = dict(order.environment)
+        scripts = environment.pop(outdated_scripts.VARIABLE, "{}")
         if order.home != node:
             own = {key: value for key, value in os.environ.items() if key in _OF_A_HOST or key.startswith("XDG_")}
             others = {key: value for key, value in environment.items() if key not in _OF_A_HOST and key[:4] != "XDG_"}
@@ -90,6 +91,8 @@ class JobRunner:
         # The output of `zmesh run` must be complete, so the manager rotates its log as the client reads it.
         self._rotates = not order.metadata.keys() & {FOLLOWED, SEPARATE_STDERR}
         out, err = pipes[0][1], pipes[-1][1]
+        if order.home != node and not order.package:
+            os.write(err, os.fsencode(outdated_scripts.warning(directory, scripts, order.submitted_s)))
         self._pid = os.posix_spawn(
             "/bin/sh",
             ["sh", "-c", order.command],

@@ -1,0 +1,50 @@
+"""Detects that a job's directory on its host has other scripts than the directory from which it was submitted.
+
+The checksums travel in the job's environment, which the hosts of all releases store and pass on.
+"""
+
+import contextlib
+import json
+import os
+import re
+import zlib
+from pathlib import Path
+
+from zmesh._options.archives import BESIDE_BYTES_MAX, files_beside
+
+VARIABLE = "_ZMESH_JOB_SCRIPTS"
+SUFFIXES = (".py", ".sh", ".bash", ".R", ".jl", ".pl", ".m", ".sql", ".yaml", ".yml", ".toml", "Makefile", "Snakefile")
+TEXT_BYTES_MAX = 32_000  # Linux limits a variable to 128 KiB
+
+
+def checksums(directory: str, command: str) -> str:
+    """Describe the scripts that a command names, then as many others of its directory as fit."""
+    names = re.split(r"""[\s'";&|<>()=]+""", command)
+    with contextlib.suppress(OSError):
+        names += [file.name for file in files_beside(directory, ())] or os.listdir(directory)
+    found, room = {}, TEXT_BYTES_MAX
+    for name in dict.fromkeys(names):
+        if room > 0 and name.endswith(SUFFIXES) and (checksum := _checksum(Path(directory, name))) is not None:
+            found[name] = checksum
+            room -= len(json.dumps([name, checksum]))
+    return json.dumps(found)
+
+
+def warning(directory: str, submitted: str, submitted_s: float) -> str:
+    """Return a line about the first script that differs from its `checksums` and was not edited since, or ""."""
+    for name, checksum in json.loads(submitted).items():
+        path = Path(directory, name)
+        with contextlib.suppress(OSError):  # a missing script raises its own error
+            if path.stat().st_ctime < submitted_s and _checksum(path) not in (checksum, None):
+                return (
+                    f"zmesh: {path} on {os.uname().nodename} differs from the file on the host that submitted this "
+                    "job, so it may give other results. Update it, or upload the directory with --working-dir\n"
+                )
+    return ""
+
+
+def _checksum(path: Path) -> int | None:
+    with contextlib.suppress(OSError):
+        if path.is_file() and path.stat().st_size <= BESIDE_BYTES_MAX:
+            return zlib.crc32(path.read_bytes())
+    return None
