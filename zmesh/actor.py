@@ -482,9 +482,9 @@ class ActorMethod:
         """Return a node of a graph that calls the method when it is executed. See `zmesh.dag`."""
         from zmesh.dag import ClassMethodNode
 
-        return ClassMethodNode(
-            lambda resolve: self, args, kwargs, name=self._name, kill_actor=lambda: kill(self._handle)
-        )
+        node = ClassMethodNode(lambda resolve: self, args, kwargs)
+        node._name, node._handle = self._name, self._handle
+        return node
 
     def remote_each(self, each: list[tuple[Any, ...]]) -> "list[ObjectRef[Any]]":
         """Call a method that returns one ref once for each tuple of arguments.

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, Self
 
 from zmesh._api.objects import get
 from zmesh._runtime.session.object_ref import ObjectRef
+from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
 
 __all__ = [
@@ -143,7 +144,8 @@ class _UnboundMethod:
         def method_of(resolve: Callable[[Any], Any]) -> Any:
             return getattr(resolve(self._actor), self._name).options(**self._options)
 
-        self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call], self._name)
+        self._actor._last_call = call = ClassMethodNode(method_of, args, kwargs, [self._actor._last_call])
+        call._name = self._name
         return call
 
 
@@ -156,11 +158,11 @@ class ClassMethodNode(DAGNode):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         after: Sequence[DAGNode] = (),
-        name: str = "method",
-        kill_actor: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(args, kwargs)
-        self._method_of, self._after, self._name, self._kill_actor = method_of, after, name, kill_actor
+        self._method_of, self._after = method_of, after
+        self._name = "method"
+        self._handle: Any = None  # of an actor that exists outside the graph
 
     def _dependencies(self) -> list[DAGNode]:
         return [*self._after, *super()._dependencies()]
@@ -304,8 +306,8 @@ class CompiledDAG:
         """Release the graph's actors and arguments. Submitted calls still run, unless the actors are killed."""
         nodes, self._nodes = self._nodes, []
         for node in nodes if kill_actors else ():
-            if isinstance(node, ClassMethodNode):
-                node._kill_actor()
+            if isinstance(node, ClassMethodNode) and node._handle is not None:
+                kill(node._handle)
 
 
 def _label(node: DAGNode) -> str:
