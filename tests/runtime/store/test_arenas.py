@@ -3,6 +3,7 @@
 import contextlib
 import os
 import random
+import resource
 import subprocess
 import sys
 
@@ -20,6 +21,7 @@ from zmesh._runtime.store.spill_files import SpillDisk
 WEIGHTS = {"put": 30, "get": 30, "write": 8, "release": 25, "recycle": 12, "drop": 5, "trim": 1, "close": 1}
 SMALL_LIMITS = [
     (arenas, "LEASES_MAX", 2),
+    (arenas, "OPEN_MAX", 1),
     (extents, "ARENA_BYTES_MIN", 1),
     (mappings, "OWN_MAPPINGS_MAX", 1),
     (slabs, "FREE_SLABS_MAX", 1),
@@ -99,6 +101,20 @@ def test_a_survivor_keeps_only_its_own_memory(tmp_path, monkeypatch):
         node.call(lambda: node.server.drop_unused_of(ALICE, []))
         until(lambda: allocated_bytes(node) == 80 * 1024)
         assert (survivor == 20).all()
+
+
+def test_arenas_shrink_to_the_limit_on_file_sizes():
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    allocator = extents.Extents(1 << 30, os.close)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (300_000, before[1]))
+    try:
+        sizes = [extent.arena.size for extent in [allocator.allocate(70_000) for _ in range(3)]]
+        with pytest.raises(OSError, match="ulimit -f"):
+            allocator.allocate(400_000)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+        allocator.free_some()
+    assert sizes == [256 * 1024] * 3
 
 
 ORPHAN = """
