@@ -2,12 +2,15 @@
 
 import fcntl
 import logging
+import operator
 import os
 import sys
 from typing import Any
 
 _STYLES = {"StrFormatStyle": "{", "StringTemplateStyle": "$"}
 
+_settings_of = operator.attrgetter("level", "propagate", "handlers")
+_latest: "_Snapshot | None" = None
 _taken: list[str] = []  # the loggers that were set as in the program
 
 
@@ -16,12 +19,46 @@ def state() -> dict[str, Any]:
 
     A handler is [file or name of a stream, level, format, format of dates, style]. Other handlers are left out.
     """
-    loggers = {name: one for name, one in logging.root.manager.loggerDict.items() if isinstance(one, logging.Logger)}
-    return {
-        name: [one.level, one.propagate, [told for told in map(_describe, one.handlers) if told]]
-        for name, one in {"": logging.root, **loggers}.items()
-        if (one.level or one.handlers or not one.propagate) and name.partition(".")[0] != "zmesh"
-    }
+    global _latest
+    latest = _latest
+    if latest is None or latest.is_outdated():
+        latest = _latest = _Snapshot()
+    return latest.state
+
+
+class _Snapshot:
+    """The result of `state`, and what it depends on. Libraries such as torch create hundreds of loggers."""
+
+    def __init__(self) -> None:
+        self._registry = logging.root.manager.loggerDict.copy()
+        loggers = {"": logging.root} | {
+            name: one for name, one in self._registry.items() if isinstance(one, logging.Logger)
+        }
+        self._loggers = list(loggers.values())
+        self._settings = [(one.level, one.propagate, list(one.handlers)) for one in self._loggers]
+        self._streams = sys.stdout, sys.stderr
+        handlers = [handler for one in self._loggers for handler in one.handlers]
+        self._attributes = [
+            getattr(one, "__dict__", {}) for handler in handlers for one in (handler, handler.formatter)
+        ]
+        self._values = [dict(attributes) for attributes in self._attributes]
+        self.state = {
+            name: [one.level, one.propagate, [told for told in map(_describe, one.handlers) if told]]
+            for name, one in loggers.items()
+            if (one.level or one.handlers or not one.propagate) and name.partition(".")[0] != "zmesh"
+        }
+
+    def is_outdated(self) -> bool:
+        """Return whether a logger, handler or formatter may have changed."""
+        try:
+            return (
+                self._registry != logging.root.manager.loggerDict
+                or self._settings != list(map(_settings_of, self._loggers))
+                or self._streams != (sys.stdout, sys.stderr)
+                or self._values != self._attributes
+            )
+        except Exception:  # an attribute of a handler was replaced by something that cannot be compared
+            return True
 
 
 def _describe(handler: logging.Handler) -> list[Any]:

@@ -1,0 +1,31 @@
+"""The cached logging state of a program follows every change."""
+
+import io
+import logging
+import random
+import sys
+
+from zmesh._runtime.program import loggers
+
+
+def test_the_cached_state_equals_a_fresh_one_after_random_changes(monkeypatch):
+    rng = random.Random(0)
+    monkeypatch.setattr(logging.root.manager, "loggerDict", {})
+    streams = [io.StringIO(), io.StringIO()]
+    handlers = [logging.StreamHandler(stream) for stream in streams]
+    formatters = [logging.Formatter("%(name)s"), logging.Formatter("{message}", style="{")]
+    changes = [
+        lambda logger, handler: logger.setLevel(rng.randrange(50)),
+        lambda logger, handler: setattr(logger, "propagate", not logger.propagate),
+        lambda logger, handler: logger.addHandler(handler),
+        lambda logger, handler: logger.removeHandler(handler),
+        lambda logger, handler: handler.setLevel(rng.randrange(50)),
+        lambda logger, handler: handler.setFormatter(rng.choice(formatters)),
+        lambda logger, handler: handler.setStream(rng.choice(streams)),
+        lambda logger, handler: setattr(rng.choice(formatters), "datefmt", str(rng.random())),
+        lambda logger, handler: monkeypatch.setattr(sys, "stderr", rng.choice(streams)),
+    ]
+    for _ in range(500):
+        rng.choice(changes)(logging.getLogger(".".join(rng.choices("ab", k=rng.randint(1, 3)))), rng.choice(handlers))
+        assert loggers.state() == loggers._Snapshot().state
+    assert loggers.state() is loggers.state()
