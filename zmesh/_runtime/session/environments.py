@@ -131,10 +131,10 @@ class Environments:
         """
         if not (self._far_workers or (self.began and self._session.core.others_lack_files)):
             return self._program
-        paths = [getattr(module, "__file__", None) for module in sys.modules.copy().values()]
+        paths = (getattr(module, "__file__", None) for module in sys.modules.copy().values())
         with _packing:
             root = program_root()
-            files = archives.files_beside(root, [path for path in paths if path]) if root else []
+            files = archives.files_beside(root, filter(None, paths)) if root else []
             others = {"modules": outdated_modules.summary(root)}
             if not files:
                 return others

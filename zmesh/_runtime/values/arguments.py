@@ -64,7 +64,7 @@ def put_off(number: int, frame: FrameType | None) -> bool:
 
 def fill(values: tuple[Any, ...], found: list[Any]) -> tuple[Any, ...]:
     """Replace placeholders by the values of their dependencies."""
-    return tuple(found[value.index] if type(value) is Placeholder else value for value in values)
+    return tuple([found[value.index] if type(value) is Placeholder else value for value in values])
 
 
 def several(value: Any, count: int, name: str) -> list[Any] | Exception:

@@ -58,8 +58,10 @@ class TaskArguments:
             *spot, key = running.args
             key = (key, 0) if isinstance(key, int) else key
             args, kwargs = serialization.unpack_segment(self._view(running, spot, key))
-        place = calls.fill
-        return place(args, values), dict(zip(kwargs, place(tuple(kwargs.values()), values), strict=True))
+        if values:
+            args = calls.fill(args, values)
+            kwargs = kwargs and dict(zip(kwargs, calls.fill(tuple(kwargs.values()), values), strict=True))
+        return args, kwargs
 
     def _dependency(self, running: Running, status: int, value: Any, key: Any) -> Any:
         if status == INLINE:
