@@ -1,5 +1,6 @@
 """The `zmesh` command. Installed as the package zmesh_cli."""
 
+import gc
 import importlib
 import sys
 
@@ -10,4 +11,8 @@ def run() -> None:
         from zmesh._system.windows import MESSAGE
 
         sys.exit(f"zmesh: {MESSAGE}")
-    importlib.import_module(".main", __name__).main()
+    gc.disable()  # imports create many objects, and no garbage
+    main = importlib.import_module(".main", __name__).main
+    gc.freeze()
+    gc.enable()
+    main()

@@ -12,7 +12,7 @@ import dataclasses
 import functools
 import inspect
 import operator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 _MISSING = dataclasses.MISSING
 FEW = 10  # instances created before `__init__` is compiled; compiling costs about as much as creating these
@@ -73,11 +73,18 @@ else:
         return decorate
 
 
+def _is_pseudo_field(annotation: Any) -> bool:
+    if isinstance(annotation, str):
+        return "ClassVar" in annotation or "InitVar" in annotation or "KW_ONLY" in annotation
+    origin = getattr(annotation, "__origin__", annotation)
+    return origin in (ClassVar, dataclasses.InitVar, dataclasses.KW_ONLY) or type(origin) is dataclasses.InitVar
+
+
 def _check_supported(cls: type[Any], types: dict[str, Any], own: dict[str, Any], *, eq: bool, frozen: bool) -> None:
     """Raise TypeError if the class uses a feature that the standard decorator would handle differently."""
     problems = []
     for name, value in own.items():
-        if any(marker in str(types[name]) for marker in ("ClassVar", "InitVar", "KW_ONLY")):
+        if _is_pseudo_field(types[name]):
             problems.append(f"the annotation of {name}")
         if isinstance(value, dataclasses.Field):
             if not value.init and (value.default is not _MISSING or value.default_factory is not _MISSING):

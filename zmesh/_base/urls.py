@@ -7,19 +7,17 @@ from typing import Any, NamedTuple
 
 # A password may contain an unescaped "/" or "@", as the secret keys of AWS do; a token has no colon.
 # Credentials that were pasted or read from a file may have whitespace. pathlib leaves only one slash of a URL.
-_USER_INFO = re.compile(
-    r"""(?x) (?: (?<=://) | (?<=\w\w:/)(?!/) )
+_USER_INFO = r"""(?x) (?: (?<=://) | (?<=\w\w:/)(?!/) )
     (?: [^\s/:@]*:\S*
       | \s*[^\s/:@\[]*\s*:(?!\d+[\s/?,:)'"]) (?: \s*\S* | \S+(?:\s+[^\s/]\S*){1,3}? ) \s*
       | [^\s/]+\s*
     )@"""
-)
-_SECRET_OPTION = re.compile(r"(?i)([?&][\w.-]*(?:secret|token|passw|sig|credential|key)[\w.-]*=)[^&\s'\"]+")
+_SECRET_OPTION = r"(?i)([?&][\w.-]*(?:secret|token|passw|sig|credential|key)[\w.-]*=)[^&\s'\"]+"
 
 
 def redact(text: str) -> str:
     """Replace the credentials of every URL in a text with `***`."""
-    return _SECRET_OPTION.sub(r"\1***", _USER_INFO.sub("***@", text)) if ":/" in text else text
+    return re.sub(_SECRET_OPTION, r"\1***", re.sub(_USER_INFO, "***@", text)) if ":/" in text else text
 
 
 def redacted_repr(self: Any) -> str:
@@ -85,7 +83,7 @@ def without_credentials(url: str) -> str:
     parts = split_url(url)
     is_secret = parts.scheme in ("s3", "s3a", "http", "https")  # otherwise it names an account or a container
     user = "" if is_secret else parts.user_info.partition(":")[0]
-    options = "&".join(option for option in parts.query[1:].split("&") if not _SECRET_OPTION.match(f"&{option}"))
+    options = "&".join(option for option in parts.query[1:].split("&") if not re.match(_SECRET_OPTION, f"&{option}"))
     return str(parts._replace(user_info=user, query=options and f"?{options}"))
 
 

@@ -3,10 +3,14 @@
 Calls from the leaving host itself are still served, because the tasks and calls that must finish there may need them.
 """
 
-from zmesh._core.actors.server import ActorServer
+from typing import TYPE_CHECKING
+
 from zmesh._core.effects import Effect, Send
 from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 from zmesh._wire.messages.nodes import StateSaved
+
+if TYPE_CHECKING:
+    from zmesh._core.actors.server import ActorServer
 
 FINISH, MOVE = "finish", "move"  # an actor finishes its running calls; with MOVE, it also gives back the others
 
@@ -19,7 +23,7 @@ class LastState:
         leaver: who announced that its host leaves, or b"": the node, or the supervisor of a detached actor.
     """
 
-    def __init__(self, server: ActorServer, effects: list[Effect]) -> None:
+    def __init__(self, server: "ActorServer", effects: list[Effect]) -> None:
         self._server = server
         self._effects = effects
         self._can_save = False

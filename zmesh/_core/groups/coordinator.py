@@ -28,6 +28,9 @@ from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import UNIT, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import (
+    GAVE_UP,
+    HELD_BY_GROUPS,
+    NOT_FREE,
     AskGroup,
     BundlesReleased,
     Commit,
@@ -56,9 +59,6 @@ ENDED_MAX = 100  # groups that were removed, kept for the table
 
 PENDING, CREATED, RESCHEDULING = "PENDING", "CREATED", "RESCHEDULING"
 INFEASIBLE, REMOVED = "INFEASIBLE", "REMOVED"
-NOT_FREE = "the nodes that could hold its bundles are busy or leaving"
-HELD_BY_GROUPS = "placement groups hold the resources that its bundles need"
-GAVE_UP = "the search for a way to fit its bundles on the nodes gave up; use fewer bundle sizes, or add a node"
 
 
 @dataclass(slots=True)

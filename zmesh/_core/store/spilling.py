@@ -19,6 +19,7 @@ from math import inf
 
 from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.store import FULL, GONE, SPILL
 
 SPILL_ABOVE = 0.8  # of the store: from here on cold segments go, so that the next request finds room
 PLENTY_BELOW = 0.7  # of the store: up to here, clients get segments ahead of their need
@@ -35,8 +36,6 @@ WANTED_MAX = 256  # segments on their way to disk at once
 ROUND_S = 1e-4
 
 RESIDENT, SPILLED, READING, LOST = "resident", "spilled", "reading", "lost"
-
-FULL, SPILL, GONE = "full", "spill", "lost"  # why a request is refused: no room, no room on disk, no such bytes
 
 Then = Callable[[str, str], None]  # called with ("", "") when it may go on, else with why not, and a text
 

@@ -12,7 +12,6 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups.client_side import ClientGroups
-from zmesh._core.groups.coordinator import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
 from zmesh._core.objects.locations import Locations
 from zmesh._core.objects.references import References
 from zmesh._core.records import LEASED, QUEUED, WAITING, Creation, Entry, Handles, MethodCall, Task
@@ -25,6 +24,7 @@ from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, ObjectID, PeerID, node_peer, split_object_id
 from zmesh._wire.messages import PENDING, Shape
+from zmesh._wire.messages.groups import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
 from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskBooked, AskWhy, Because, Booked
 
 ANSWER_S = 1.0  # so long an answer is waited for; user code that never lets other threads run gives none either

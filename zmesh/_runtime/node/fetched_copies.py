@@ -11,7 +11,6 @@ from typing import Any
 from zmesh._core import effects as fx
 from zmesh._core.roles.node import NodeCore
 from zmesh._core.store.recycled_segments import RecycledSegments
-from zmesh._core.store.spilling import FULL
 from zmesh._core.timers import Timers
 from zmesh._runtime.network.bulk import Bulk
 from zmesh._runtime.network.curve import CurveKeys
@@ -19,6 +18,7 @@ from zmesh._runtime.store.extents import Extent
 from zmesh._runtime.store.server import SegmentServer
 from zmesh._runtime.store.slabs import segment_size
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, ObjectID, node_peer
+from zmesh._wire.messages.store import FULL
 
 SPARE_BYTES_SHARE = 4  # segments of dropped copies are kept for the next ones: at most capacity / 4
 # Unfinished copies cannot be spilled. If they filled two stores, neither host could restore what the other wants.

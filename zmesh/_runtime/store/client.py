@@ -23,7 +23,6 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh import _system
-from zmesh._core.store.spilling import FULL, GONE, SPILL
 from zmesh._runtime.host import descriptors
 from zmesh._runtime.store import forks
 from zmesh._runtime.store.arenas import Arenas, Descriptor, Slot
@@ -31,6 +30,7 @@ from zmesh._runtime.store.channel import Channel
 from zmesh._runtime.store.mappings import Mapping, OwnMappings
 from zmesh._runtime.store.slabs import FreeSlabs, Slab, allocate_pages, segment_size
 from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.store import FULL, GONE, SPILL
 from zmesh.exceptions import (
     LocalProtocolError,
     NotRunningError,

@@ -18,8 +18,6 @@ import msgpack
 from zmesh import _system
 from zmesh._base.dataclass import dataclass
 from zmesh._core.store.spilling import (
-    FULL,
-    GONE,
     RESIDENT,
     SPILLED,
     AskUnmap,
@@ -36,6 +34,7 @@ from zmesh._runtime.store.extents import Extent, Extents
 from zmesh._runtime.store.leases import Leases, Lessee
 from zmesh._runtime.store.spill_files import SpillDisk, Spilled, restore
 from zmesh._wire.ids import PeerID
+from zmesh._wire.messages.store import FULL, GONE
 
 LOST, NO_ROOM = -1, -2  # instead of an extent: the bytes are lost, or there is no room to read them from disk
 NEIGHBOURS_MAX = 32  # segments in one answer

@@ -11,6 +11,11 @@ from zmesh._wire.schema import Count, Empty, Shape, message
 
 GroupID = PeerID  # as long
 
+# Reasons for which a group is pending.
+NOT_FREE = "the nodes that could hold its bundles are busy or leaving"
+HELD_BY_GROUPS = "placement groups hold the resources that its bundles need"
+GAVE_UP = "the search for a way to fit its bundles on the nodes gave up; use fewer bundle sizes, or add a node"
+
 
 @message(53)
 class CreateGroup:
