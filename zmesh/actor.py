@@ -483,7 +483,7 @@ class ActorMethod:
         from zmesh.dag import ClassMethodNode
 
         node = ClassMethodNode(lambda resolve: self, args, kwargs)
-        node._name, node._handle = self._name, self._handle
+        node._name, node._kill_actor = self._name, lambda: kill(self._handle)
         return node
 
     def remote_each(self, each: list[tuple[Any, ...]]) -> "list[ObjectRef[Any]]":

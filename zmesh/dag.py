@@ -18,7 +18,6 @@ from typing import Any, NoReturn, Self
 
 from zmesh._api.objects import get
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.actor import kill
 from zmesh.exceptions import ConfigError
 
 __all__ = [
@@ -162,7 +161,7 @@ class ClassMethodNode(DAGNode):
         super().__init__(args, kwargs)
         self._method_of, self._after = method_of, after
         self._name = "method"
-        self._handle: Any = None  # of an actor that exists outside the graph
+        self._kill_actor: Callable[[], None] = lambda: None
 
     def _dependencies(self) -> list[DAGNode]:
         return [*self._after, *super()._dependencies()]
@@ -306,8 +305,8 @@ class CompiledDAG:
         """Release the graph's actors and arguments. Submitted calls still run, unless the actors are killed."""
         nodes, self._nodes = self._nodes, []
         for node in nodes if kill_actors else ():
-            if isinstance(node, ClassMethodNode) and node._handle is not None:
-                kill(node._handle)
+            if isinstance(node, ClassMethodNode):
+                node._kill_actor()
 
 
 def _label(node: DAGNode) -> str:
