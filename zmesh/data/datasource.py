@@ -1,18 +1,25 @@
 """Extension points, as in Ray Data: custom sources, partition columns from directories, and names of output files."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
+from typing import Any, Literal
 
 import pyarrow as pa
 
 from zmesh.data._engine.block_builder import from_batch
+from zmesh.data._engine.formats.files import read_files
+from zmesh.data._engine.formats.paths import File, as_endings, list_files, shuffle_files
 from zmesh.data._engine.formats.paths import Partitioning as Partitioning
 from zmesh.data._engine.formats.paths import PathPartitionFilter as PathPartitionFilter
 from zmesh.data._types import (
     Batch,
+    FileSystem,
+    PartitioningLike,
+    Paths,
 )
-from zmesh.data.context import DataContext
+from zmesh.data.context import DataContext, RandomSeedConfig
 
 
 @dataclass(frozen=True)
@@ -75,6 +82,82 @@ class Datasource:
     def get_name(self) -> str:
         """Return the name that `explain()` and `stats()` show."""
         return type(self).__name__.removesuffix("Datasource")
+
+
+class FileBasedDatasource(Datasource):
+    """Base class of sources for a custom file format.
+
+    A subclass implements `_read_stream(f, path)`, which yields the batches of one open file. `f` is a sequential
+    stream, decompressed according to the file's extension. For random access, also override
+    `_open_input_source(filesystem, path, **open_args)` to return `filesystem.open_input_file(path)`.
+
+    The arguments that are not listed here are those of `read_parquet`.
+
+    Args:
+        schema: Available to the subclass as `self._schema`.
+        open_stream_args: Arguments of the filesystem's `open_input_stream`, such as `compression`.
+
+    Raises:
+        FileNotFoundError: A path does not exist.
+    """
+
+    def __init__(
+        self,
+        paths: Paths,
+        *,
+        filesystem: FileSystem = None,
+        schema: pa.Schema | None = None,
+        open_stream_args: Mapping[str, Any] | None = None,
+        partition_filter: Callable[[list[str]], list[str]] | None = None,
+        partitioning: PartitioningLike = None,
+        ignore_missing_paths: bool = False,
+        shuffle: Literal["files"] | RandomSeedConfig | None = None,
+        include_paths: bool = False,
+        file_extensions: Sequence[str] | None = None,
+    ) -> None:
+        files = list_files(
+            paths,
+            as_endings(file_extensions),
+            filesystem,
+            partitioning,
+            include_paths=include_paths,
+            ignore_missing=ignore_missing_paths,
+            wanted=partition_filter,
+        )
+        self.__files = shuffle_files(files, shuffle)
+        self._filesystem = files[0].filesystem if files else filesystem
+        self._schema, self._open_stream_args = schema, open_stream_args or {}
+
+    def get_read_tasks(
+        self, parallelism: int, per_task_row_limit: int | None = None, data_context: DataContext | None = None
+    ) -> list[ReadTask]:
+        """Return up to `parallelism` tasks, each for consecutive files."""
+        reader = copy.copy(self)
+        reader.__files = []  # a task carries only its own
+        total, tasks = len(self.__files), []
+        count = min(parallelism, total)
+        for number in range(count):
+            files = self.__files[total * number // count : total * (number + 1) // count]
+            metadata = BlockMetadata(None, sum(file.size for file in files), [file.path for file in files])
+            read = partial(read_files, partial(_read_file, reader), files)
+            tasks.append(ReadTask(read, metadata, None, per_task_row_limit))
+        return tasks
+
+    def estimate_inmemory_data_size(self) -> int | None:
+        """Return the size of the files in bytes."""
+        return sum(file.size for file in self.__files)
+
+    def _open_input_source(self, filesystem: Any, path: str, **open_args: Any) -> pa.NativeFile:
+        return filesystem.open_input_stream(path, **open_args)
+
+    def _read_stream(self, f: pa.NativeFile, path: str) -> Iterable[Batch]:
+        raise NotImplementedError(f"{type(self).__name__} must implement _read_stream(f, path)")
+
+
+def _read_file(source: FileBasedDatasource, file: File) -> Iterator[pa.Table]:
+    with source._open_input_source(file.filesystem, file.path, **source._open_stream_args) as stream:
+        for batch in source._read_stream(stream, file.path):
+            yield from_batch(batch, "_read_stream")
 
 
 class FilenameProvider:

@@ -26,7 +26,7 @@ from zmesh.data._engine.formats import csv_inference, files, images, json_files
 from zmesh.data._engine.formats.inference import SchemaInference
 from zmesh.data._engine.formats.json_inference import JsonInference
 from zmesh.data._engine.formats.parquet import ParquetSource
-from zmesh.data._engine.formats.paths import File, list_files, shuffle_files
+from zmesh.data._engine.formats.paths import File, as_endings, list_files, shuffle_files
 from zmesh.data._engine.formats.sql import read_query
 from zmesh.data._engine.operations import Inspect
 from zmesh.data._engine.options import check_options, parse_resources
@@ -411,7 +411,7 @@ def read_parquet(
         )
     found = list_files(
         paths,
-        _extensions(file_extensions),
+        as_endings(file_extensions),
         filesystem,
         partitioning,
         include_paths=include_paths,
@@ -470,10 +470,6 @@ def _parquet_node(source: ParquetSource, *, may_narrow: bool, is_for_one_run: bo
     return replace(read, narrow=narrow, prune=prune) if may_narrow else read
 
 
-def _extensions(extensions: Sequence[str] | None) -> list[str]:
-    return [f".{one.lstrip('.').lower()}" for one in extensions or ()]
-
-
 def _with_read_options(node: Read, options: Mapping[str, Any]) -> Dataset:
     """Return the dataset of a source whose tasks have options."""
     given = {name: value for name, value in options.items() if value is not None}
@@ -493,7 +489,7 @@ def _pop_listing(paths: Paths, endings: Sequence[str], options: dict[str, Any], 
     extensions = options.pop("file_extensions", None)
     found = list_files(
         paths,
-        endings if extensions is None else _extensions(extensions),
+        endings if extensions is None else as_endings(extensions),
         options.pop("filesystem", None),
         options.pop("partitioning", "hive"),
         include_paths=options.pop("include_paths", False),

@@ -126,7 +126,7 @@ def track_file(path: str, first: int | None, tables: Iterable[Any]) -> Iterator[
     Args:
         first: The number of their first row in the file, or None if it is unknown.
     """
-    notes = _local.notes
+    notes = getattr(_local, "notes", None) or Diagnostics()  # a program may call a `ReadTask` itself
     notes.files.append((notes.rows, path, first))
     for table in tables:
         yield table

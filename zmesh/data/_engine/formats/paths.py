@@ -241,6 +241,13 @@ class PathPartitionFilter:
         return [path for path in paths if self.filter_fn(self.partitioning.columns_of(path))]
 
 
+def as_endings(extensions: Sequence[str] | None) -> list[str]:
+    """Return `file_extensions` as `list_files` takes them."""
+    return [
+        f".{one.lstrip('.').lower()}" for one in ([extensions] if isinstance(extensions, str) else extensions or ())
+    ]
+
+
 @redacted_errors()
 def list_files(
     paths: Paths,
