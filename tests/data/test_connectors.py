@@ -3,6 +3,7 @@
 import datetime as dt
 import functools
 import json
+import zipfile
 
 import pytest
 
@@ -87,6 +88,8 @@ def test_iceberg_with_deleted_rows_a_renamed_column_and_snapshots(tmp_path):
         catalog.create_namespace("shop")
         table = catalog.create_table("shop.sales", first.schema)
         assert read().take_all() == []
+        with pytest.raises(TypeError, match="row_filter must be"):
+            read(row_filter=col("id") > 1)
         table.append(first)
         snapshot = table.current_snapshot().snapshot_id
         table.delete("id = 2")
@@ -231,3 +234,84 @@ def test_a_corrupt_file_is_named_or_skipped(reader, package, save):
     with pytest.raises(ValueError, match="broken"):
         read(path).count()
     assert read(path, on_error="skip").count() == 0
+
+
+def check_truncations(read, path):
+    """Cut a file at several places. Return the rows of the whole file, and those of the last cut with skipping."""
+    content, rows = path.read_bytes(), read(path).count()
+    for share in (0.31, 0.83, 0.57):
+        path.write_bytes(content[: int(len(content) * share)])
+        with pytest.raises(ValueError, match=path.name):
+            read(path).count()
+    lenient = read(path, on_error="skip")
+    kept = lenient.count()
+    assert [error["file"] for error in lenient.errors()] == [str(path)]
+    return rows, kept
+
+
+@pytest.mark.parametrize("extension", ["wav", "rf64", "aiff", "flac", "ogg", "mp3"])
+def test_truncated_audio_is_an_error(extension, tmp_path):
+    path = tmp_path / f"a.{extension}"
+    library("soundfile").write(path, np.random.default_rng(0).uniform(-0.5, 0.5, 50_001), 16_000)
+    assert check_truncations(data.read_audio, path) == (1, 0)
+
+
+def write_noise(av, path, codec, options):
+    with av.open(path, "w", options=options) as container:
+        stream = container.add_stream(codec, rate=25, width=64, height=48)
+        for pixels in np.random.default_rng(0).integers(0, 256, (30, 48, 64, 3), np.uint8):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
+        container.mux(stream.encode())
+
+
+@pytest.mark.parametrize(
+    ("name", "codec", "options"),
+    [
+        ("a.mp4", "mpeg4", {"movflags": "faststart"}),
+        ("a.mov", "mpeg4", {"movflags": "frag_keyframe+empty_moov"}),
+        ("a.mkv", "mpeg4", {}),
+        ("a.mkv", "mpeg4", {"live": "1"}),
+        ("a.avi", "mpeg4", {}),
+        ("a.flv", "flv", {}),
+        ("a.wmv", "wmv2", {}),
+        ("a.mpg", "mpeg1video", {}),
+        ("a.vob", "mpeg2video", {}),
+        ("a.ts", "mpeg2video", {}),
+    ],
+)
+def test_truncated_video_is_an_error(name, codec, options, tmp_path):
+    write_noise(library("av"), tmp_path / name, codec, options)
+    rows, kept = check_truncations(data.read_videos, tmp_path / name)
+    assert 0 < kept < rows == 30
+
+
+def test_unknown_lengths_and_trailing_bytes_are_no_truncation(save, tmp_path):
+    library("soundfile").write(tmp_path / "a.wav", np.zeros(100), 8000)
+    content = (tmp_path / "a.wav").read_bytes()
+    save(content[:4] + b"\xff" * 4 + content[8:40] + b"\xff" * 4 + content[44:], "piped.wav")
+    save(content + b"some trailing text", "tagged.wav")
+    assert data.read_audio(tmp_path).take_batch()["amplitude"].shape == (3, 1, 100)
+    for name in ("a.mp4", "a.mkv", "a.avi"):
+        write_noise(library("av"), tmp_path / name, "mpeg4", {})
+        assert data.read_videos(save((tmp_path / name).read_bytes() + b"some trailing text", name)).count() == 30
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_escapes_in_a_workbook_are_decoded_once(is_shared, tmp_path):
+    stored = "a_x000D_b _x005F_x000D_ x005F_ _xD83D__xDE00_"
+    with zipfile.ZipFile(workbook(tmp_path, [["text"], [0]]) / "a.xlsx") as archive:
+        parts = {name: archive.read(name).decode() for name in archive.namelist()}
+    constants = library("openpyxl.xml.constants")
+    cell = '<c t="s"><v>0</v></c>' if is_shared else f'<c t="inlineStr"><is><t>{stored}</t></is></c>'
+    namespace = f'xmlns="{constants.SHEET_MAIN_NS}"'
+    parts["xl/worksheets/sheet1.xml"] = (
+        f"<worksheet {namespace}><sheetData>{f'<row>{cell}</row>' * 2}</sheetData></worksheet>"
+    )
+    parts["xl/sharedStrings.xml"] = f"<sst {namespace}><si><t>{stored}</t></si></sst>"
+    entry = f'<Override PartName="/xl/sharedStrings.xml" ContentType="{constants.SHARED_STRINGS}"/>'
+    parts["[Content_Types].xml"] = parts["[Content_Types].xml"].replace("</Types>", f"{entry}</Types>")
+    with zipfile.ZipFile(tmp_path / "a.xlsx", "w") as archive:
+        for name, text in parts.items():
+            archive.writestr(name, text)
+    text = "a\rb _x000D_ x005F_ \U0001f600"
+    assert data.read_excel(tmp_path).take_all() == [{text: text}]

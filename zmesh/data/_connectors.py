@@ -12,6 +12,7 @@ from zmesh.data._engine.plan import parse_columns
 from zmesh.data._types import FileOptions, Path, Paths, ReadOptions
 from zmesh.data._write import _absolute_path
 from zmesh.data.dataset import Dataset
+from zmesh.data.expressions import Expr
 from zmesh.data.sources import _accepts_parallelism, _read_files, _with_read_options
 
 
@@ -64,6 +65,8 @@ def read_iceberg(
         options: Options of the read tasks; see `read_parquet`.
     """
     require("read_iceberg", "pyiceberg")
+    if isinstance(row_filter, Expr):
+        raise TypeError(f"row_filter must be a string or a PyIceberg expression; pass {row_filter} to filter(expr=...)")
     scan: dict[str, Any] = {"selected_fields": tuple(parse_columns(selected_fields)), "snapshot_id": snapshot_id}
     scan |= {} if row_filter is None else {"row_filter": row_filter}
     return _with_read_options(

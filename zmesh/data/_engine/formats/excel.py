@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import re
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
@@ -51,8 +52,8 @@ def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> Rows:
             warn("cell error", f"{file.path}: cells with the error {cell.value} were read as null")
         elif cell.value is None and cell.data_type == "n":
             empty.add(cell.coordinate)
-        elif cell.value is not None and str(cell.value).strip():
-            rows.setdefault(cell.row, {})[cell.column] = cell.value
+        elif cell.value is not None and str(value := _unescaped(cell.value)).strip():
+            rows.setdefault(cell.row, {})[cell.column] = value
     for cell in _cells(file, content, sheet_name, skip_rows, data_only=False) if empty else ():
         if cell.data_type == "f" and cell.coordinate in empty:
             raise ValueError(
@@ -61,14 +62,42 @@ def _values(file: File, sheet_name: str | int | None, skip_rows: int) -> Rows:
     return rows
 
 
+def _unescaped(value: Any) -> Any:
+    """Decode the UTF-16 escapes in a string, such as `_x000D_` for a carriage return."""
+    if not isinstance(value, str) or "_x" not in value:
+        return value
+    units = re.sub(r"_x([0-9A-Fa-f]{4})_", lambda match: chr(int(match[1], 16)), value)
+    return units.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def _open_workbook(content: bytes, *, data_only: bool) -> Any:
+    """Return a workbook with its strings as stored. openpyxl drops the `_x005F_` that marks text as no escape."""
+    from openpyxl.cell.text import Text
+    from openpyxl.reader.excel import ExcelReader
+    from openpyxl.xml.constants import SHARED_STRINGS, SHEET_MAIN_NS
+    from openpyxl.xml.functions import iterparse
+
+    def read_strings() -> None:
+        if (part := reader.package.find(SHARED_STRINGS)) is None:
+            return
+        with reader.archive.open(part.PartName[1:]) as stream:
+            for _, node in iterparse(stream):
+                if node.tag == f"{{{SHEET_MAIN_NS}}}si":
+                    reader.shared_strings.append(Text.from_tree(node).content)
+                    node.clear()
+
+    reader = ExcelReader(io.BytesIO(content), read_only=True, data_only=data_only)
+    reader.read_strings = read_strings
+    reader.read()
+    return reader.wb
+
+
 def _cells(
     file: File, content: bytes, sheet_name: str | int | None, skip_rows: int, *, data_only: bool
 ) -> Iterator[Any]:
     """Yield the stored cells of a sheet, with either the results or the text of formulas."""
-    import openpyxl
-
     try:
-        with closing(openpyxl.load_workbook(io.BytesIO(content), read_only=True, data_only=data_only)) as book:
+        with closing(_open_workbook(content, data_only=data_only)) as book:
             sheet = _choose_sheet(book.worksheets, sheet_name, file)
             sheet.reset_dimensions()  # some writers store wrong ones, which would cut off rows
             for row in sheet.iter_rows(min_row=skip_rows + 1):
