@@ -12,6 +12,8 @@ pytestmark = pytest.mark.usefixtures("two_cpus")
 pa = pytest.importorskip("pyarrow", reason="in the extra `data`")
 pytest.importorskip("polars", reason="in the extra `data`")
 
+import numpy as np  # noqa: E402
+import pyarrow.parquet as pq  # noqa: E402
 
 from zmesh import data  # noqa: E402
 from zmesh.data import aggregate  # noqa: E402
@@ -159,3 +161,28 @@ def test_a_date_begins_in_the_zone_of_the_times_it_is_compared_with(zone, tmp_pa
 def test_a_filler_without_a_zone_is_in_that_of_the_column(filler):
     source = data.from_arrow(pa.table({"a": pa.array([None], pa.timestamp("s", "Asia/Tokyo"))}))
     assert str(source.with_column("a", a.fill_null(filler)).take()[0]["a"]) == "2026-01-31 00:00:00+09:00"
+
+
+@pytest.mark.parametrize("value", [0.1, 0.7, 2**24 + 1, 2**24, 1e300, 1e-300, Decimal("0.1"), np.float32(0.1)])
+def test_is_in_agrees_with_equality_for_float32(value):
+    table = pa.table({"a": pa.array([0, 0.1, 0.7, 2**24, float("inf")], pa.float32())})
+    assert where(a.is_in([value]), table, None) == where(a == value, table, None)
+
+
+def test_float32_is_compared_as_in_numpy(tmp_path):
+    values = np.float32([0.1, 0.7])
+    pq.write_table(pa.table({"a": values}), tmp_path / "a.parquet", row_group_size=1)
+    for sign in (operator.lt, operator.le, operator.eq, operator.ge):
+        for value in (0.1, 0.7):
+            assert data.read_parquet(tmp_path).filter(expr=sign(a, value)).count() == sign(values, value).sum()
+
+
+def test_numpy_days_are_literals():
+    table, day = pa.table({"a": [dt.datetime(2026, 1, 1), dt.datetime(2026, 1, 2)]}), np.datetime64("2026-01-02")
+    for condition in (a >= day, a.is_in([day]), a + np.timedelta64(1, "h") > day):
+        assert where(condition, table, None) == table[1:]
+
+
+def test_cases_of_different_types_are_named():
+    with pytest.raises(SchemaError, match=r"when.*'x' is string, 1 is int64"):
+        where(when(a > 0).then("x").otherwise(1).is_null(), pa.table({"a": [1]}), None)

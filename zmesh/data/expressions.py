@@ -12,7 +12,7 @@ round.
   digit of its type.
 - `//` and `%` follow Python: `//` rounds down, and `%` has the sign of the divisor.
 - Comparisons and `is_in` compare integers exactly, even with floats. A decimal and a float are compared as floats, and
-  a date and a timestamp as timestamps.
+  a date and a timestamp as timestamps. A Python `float` is rounded to float32 for a column of that type, as in NumPy.
 - `fill_null` keeps the column's type if that can hold the value. A time without a zone is in the column's.
 - `floor`, `ceil` and `trunc` of integers are float64, so they overflow beyond `2**53`.
 - The aggregations `sum` and `AbsMax` are exact for integers, decimals and durations, however the rows are divided into
@@ -56,6 +56,7 @@ from zmesh.data._types import (
     TypeLike,
 )
 from zmesh.data.datatype import DataType
+from zmesh.exceptions import SchemaError
 
 Text = str  # the property `str` of Expr hides the type there
 _TEXT_MAX = 2000  # characters; each part of a long expression would otherwise repeat all the text below it
@@ -165,10 +166,9 @@ class Expr:
         if type(found[0]) is datetime.date and isinstance(value, Text):
             with contextlib.suppress(ValueError):
                 value = datetime.date.fromisoformat(value)
-        if isinstance(found[0], float) and isinstance(value, int | float | Decimal) and function is pc.equal:
-            value = (
-                float(np.float32(value)) if abs(float(value)) < 1e38 and float(np.float32(value)) in found else value
-            )  # as `is_in` may round it
+        is_float = isinstance(found[0], float) and isinstance(value, float)
+        if is_float and _range_predicates()[function](*found, arithmetic.nearest_float32(value)):
+            return True  # the column may be float32
         if {type(found[0]), type(value)} == {Decimal, float}:
             found, value = (float(found[0]), float(found[1])), float(value)  # as `compute` compares them
         try:
@@ -371,7 +371,11 @@ def _choose(parts: Sequence[Expr], column: Callable[[str], Any], step: int | Non
         rows, done = remaining[is_true], count - len(remaining)
         positions[rows], remaining = np.arange(done, done + len(rows)), remaining[~is_true]
         results.append(pa.table({"then": evaluate(value, rows)}))
-    unify_schemas([result.schema for result in results], [*map(repr, parts[1::2]), "None"])  # even of unused cases
+    try:
+        unify_schemas([result.schema for result in results])  # even of unused cases
+    except SchemaError:
+        kinds = ", ".join(f"{value} is {result[0].type}" for value, result in zip(parts[1::2], results, strict=False))
+        raise SchemaError(f"the values of when() have no common type: {kinds}; cast them to one") from None
     values = concat_tables(results)[0].take(arrow_numpy.array(positions))
     return values if names else values[0]
 
@@ -540,9 +544,16 @@ def _without_type(function: Callable[..., Any], values: list[Any], nulls: Any) -
         return nulls
 
 
+def _from_numpy_time(value: Any) -> Any:
+    """Return a NumPy time in a unit that Arrow lacks, such as days, as a Python one; anything else as it is."""
+    if isinstance(value, np.datetime64) and np.datetime_data(value.dtype)[0] in "YMWDhm":
+        return value.item()
+    return value.item() if isinstance(value, np.timedelta64) and np.datetime_data(value.dtype)[0] in "WDhm" else value
+
+
 def _as_time(value: Any, other: object) -> Any:
     """Return a text or date that is compared with times as one of them; anything else as it is."""
-    kind = _type_of(other)
+    kind, value = _type_of(other), _from_numpy_time(value)
     kind = kind.value_type if pa.types.is_dictionary(kind) else kind
     if getattr(kind, "tz", None) and (type(value) is datetime.date or pa.types.is_date(_type_of(value))):
         return temporal.start_of_day(value, kind.tz)
@@ -585,7 +596,7 @@ def col(name: str) -> Expr:
 
 def lit(value: object) -> Expr:
     """Return an expression with the same value for every row."""
-    return Expr(_identity, [value], repr(value))
+    return Expr(_identity, [_from_numpy_time(value)], repr(value))
 
 
 def when(condition: Expr) -> _When:

@@ -75,6 +75,7 @@ def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
     is_ordered = any(categories.is_ordered(value.type) for value in (one, two) if _is_arrow(value))
     if is_ordered and function not in (pc.equal, pc.not_equal):
         one, two = _category_ranks(one, two)
+    one, two = _in_precision_of(two, one), _in_precision_of(one, two)
     one, two = _in_one_zone(operand(one), operand(two))
     if isinstance(one.type, pa.BaseExtensionType) and one.type == two.type and not blocks.is_tensor_or_object(one.type):
         one, two = (value.value if isinstance(value, pa.Scalar) else _column(value).storage for value in (one, two))
@@ -97,6 +98,19 @@ def compare(function: Callable[[Any, Any], Any], one: Any, two: Any) -> Any:
         pc.if_else(is_tie, _float64(value), zero) if pa.types.is_floating(value.type) else value for value in (one, two)
     )
     return pc.if_else(is_tie, function(*(value.cast(pa.decimal128(38, 0)) for value in exact)), function(*rounded))
+
+
+def _in_precision_of(column: Any, value: Any) -> Any:
+    """Round a Python float that is compared with float32 to that type, as NumPy does. Return anything else as it is."""
+    is_rounded = isinstance(value, float) and _is_arrow(column) and operand(column).type == pa.float32()
+    return nearest_float32(value) if is_rounded else value
+
+
+def nearest_float32(value: float) -> float:
+    """Return a number rounded to float32, or unchanged if it is outside the range of that type."""
+    with np.errstate(all="ignore"):
+        rounded = float(np.float32(value))
+    return rounded if rounded and math.isfinite(rounded) else value
 
 
 def _in_one_zone(one: Any, two: Any) -> tuple[Any, Any]:
@@ -240,6 +254,8 @@ def is_in(value: Any, values: Sequence[Any]) -> Any:
         return pc.is_in(value, arrow_numpy.array(list(values)))
     numbers = [one for one in wanted if one is not None]
     if pa.types.is_floating(kind):
+        numbers = [_in_precision_of(value, one) for one in numbers]
+        value, kind = _float64(value), pa.float64()
         held: list[Any] = [float(one) for one in numbers if not isinstance(one, int) or float(one) == one]
         held += [0.0, -0.0] if 0 in held else []  # Arrow tells them apart
     elif pa.types.is_integer(kind):
