@@ -195,3 +195,23 @@ def test_expressions_agree_with_python(values, expression, expected):
 def test_a_hexadecimal_string_does_not_wrap_around(text, kind):
     with pytest.raises(OverflowError, match=text):
         data.from_items([{"a": text}]).with_column("b", A.cast(kind)).take_all()
+
+
+@pytest.mark.parametrize("kind", ["parquet", "csv", "json"])
+def test_a_file_that_is_listed_twice_keeps_both_places(kind, tmp_path):
+    for number in (1, 2):
+        getattr(data.from_items([number]), f"write_{kind}")(tmp_path / str(number))
+    for order in ([1, 2, 1], [1, 1, 2, 1, 2, 2]):
+        source = getattr(data, f"read_{kind}")([tmp_path / str(number) for number in order])
+        assert [row["item"] for row in source.take_all()] == order
+
+
+def test_the_rows_of_a_union_have_all_columns(save):
+    first, second = data.from_items([{"a": 1}]), data.from_items([{"b": 2}])
+    files = data.read_csv(save("b\n2\n")), data.read_json(save('{"b": 2}', "b.json")).filter(expr="b > 0")
+    for other in (second, second.map(dict).materialize(), *files):
+        for both in (first.union(other), first.map(dict).union(other)):
+            assert both.take_all() == [{"a": 1, "b": None}, {"a": None, "b": 2}]
+            assert both.map(lambda row: {"c": row["b"] or row["a"]}).sum("c") == 3
+        batches = first.union(other).iter_batches(batch_size=1, batch_format="pyarrow")
+        assert [batch.schema for batch in batches] == [pa.schema({"a": pa.int64(), "b": pa.int64()})] * 2

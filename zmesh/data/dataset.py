@@ -325,7 +325,11 @@ class Dataset:
         return self._derive(Limit(self._node, int(limit)))
 
     def union(self, *other: "Dataset") -> "Dataset":
-        """Append the rows of other datasets."""
+        """Append the rows of other datasets. A column that only some of them have is null in the others.
+
+        The columns that a user function returns are unknown until it runs, so they are only added to later datasets.
+        To add them to all rows, call `materialize()` on its result first.
+        """
         return self._derive(plan.union_node(self._node, *plan.nodes_of(other)))
 
     def zip(self, *other: "Dataset") -> "Dataset":

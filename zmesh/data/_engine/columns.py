@@ -15,7 +15,7 @@ from zmesh.data._engine.block_builder import align, build_column, from_series
 from zmesh.data._engine.grouping import aggregate_block
 from zmesh.data._engine.lazy_modules import pl
 from zmesh.data._engine.pieces import Block
-from zmesh.data._engine.schemas import unify_schemas
+from zmesh.data._engine.schemas import conform, unify_schemas
 from zmesh.data._engine.sorting import Order
 from zmesh.data._engine.task_context import TaskContext
 
@@ -82,6 +82,11 @@ def select(names: Sequence[str], table: Table | Frame, task: TaskContext) -> Tab
 def reorder(names: Sequence[str], table: Table, task: TaskContext) -> Table:
     """Return the table with these columns in this order; those that it lacks are null."""
     return pa.table({name: table[name] if name in table.column_names else pa.nulls(len(table)) for name in names})
+
+
+def with_nulls(types: Mapping[str, pa.DataType], table: Table, task: TaskContext) -> Table:
+    """Return the table with these columns first; those that it lacks are nulls of the given types."""
+    return conform(table, pa.schema({**types, **{field.name: field.type for field in table.schema}}))
 
 
 def drop(names: Sequence[str], table: Table, task: TaskContext) -> Table:

@@ -3,14 +3,16 @@
 import functools
 import itertools
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Container, Generator, Iterable, Iterator
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
+import pyarrow as pa
+
 from zmesh.data._engine import exchange, streamed_joins
 from zmesh.data._engine.aliases import Table
-from zmesh.data._engine.columns import identity
+from zmesh.data._engine.columns import identity, with_nulls
 from zmesh.data._engine.dependencies import modules_to_preload
 from zmesh.data._engine.formats.inference import SchemaInference, scan_results
 from zmesh.data._engine.operations import Filter, Select
@@ -23,9 +25,21 @@ from zmesh.data._engine.pieces import (
     pass_through,
 )
 from zmesh.data._engine.pipeline import Pipeline
-from zmesh.data._engine.plan import Apply, Exchange, JoinNode, Limit, Materialized, Node, Read, Union, task_cpus
-from zmesh.data._engine.pushdown import optimize
-from zmesh.data._engine.schemas import as_floats, promoted_columns
+from zmesh.data._engine.plan import (
+    Apply,
+    Exchange,
+    JoinNode,
+    Limit,
+    Materialized,
+    Node,
+    Read,
+    Union,
+    inputs_of,
+    task_cpus,
+    with_inputs,
+)
+from zmesh.data._engine.pushdown import optimize, output_columns
+from zmesh.data._engine.schemas import as_floats, promoted_columns, unify_schemas
 from zmesh.data._engine.settings import (
     RunSettings,
 )
@@ -33,6 +47,7 @@ from zmesh.data._engine.shared_plans import optimize_shared
 from zmesh.data._engine.steps import Step
 from zmesh.data._engine.task_context import TaskContext
 from zmesh.exceptions import (
+    SchemaError,
     TaskError,
 )
 
@@ -83,8 +98,7 @@ def _execute(
     if isinstance(node, Materialized):
         yield from node.blocks
     elif isinstance(node, Union):
-        for one in node.inputs:
-            yield from _execute(one, settings, rows_max, retains_blocks=retains_blocks)
+        yield from _execute_union(node, settings, rows_max, retains_blocks)
     elif isinstance(node, Limit):
         yield from _execute_limit(node, settings)
     else:
@@ -255,6 +269,43 @@ def _infer_schema(node: Read, inference: SchemaInference, settings: RunSettings,
             run = Pipeline(iter(scans), line, settings, None, node, may_skip=False, keeps_order=True)
             tables = [block.table() for block in run.blocks()]
         inference.add_results(scan_results(tables))
+
+
+def _execute_union(node: Union, settings: RunSettings, rows_max: int | None, retains_blocks: bool) -> Iterator[Block]:
+    """Yield the blocks of each input, with nulls for the columns that the others are known to have."""
+    types: dict[str, pa.DataType] = {}
+    for one in node.inputs:
+        types |= _expected_types(one, types, settings)
+    for one in node.inputs:
+        line = [Chain((Step("union", functools.partial(with_nulls, {**types}), keeps_rows=True),), Resources())]
+        lacks_columns = functools.partial(_lacks_columns, {*types})
+        with closing(_execute(one, settings, rows_max, retains_blocks=retains_blocks)) as source:
+            for is_lacking, run in itertools.groupby(source, lacks_columns):
+                for block in Pipeline(map(Piece.of, run), line, settings, None, None).blocks() if is_lacking else run:
+                    types |= {field.name: field.type for field in block.schema if block.rows}
+                    yield block
+
+
+def _lacks_columns(names: set[str], block: Block) -> bool:
+    return bool(block.rows) and not names <= {*block.schema.names}
+
+
+def _expected_types(node: Node, known: Container[str], settings: RunSettings) -> dict[str, pa.DataType]:
+    """Return the further columns of a plan that can be found without running a step. An unknown type is null."""
+    sizes = _size_hints([Chain((), Resources())], settings, False)
+
+    def with_names(one: Node) -> Node:
+        if isinstance(one, Read) and one.inference is not None and not output_columns(one):
+            from_paths = (name for file in one.inference.found for name in file.extra)
+            return replace(one, names=[*dict.fromkeys([*_known_schemas(one, settings, sizes)[0].names, *from_paths])])
+        return with_inputs(one, [*map(with_names, inputs_of(one))])
+
+    types = {}
+    with suppress(RecursionError, SchemaError):  # the run reports types that conflict, if it needs a common one
+        types = {name: pa.null() for name in output_columns(with_names(node)) or () if name not in known}
+        schema = unify_schemas(_known_schemas(node, settings, sizes) if types else [])
+        types |= {field.name: field.type for field in schema if field.name in types}
+    return types
 
 
 def _execute_limit(node: Limit, settings: RunSettings) -> Iterator[Block]:

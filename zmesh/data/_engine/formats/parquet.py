@@ -2,7 +2,6 @@
 
 import itertools
 import logging
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
@@ -222,15 +221,15 @@ class ParquetSource:
             yield number, rows, sum(own[number] for own in sizes), first
 
     def _piece(self, groups: list[Any], small: Mapping[str, tuple[pa.Schema, int]]) -> Piece:
-        lengths: Counter[str] = Counter()
-        by_file: dict[str, tuple[File, int, list[int]]] = {}
-        for file, number, rows, _, first in groups:
-            lengths[file.path] += rows
-            by_file.setdefault(file.path, (file, first, []))[2].append(number)
-        files = tuple((file, first, tuple(numbers)) for file, first, numbers in by_file.values())
+        files, partial_paths = [], set()
+        for _, run in itertools.groupby(groups, lambda group: id(group[0])):  # a path may be listed more than once
+            (file, *_), numbers, lengths, _, firsts = zip(*run, strict=True)
+            files.append((file, firsts[0], numbers))
+            if file.path not in small or small[file.path][1] != sum(lengths):
+                partial_paths.add(file.path)
         rows, size = (sum(group[index] for group in groups) for index in (2, 3))
         where = describe_files([file for file, _, _ in files])
-        whole = {path: small[path] for path in lengths if path in small and small[path][1] == lengths[path]}
+        whole = {file.path: small[file.path] for file, _, _ in files if file.path not in partial_paths}
         return Piece(
             partial(self._read_bundles, files, whole),
             (),
