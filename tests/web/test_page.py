@@ -198,3 +198,19 @@ def save_pictures(folder: str, scenes: list[str]) -> None:
 
 if __name__ == "__main__":  # python -m tests.web.test_page FOLDER [SCENE ...]
     save_pictures(sys.argv[1], sys.argv[2:] or list(SCENES))
+
+
+def test_the_reason_for_which_a_host_is_avoided_is_shown(tab):
+    reason = "simulate keeps failing here, but not elsewhere: OSError: [Errno 28] No space left on device"
+
+    class Troubled(Simulated):
+        def hosts(self, **query):
+            page = super().hosts(**query)
+            page["rows"][1]["problem"] = reason
+            return page
+
+    tab.open("about:blank")
+    with Served(Troubled("failures", Clock())) as served:
+        tab.look()
+        tab.open(served.address + "#/hosts")
+        tab.until(reason)
