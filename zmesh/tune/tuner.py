@@ -251,9 +251,8 @@ class Tuner:
                     f"got domains for {', '.join(unknown)}"
                 )
         samples, total = config.num_samples, None if config.num_samples == -1 else config.num_samples
-        if isinstance(
-            inner := _without_limiter(searcher), BasicVariantGenerator
-        ):  # it counts by itself, as grids have more points
+        inner = _without_limiter(searcher)
+        if isinstance(inner, BasicVariantGenerator):  # it counts by itself, as grids have more points
             samples, total = -1, inner.total
         return StudyConfig(
             searcher=searcher,

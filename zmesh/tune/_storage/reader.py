@@ -1,7 +1,7 @@
 """Reads `study.db` without locking it, so the experiment may still be running."""
 
 import contextlib
-import json
+import logging
 import os
 import pathlib
 import sqlite3
@@ -16,11 +16,14 @@ from zmesh._runs.checkpoints import LENT_DIR, Checkpoint, folder_name, is_lent_p
 from zmesh._runs.settings import CheckpointConfig
 from zmesh._runs.storage import Storage, is_url, plain_path
 from zmesh.exceptions import ConfigError
+from zmesh.tune._storage import exact_metrics
 from zmesh.tune._storage.schema import (
     FILE,
     connect_to_read,
 )
 from zmesh.tune.experiment import Trial
+
+_log = logging.getLogger("zmesh.tune")
 
 
 @contextlib.contextmanager
@@ -95,6 +98,7 @@ def load_trials(
     for number, trial_id, status, state in connection.execute("select number, trial_id, status, state from trial"):
         trials[number] = Trial(number=number, trial_id=trial_id, status=status, **stored.loads(state))
     rows = connection.execute("select * from report order by trial, iteration")
+    exact, failures = exact_metrics.read(connection), dict[str, str]()
     for number, iteration, timestamp, seconds, metrics, path in rows:
         trial = trials[number]
         checkpoint = elsewhere.get((number, iteration))
@@ -111,7 +115,10 @@ def load_trials(
             is_complete = is_uploaded is None or is_uploaded(number, iteration, timestamp)
             if is_complete and os.path.normpath(place) in remote_folders():
                 checkpoint = stored_in(storage.child(place))
-        trial.add((iteration, timestamp, seconds, json.loads(metrics), checkpoint))
+        values = exact_metrics.decode(metrics, exact.pop((number, iteration, timestamp), None), failures)
+        trial.add((iteration, timestamp, seconds, values, checkpoint))
+    for name, reason in failures.items():
+        _log.warning("the stored metric %r is available only as JSON, with strings for objects: %s", name, reason)
     for trial in trials.values():
         if not trial.is_finished():
             trial.undo_copy()  # the checkpoint that it borrowed is not stored with it

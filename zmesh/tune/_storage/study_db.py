@@ -37,7 +37,7 @@ from zmesh._runs.checkpoints import (
 )
 from zmesh._runs.storage import Storage
 from zmesh.exceptions import ConfigError, MeshError, ObjectLostError
-from zmesh.tune._storage import optuna_views
+from zmesh.tune._storage import exact_metrics, optuna_views
 from zmesh.tune._storage.backups import BackupManager, Statement, snapshot
 from zmesh.tune._storage.optuna_views import config_text
 from zmesh.tune._storage.reader import load_goals, load_settings, load_trials
@@ -216,7 +216,7 @@ class StudyDB:
             connection, ours, self._is_in_memory = connect(":memory:"), (0, 0), True
         if not any(ours):
             marks = f"pragma application_id={max(0, int(time.time()) - EPOCH_S)}; pragma user_version=1;"
-            connection.executescript(f"begin; {TABLES} {optuna_views.TABLES} {marks} commit")
+            connection.executescript(f"begin; {TABLES} {exact_metrics.TABLE} {optuna_views.TABLES} {marks} commit")
             connection.execute("insert into studies values (1, ?)", (os.path.basename(self.folder),))
         # format 1 differs only in the names in its pickles, which are still understood
         if format_version(connection) < FORMAT:
@@ -229,6 +229,7 @@ class StudyDB:
 
     def increment_version(self) -> None:
         """Count a new start of the experiment, so that this copy supersedes any that have diverged."""
+        self._connection.execute(exact_metrics.TABLE)  # earlier releases did not create it
         (version,) = self._connection.execute("pragma user_version").fetchone()
         self._connection.execute(f"pragma user_version={version + 1}")
         self._has_started = True
@@ -378,7 +379,7 @@ class StudyDB:
             trials: The trials to save.
             goals: The (metric, mode) of each objective.
         """
-        rows, reports, repeated = [], [], []
+        rows, reports, repeated, exact = [], [], [], []
         checkpoints: dict[int, dict[int, Checkpoint]] = {}
         for trial in trials:
             first = 0 if trial.repeats else self._saved.get(trial.number, 0)
@@ -388,6 +389,11 @@ class StudyDB:
                 repeated.append((trial.number,))
                 new = self._with_written_checkpoints(trial, new)
             reports += new
+            exact += [
+                (trial.number, iteration, timestamp, exact_metrics.encode(metrics))
+                for iteration, timestamp, _, metrics, _ in trial.rows[first:]
+                if not exact_metrics.is_json(metrics)
+            ]
             facts = optuna_views.outcome(trial, goals)
             rows.append((trial.number, trial.trial_id, trial.status, *self._config_and_state(trial), *facts))
             self._saved[trial.number] = len(trial.rows)
@@ -399,6 +405,8 @@ class StudyDB:
             ("insert or replace into trial values (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows),
             ("insert or replace into report values (?, ?, ?, ?, ?, ?)", reports),
         ]
+        if exact:
+            statements.append((exact_metrics.INSERT, exact))
         if goals != self._goals:
             statements.append(("insert or replace into goal values (?, ?, ?, ?)", optuna_views.goal_rows(goals)))
             self._goals = goals

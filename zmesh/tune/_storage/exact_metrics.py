@@ -1,0 +1,64 @@
+"""Stores a report's metrics a second time, as pickles, if JSON would change their values or types.
+
+Earlier releases ignore this table. If one of them repeats a report, the timestamp tells that the row is outdated.
+"""
+
+import contextlib
+import json
+import sqlite3
+from typing import Any
+
+from zmesh import stored
+from zmesh._runs.metrics import PLAIN
+
+TABLE = """create table if not exists exact_metrics(trial integer, iteration integer, timestamp real, items blob,
+    primary key (trial, iteration));"""
+INSERT = "insert or replace into exact_metrics values (?, ?, ?, ?)"
+REPORT_BYTES_MAX = 256 << 20  # SQLite rejects a row of 1 GB, and with it the whole transaction
+
+
+def is_json(value: Any) -> bool:
+    """Return whether JSON restores a value exactly."""
+    if type(value) is dict:
+        return all(type(key) is str and (type(item) in PLAIN or is_json(item)) for key, item in value.items())
+    return all(map(is_json, value)) if type(value) is list else type(value) in PLAIN
+
+
+def encode(metrics: dict[str, Any]) -> bytes:
+    """Pickle each metric separately, so that one that cannot be stored or loaded does not affect the others."""
+    items, room = [], REPORT_BYTES_MAX
+    for item in metrics.items():
+        pickled = _pickled(item)
+        if len(pickled) > room:
+            pickled = b""
+        room -= len(pickled)
+        items.append((str(item[0]), pickled))
+    return stored.dumps(items)
+
+
+def _pickled(value: Any) -> bytes:
+    for dumps in (stored.dumps, stored.cloud_dumps):
+        with contextlib.suppress(Exception):  # whatever the user's objects raise
+            return dumps(value)
+    return b""
+
+
+def read(connection: sqlite3.Connection) -> dict[tuple[int, int, float], bytes]:
+    """Return {(trial, iteration, timestamp): the result of `encode`}."""
+    if connection.execute("select 1 from sqlite_master where name = 'exact_metrics'").fetchone() is None:
+        return {}
+    return {row[:3]: row[3] for row in connection.execute("select * from exact_metrics")}
+
+
+def decode(text: str, encoded: bytes | None, failures: dict[str, str]) -> Any:
+    """Return a report's metrics. Those that must come from the JSON `text` are added to {name: reason}."""
+    if encoded is None:
+        return json.loads(text)
+    metrics: dict[Any, Any] = {}
+    for name, pickled in stored.loads(encoded):
+        try:
+            metrics.update([stored.loads(pickled)])
+        except Exception as error:  # for example, its class is not installed here
+            metrics[name] = json.loads(text).get(name)
+            failures[name] = repr(error) if pickled else "it was too large or could not be pickled"
+    return metrics
