@@ -14,7 +14,7 @@ import types
 import uuid
 
 import zmesh
-from zmesh import train, tune
+from zmesh import rl, serve, train, tune
 from zmesh.util.checkpoint import Store
 
 SAMPLE_ARGUMENTS = (), ("a",), (1,), (1, 2), (["a"],), ("a", "b")
@@ -54,6 +54,11 @@ def values(entries):
         "checkpoint of a dict": tune.Checkpoint.from_dict({"a": 1}),
         "repeated": [zmesh.put, zmesh.wait, zmesh.put, Store("a"), Store("b"), {Store, zmesh.get}],
         "settings": train.RunConfig(failure_config=train.FailureConfig(2), storage_path="results"),
+        "model": rl.DefaultModelConfig(fcnet_activation="tanh"),
+        "batch": rl.PPOConfig().training(train_batch_size=64).copy(),
+        "batch per learner": rl.PPOConfig().training(train_batch_size_per_learner=64),
+        "deployment": serve.deployment(len).options(num_replicas=2),
+        "scheduler": tune.schedulers.HyperBandScheduler(max_t=243),
         "search space": {"a": tune.uniform(0, 1), "b": tune.choice([1, 2]), "c": tune.qloguniform(1, 8, 1)},
     }
 

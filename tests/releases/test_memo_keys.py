@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.releases.history import ROOT, extract_release
+from zmesh import rl, serve
+from zmesh._memo.keys import split_digests
 
 pytest.importorskip("joblib")
 
@@ -67,3 +69,13 @@ def test_moving_and_renaming_internal_code_changes_no_key(tmp_path):
             text = text.replace("\nclass Folder:", "\nclass Renamed:") + "\nFolder = Renamed\n"
         file.write_text(text)
     assert_found(run_program(tmp_path, "", None), run_program(tmp_path, package.parent, None))
+
+
+def test_values_that_differ_only_in_an_added_attribute_share_no_result():
+    from zmesh._memo.digests import digest
+
+    configs = [rl.PPOConfig().set(**{name: 64}) for name in ("train_batch_size", "train_batch_size_per_learner")]
+    for pair in configs, [serve.deployment(len), serve.deployment(len, version="2")]:
+        first, second = (split_digests(digest(value, repr)) for value in pair)
+        assert first[0] not in second
+        assert second[0] not in first

@@ -159,8 +159,12 @@ def test_no_builder_method_swallows_an_argument(caplog):
     assert "enable_rl_module_and_learner=False has no effect" in caplog.text
 
 
-def test_defaults_that_depend_on_what_was_given():
-    assert rl.DQNConfig().rl_module(rl.DefaultModelConfig(fcnet_activation="tanh")).fcnet_activation == "tanh"
+def test_defaults_that_depend_on_what_was_given(caplog):
+    assert rl.DQNConfig().rl_module({"fcnet_activation": "tanh"}).fcnet_activation == "tanh"
+    assert rl.PPOConfig().rl_module(rl.DefaultModelConfig()).fcnet_activation == "tanh"
+    assert not caplog.messages
+    rl.DQNConfig().rl_module(rl.DefaultModelConfig(fcnet_activation="tanh"))
+    assert "in DefaultModelConfig has no effect" in caplog.text
     assert rl.DQNConfig().rl_module(rl.DefaultModelConfig(fcnet_hiddens=[8])).fcnet_activation == "relu"
     assert rl.DQNConfig().training(target_network_update_freq=500).tau == 1
     assert rl.DQNConfig().training(tau=0.1, target_network_update_freq=500).tau == 0.1

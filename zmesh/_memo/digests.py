@@ -96,8 +96,10 @@ class _Hasher(NumpyHasher):  # type: ignore[misc]  # joblib has no types
 
     def save_reduce(self, function: Any, args: Any, state: Any = None, *rest: Any, obj: Any = None) -> None:
         """Add an instance to the digest, given what its `__reduce__` has returned."""
-        if isinstance(state, dict):
-            state = released.format_2_state(type(obj), state)
+        if isinstance(state, dict) and (added := getattr(type(obj), "__zmesh_added__", None)):
+            self._pass.differing.add(Scheme.SEEDED)
+            if self._pass.scheme is not Scheme.CURRENT:
+                state = {name: value for name, value in state.items() if name not in added}
         if self._pass.scheme is Scheme.FORMAT_1 and isinstance(state, dict):
             state = released.format_1_state(type(obj), state)
         super().save_reduce(function, args, state, *rest, obj=obj)

@@ -2,6 +2,9 @@
 
 A result is written under the current key, and found under the key of any release. A value therefore has one digest for
 each `Scheme`. For most values they are all the same, and a call has a single key.
+
+A class of zmesh lists in `__zmesh_added__` the attributes that it has gained since its release. Only the current scheme
+hashes them. New instances that differ in such an attribute must all have it, or one could find the results of another.
 """
 
 import enum

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import gzip
 import importlib
-import itertools
 import json
 import sys
 import types
@@ -64,22 +63,6 @@ def _look_up(module: str, name: str) -> Any:
     with contextlib.suppress(ImportError):
         return getattr(importlib.import_module(current_path(module)), name, None)
     return None
-
-
-def format_2_state(cls: type, state: dict[str, Any]) -> dict[str, Any]:
-    """Return the pickled state of an instance as it was in format 2."""
-    names = {base.__qualname__ for base in cls.__mro__ if is_own(base)}
-    if "OptunaSearch" in names:
-        return {key: value for key, value in state.items() if key not in ("_unfinished", "_shadowed") or value}
-    if "DefaultModelConfig" in names and state["fcnet_activation"] == "tanh":
-        is_default = type(state["fcnet_activation"]) is not str  # DQN treats an explicit "tanh" differently
-        return state | {"fcnet_activation": "tanh" if is_default else "explicit tanh"}
-    if "HyperBandScheduler" in names:
-        halvings = next(n for n in itertools.count() if state["_factor"] ** (n + 1) > state["_max_t"] * (1 + 1e-9))
-        items = list(state.items())
-        items.insert(list(state).index("_brackets"), ("_halvings", halvings))
-        return dict(items)
-    return state
 
 
 def format_1_state(cls: type, state: dict[str, Any]) -> dict[str, Any]:

@@ -19,13 +19,6 @@ if TYPE_CHECKING:
     from zmesh.rl.algorithm import Algorithm
 
 
-class _Default(str):
-    """A default that can be told from the same value given explicitly, also after pickling."""
-
-    __slots__ = ()
-
-
-_TANH: Any = b"tanh".decode()  # not interned, so `is` distinguishes it from a caller's "tanh"
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
@@ -46,7 +39,7 @@ class DefaultModelConfig:
 
     Attributes:
         fcnet_hiddens: The sizes of the hidden layers.
-        fcnet_activation: "tanh" or "relu". If it is not given, DQN uses "relu".
+        fcnet_activation: "tanh" or "relu". DQN keeps its "relu", with a warning, unless "tanh" is given in a dict.
         conv_filters: Convolutions for image observations, as [[channels, kernel size, stride], ...]. Requires torch.
         vf_share_layers: Whether the policy and value function share layers. If None, they do only for images. Sharing
             requires torch.
@@ -54,14 +47,10 @@ class DefaultModelConfig:
     """
 
     fcnet_hiddens: tuple[int, ...] | list[int] = (64, 64)
-    fcnet_activation: Literal["tanh", "relu"] = _TANH
+    fcnet_activation: Literal["tanh", "relu"] = "tanh"
     conv_filters: Sequence[Sequence[int]] | None = None
     vf_share_layers: bool | None = None
     use_lstm: bool = False
-
-    def __post_init__(self) -> None:
-        if self.fcnet_activation is _TANH:
-            self.fcnet_activation = cast("Any", _Default(_TANH))
 
 
 class AlgorithmConfig(Mapping[str, Any]):
@@ -79,6 +68,7 @@ class AlgorithmConfig(Mapping[str, Any]):
     name: ClassVar[str]
     algo_class: ClassVar[type[AlgorithmTrainable]]
     known: ClassVar[dict[str, Option]]
+    __zmesh_added__ = ("_is_batch_total",)  # see _memo/keys.py
     _is_batch_total = True  # False if the batch size was given as `train_batch_size_per_learner`
 
     def __init__(self) -> None:
@@ -178,11 +168,15 @@ class AlgorithmConfig(Mapping[str, Any]):
             model_config = {
                 name: value
                 for name, value in vars(model_config).items()
-                if value != standard[name] or name in self._given or name == "fcnet_activation"
+                if value != standard[name] or (name in self._given and name != "fcnet_activation")
             }
+            if "fcnet_activation" not in model_config and self.fcnet_activation != "tanh":
+                warn_unused(
+                    'fcnet_activation="tanh" in DefaultModelConfig',
+                    f"it is that class's default, and {self.name} keeps {self.fcnet_activation!r}. Pass model_config as "
+                    "a dict instead",
+                )
         given = dict(model_config or {})
-        if isinstance(given.get("fcnet_activation"), _Default):
-            del given["fcnet_activation"]
         return self._set("rl_module", given | ({"rl_module_spec": rl_module_spec} if rl_module_spec else {}))
 
     def multi_agent(self, **given: "Unpack[_types.MultiAgentOptions]") -> Self:

@@ -34,11 +34,13 @@ class Deployment:
     Create one with `@serve.deployment`, and call `bind` to supply the constructor's arguments.
     """
 
+    __zmesh_added__ = ("_version",)  # see _memo/keys.py
     _version: str | None = None  # not in DeploymentOptions, which controllers of earlier releases unpickle
 
     def __init__(self, target: Callable[..., Any], options: DeploymentOptions) -> None:
         self._target = target
         self._options = options
+        self._version = None
         functools.update_wrapper(self, target, updated=())
 
     @property

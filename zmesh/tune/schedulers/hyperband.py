@@ -56,6 +56,7 @@ class HyperBandScheduler(TrialScheduler):
             reduction_factor,
             stop_last_trials,
         )
+        self._halvings = int(log(max_t * (1 + 1e-9), reduction_factor))  # only part of the stored format
         self._brackets: list[_Bracket] = []
         self._of: dict[str, _Bracket] = {}  # {trial: its bracket}, all that have not ended
 
