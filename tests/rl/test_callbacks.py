@@ -65,3 +65,10 @@ def test_callbacks_that_cannot_be_combined_are_reported(caplog):
     assert "the method on_episode_end has no effect" in caplog.text
     with pytest.raises(ConfigError, match="single class"):
         rl.PPOConfig().callbacks([Recount, Recount])
+
+
+def test_a_second_class_replaces_the_first():
+    config = rl.PPOConfig().callbacks(Recount).callbacks(on_train_result=print)
+    assert config.on_episode_step is not None
+    config.callbacks(rl.RLlibCallback)
+    assert (config.on_episode_step, config.on_train_result) == (None, print)

@@ -15,6 +15,7 @@ pytest.importorskip("torch", reason="in the extra `rl-torch`")
 import torch
 from gymnasium import spaces
 
+import zmesh.testing
 from tests.rl.environments import Corridor, Drift, DriftInTurns
 from tests.rl.small import ALGORITHMS, TWO_POLICIES, outputs, random_features, small_config, untimed
 from zmesh import rl
@@ -123,9 +124,10 @@ def test_each_replay_option_changes_the_result(algo):
         ("PPO", {"num_gpus_per_env_runner": 1}),
         ("PPO", {"num_gpus_per_learner": 2, "num_learners": 1}),
         ("PPO", {"kl_coeff": 1, "use_kl_loss": False}),
+        ("PPO", {"kl_target": 1, "kl_coeff": 0}),
         ("PPO", {"use_lstm": True, "rl_module_spec": random_features}),
         ("PPO", {"evaluation_parallel_to_training": True}),
-        ("APPO", {"vtrace_clip_rho_threshold": 2, "vtrace": False}),
+        ("APPO", {"vtrace_clip_rho_threshold": 0.5, "vtrace": False}),
         ("DQN", {"epsilon": 0.5, "explore": False}),
         ("DQN", {"replay_buffer_config": {"type": "EpisodeReplayBuffer", "alpha": 1}}),
         ("DQN", {"replay_buffer_config": {"type": "ReservoirReplayBuffer"}}),
@@ -219,3 +221,25 @@ def test_the_seed_covers_global_generators_without_changing_them():
     runs = [(outcome("PPO", env=Noisy), draw()) for _ in range(2)]
     assert runs[0][0] == runs[1][0]
     assert runs[0][1] != runs[1][1]
+
+
+@pytest.mark.parametrize("algo", ["PPO", "APPO", "IMPALA"])
+@pytest.mark.parametrize("runners", [0, 1])
+@pytest.mark.parametrize(("epochs", "minibatch"), [(1, 50), (1, 10), (3, 50)])
+def test_a_correction_either_changes_more_than_rounding_or_warns(algo, runners, epochs, minibatch, caplog):
+    def learn(**options):
+        caplog.clear()
+        options |= {"num_env_runners": runners, "num_epochs": epochs, "minibatch_size": minibatch, "lr": 0.01}
+        with small_config(algo, **options).build_algo() as built:
+            for _ in range(4):
+                built.train()
+            return outputs(built)
+
+    changes = {"clip_param": 0.001, "use_kl_loss": True, "kl_coeff": 5, "kl_target": 5}
+    if algo != "PPO":
+        changes |= {"vtrace": False, "vtrace_clip_rho_threshold": 5}
+    with zmesh.testing.mesh():
+        usual = learn()
+        for name, value in changes.items():
+            has_effect = np.abs(learn(**{name: value}) - usual).max() > 1e-4
+            assert has_effect != (f"{name} has no effect" in caplog.text), name

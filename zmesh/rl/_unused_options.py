@@ -22,6 +22,11 @@ def check_unused(options: Mapping[str, Any], known: Mapping[str, Option]) -> Non
     get = options.get
     rules = {  # {reason: (whether it applies, the options that it disables)}
         "use_kl_loss is False": (not get("use_kl_loss"), "kl_coeff kl_target"),
+        "kl_coeff is 0": (get("use_kl_loss") and not get("kl_coeff"), "kl_target"),
+        "without env runners, all samples come from the current policy": (
+            not get("num_env_runners") and get("vtrace_clip_rho_threshold", 1) >= 1,
+            "vtrace_clip_rho_threshold" if get("vtrace") else "vtrace",
+        ),
         "vtrace is False": (not get("vtrace"), "vtrace_clip_rho_threshold"),
         "num_epochs sets how often a batch is used": (
             True,
@@ -55,6 +60,16 @@ def check_unused(options: Mapping[str, Any], known: Mapping[str, Option]) -> Non
         warn_unused(f"the replay_buffer_config type {replay['type']!r}", "replay is either uniform or prioritized")
     if (get("num_gpus_per_learner") or 0) > 1:
         warn_unused("num_gpus_per_learner above 1", "each learner uses one GPU. Increase num_learners instead")
+
+
+def check_single_step(options: Mapping[str, Any], known: Mapping[str, Option], batch_size: int) -> None:
+    """Warn about limits on a policy's change if each batch gets one gradient step, before which it has not changed."""
+    if options.get("num_epochs") != 1 or round(batch_size / options["minibatch_size"]) > 1:
+        return
+    if options.get("vtrace") or not options["num_env_runners"]:  # otherwise they compare it with an older policy
+        for name in ("clip_param", "use_kl_loss", "kl_coeff", "kl_target"):
+            if options[name] != known[name].default:
+                warn_unused(name, "each batch gets a single gradient step. Raise num_epochs or lower minibatch_size")
 
 
 def _is_default(value: Any, default: Any) -> bool:

@@ -44,7 +44,7 @@ from zmesh.rl._options import learner_resources, merged
 from zmesh.rl._runner import RunnerConfig
 from zmesh.rl._runner_group import TRIES_MAX, EnvRunnerGroup
 from zmesh.rl._seeding import GlobalGenerators
-from zmesh.rl._unused_options import check_unused, warn_unused
+from zmesh.rl._unused_options import check_single_step, check_unused, warn_unused
 from zmesh.rl.config import AlgorithmConfig, config_of
 from zmesh.rl.envs import EnvFactory, Spaces, env_factory
 from zmesh.rl.module import RLModule
@@ -328,6 +328,10 @@ class Algorithm:
         begun = time.perf_counter()
         fragments = self._sample()
         sampled = time.perf_counter()
+        if not self._updates:
+            parts = [getattr(fragment, "parts", {DEFAULT: fragment}) for fragment in fragments]
+            size = max(sum(part[name].size for part in parts) for name in self._spaces)
+            check_single_step(self._options, self.config.known, size)
         if self._learner_group is None:
             learned = self._learner.learn(fragments, self._steps)
         else:

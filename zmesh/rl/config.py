@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar, Unpack,
 
 from zmesh.exceptions import ConfigError
 from zmesh.rl import _options
-from zmesh.rl._callbacks import methods_of
+from zmesh.rl._callbacks import RLlibCallback, methods_of
 from zmesh.rl._options import Option
 from zmesh.rl._unused_options import warn_unused
 from zmesh.rl.envs import portable_env
@@ -216,7 +216,7 @@ class AlgorithmConfig(Mapping[str, Any]):
         then has only `total`, `length`, `get_return()` and `len(episode)`.
 
         Args:
-            callbacks_class: A class that defines the callbacks as methods.
+            callbacks_class: A class that defines the callbacks as methods. It replaces an earlier `RLlibCallback`.
             given: Individual callback functions, by name.
         """
         if callbacks_class is not None and not callable(callbacks_class):
@@ -224,6 +224,9 @@ class AlgorithmConfig(Mapping[str, Any]):
         methods = methods_of(None if callbacks_class is None else callbacks_class())
         for name in sorted(methods.keys() & given.keys()):
             warn_unused(f"the method {name}", "the argument of the same name replaces it")
+        for name, earlier in self._given.items() if callbacks_class is not None else ():
+            if name.startswith("on_") and isinstance(getattr(earlier, "__self__", None), RLlibCallback):
+                methods.setdefault(name, None)
         return self._set("callbacks", {**methods, **given})
 
     def framework(self, framework: str = "torch", **given: Any) -> Self:
