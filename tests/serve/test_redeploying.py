@@ -2,18 +2,23 @@
 
 import contextlib
 import json
+import os
 import random
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import numpy as np
 import pytest
 
 import zmesh
-from tests.serve.updated_apps import Front, Gated, Model, Process, WarmsUp
+from tests.serve.updated_apps import Front, Gated, Model, Process, Stalls, WarmsUp
+from tests.until import until
 from zmesh import serve
 from zmesh.serve import schema
+from zmesh.serve.exceptions import BackPressureError
 
 pytestmark = pytest.mark.usefixtures("nothing_else")
 pytest.importorskip("uvicorn", reason="in the extra `libraries`")
@@ -126,9 +131,7 @@ def test_an_endless_request_does_not_prevent_reconfiguring():
     stream.cancel()
 
 
-@pytest.mark.parametrize(
-    ("route", "replicas"), [("handle", 1), ("handle", 2), ("stream", 1), pytest.param("", 1, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("route", "replicas"), [("handle", 1), ("handle", 2), ("stream", 1), ("", 1), ("", 2)])
 def test_reconfigure_calls_its_own_deployment(route, replicas):
     deployment = WarmsUp.options(num_replicas=replicas)
     serve.run(deployment.bind())
@@ -196,3 +199,35 @@ def test_user_configs_that_differ_only_in_order_or_types_are_applied():
     for period, config in enumerate([{"a": [1], "b": 2}, {"b": 2, "a": [1]}, {"b": 2, "a": [True]}], 10):
         handle = serve.run(Rules.options(user_config=config, health_check_period_s=period).bind())
         assert handle.remote().result() == repr(config)
+
+
+def test_a_slow_reconfigure_rejects_requests_instead_of_answering_them(tmp_path):
+    handle, marker = serve.run(Stalls.bind()), tmp_path / "reconfiguring"
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(serve.run, Stalls.options(user_config=str(marker)).bind())
+        until(marker.exists)
+        try:
+            with pytest.raises(BackPressureError, match="reconfigure"):
+                handle.remote().result()
+            with pytest.raises(HTTPError, match="503") as caught:
+                urlopen(serve.address(), timeout=60)
+            caught.value.close()
+        finally:
+            marker.unlink()
+    assert update.result().remote().result() == "new"
+
+
+def test_a_replica_that_does_not_check_its_files_in_time_is_replaced(monkeypatch):
+    pid = serve.run(Process.bind()).pid.remote().result()
+    monkeypatch.setattr("zmesh.serve._deploy._OUTDATED_TIMEOUT_S", 0.1)
+    check = serve._deploy._has_outdated_replica
+
+    def check_while_stopped(known):
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            return check(known)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    monkeypatch.setattr("zmesh.serve._deploy._has_outdated_replica", check_while_stopped)
+    assert serve.run(Process.options(user_config=1).bind()).pid.remote().result() != pid

@@ -75,7 +75,7 @@ class WarmsUp:
     def reconfigure(self, route):
         handle = serve.get_deployment_handle("WarmsUp", "default")
         if route == "handle":
-            self.reply = handle.remote().result(timeout_s=8)  # before the pause would expire
+            self.reply = handle.remote().result(timeout_s=30)
         elif route == "stream":
             [self.reply] = handle.options(stream=True).stream.remote()
         else:
@@ -106,6 +106,24 @@ class Gated:
         self.state |= config
         if "invalid" in config:
             raise ZeroDivisionError
+
+    def __call__(self):
+        return self.state
+
+
+@serve.deployment(graceful_shutdown_wait_loop_s=0.1)
+class Stalls:
+    state = "old"
+
+    def __init__(self):
+        sys.modules["zmesh.serve._server.replica"].RECONFIGURE_PAUSE_S = 0.2
+
+    def reconfigure(self, path):
+        self.state = "half"
+        pathlib.Path(path).touch()
+        while os.path.exists(path):
+            time.sleep(0.01)
+        self.state = "new"
 
     def __call__(self):
         return self.state

@@ -29,7 +29,7 @@ from zmesh.serve.exceptions import RayServeException
 _log = logging.getLogger("zmesh.serve")
 _ABORT_TIMEOUT_S = 5.0  # a controller that has not replied by then has not started
 _OPEN_FILES_TIMEOUT_S = 5.0  # how long a start is checked for a lack of open files, and how long that may last
-_OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then does not hold up an update
+_OUTDATED_TIMEOUT_S = 10.0  # a replica that has not checked its files by then counts as outdated
 _NEED_NEW_REPLICAS = (  # options that a replica reads when it starts
     "ray_actor_options",
     "max_ongoing_requests",
@@ -151,7 +151,9 @@ def _has_outdated_replica(known: dict[str, Any]) -> bool:
         for _, replica in deployment["replicas"].values()
         if hasattr(replica, "is_outdated")  # not in earlier releases
     ]
-    for call in api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[0] if calls else ():
+    if calls and api.wait(calls, num_returns=len(calls), timeout=_OUTDATED_TIMEOUT_S)[1]:
+        return True
+    for call in calls:
         with contextlib.suppress(MeshError):  # the replica has stopped
             if api.get(call):
                 return True

@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable
 
-from zmesh.serve.exceptions import ElsewhereError
+from zmesh.serve.exceptions import BackPressureError, ElsewhereError
 
 _log = logging.getLogger("zmesh.serve")
 
@@ -60,6 +60,7 @@ class ConcurrencyLimiter:
 
         Raises:
             ElsewhereError: The request is `evictable`, and should run on another host.
+            BackPressureError: A pause has lasted too long.
         """
         self._change(1)
         if self._running < self._number:
@@ -76,7 +77,7 @@ class ConcurrencyLimiter:
                 if waiter.cancelled():
                     self._waiting.pop(waiter, None)
                     self._change(-1)
-                elif waiter.done() and waiter.exception() is not None:  # it had been evicted
+                elif waiter.done() and waiter.exception() is not None:  # it had been evicted or rejected
                     self._change(-1)
                 else:  # it had already been given the slot
                     self.release()
@@ -103,18 +104,13 @@ class ConcurrencyLimiter:
     async def paused(self, timeout_s: float, limit_s: float) -> AsyncIterator[int]:
         """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run.
 
-        The pause ends after another `limit_s` at the latest, because the block may be waiting for a queued request.
+        Every `limit_s`, the queued requests are rejected, because the block may be waiting for one of them.
         """
 
         def resume() -> None:
-            if self.is_paused:
-                self._number = number
-                self._admit()
-                self._change(-number)
-
-        def expire() -> None:
-            _log.warning("resuming requests although reconfigure() is still running after %g s", limit_s)
-            resume()
+            self._number = number
+            self._admit()
+            self._change(-number)
 
         async with self._pausing, contextlib.AsyncExitStack() as cleanup:
             number, self._number = self._number, 0
@@ -124,8 +120,16 @@ class ConcurrencyLimiter:
                 async with asyncio.timeout(timeout_s):
                     while self._running:
                         await asyncio.sleep(0.005)
-            cleanup.callback(asyncio.get_running_loop().call_later(limit_s, expire).cancel)
+            cleanup.callback(asyncio.create_task(self._reject_queued(limit_s)).cancel)
             yield self._running
+
+    async def _reject_queued(self, interval_s: float) -> None:
+        while True:
+            await asyncio.sleep(interval_s)
+            waiters, self._waiting = [waiter for waiter in self._waiting if not waiter.done()], {}
+            _log.warning("reconfigure() is still running; rejecting the %d requests that wait for it", len(waiters))
+            for waiter in waiters:
+                waiter.set_exception(BackPressureError("the replica is still running reconfigure(); retry later"))
 
     def evict(self, number: int) -> None:
         """Evict up to `number` queued requests, oldest first, so that they run on another host."""

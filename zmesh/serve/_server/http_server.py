@@ -457,7 +457,13 @@ class HTTPServer:
 
     async def _run(self, connection: Connection | None, scope: Any, receive: Any, send: Any) -> None:
         """Run a request once it has a slot, here or on another host."""
-        here = self._limiter.try_acquire() or await self._wait_for_slot(connection)
+        here = self._limiter.try_acquire()
+        if not here and self._limiter.is_paused and _is_from_this_process(scope):  # `reconfigure` is waiting for it
+            if connection is not None:
+                connection.mark_running(scope["method"])
+            await self._asgi(scope, receive, send)
+            return
+        here = here or await self._wait_for_slot(connection)
         try:
             if connection is not None:
                 connection.mark_running(scope["method"])
@@ -594,3 +600,19 @@ def _behind_proxies(response: Any, proxies: list[str] | str) -> Any:
         await response(connection, scope, receive, sent)
 
     return entry_point
+
+
+def _is_from_this_process(scope: Any) -> bool:
+    """Return whether this process holds the client's end of a request's connection."""
+    client, server = scope.get("client"), scope.get("server")
+    if not client or not server or client[0] != server[0]:
+        return False
+    for descriptor in _system.open_descriptors():
+        with contextlib.suppress(OSError):  # it is not a connected socket
+            candidate = socket.socket(fileno=descriptor)
+            try:
+                if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client[1],), (server[1],)):
+                    return True
+            finally:
+                candidate.detach()
+    return False

@@ -30,7 +30,7 @@ _log = logging.getLogger("zmesh.serve")
 STREAM_FETCH_TIMEOUT_S = 10.0  # how long the rest of a response waits for the forwarding host to fetch it
 TRANSFERS_MAX = 16  # requests that another host may forward at a time
 RECONFIGURE_WAIT_S = 5.0  # how long `reconfigure` waits for running requests; a stream may never end
-RECONFIGURE_PAUSE_S = 10.0  # how long requests wait for `reconfigure`, which may have sent one of them over HTTP
+RECONFIGURE_PAUSE_S = 60.0  # how long requests wait for `reconfigure` at most before they are rejected
 RECONFIGURE_ID = "zmesh-reconfigure"  # the request ID of the handle calls that `reconfigure` makes
 _GENERATORS = (GeneratorType, AsyncGeneratorType)
 
