@@ -154,3 +154,12 @@ def test_a_gang_grows_at_a_checkpoint_and_loses_nothing() -> None:
     assert not report(gang, 1)
     assert report(gang, 2, saves=True)
     assert (gang.status, gang.size_for(3), numbers(gang)) == (PENDING, 3, [1, 2])
+
+
+@pytest.mark.parametrize(("limit", "starts"), [(0, 1), (7, 8), (-1, 20)])
+def test_a_separate_limit_on_host_losses(limit, starts):
+    gang = Gang(GangConfig(1, 1, max_failures=3, max_losses=limit), Trial(0, "run", "run", {}))
+    while gang.status == PENDING and gang.trial.losses < 20:
+        gang.on_started(1, 1, 1)
+        gang.on_rank_failed(0, ActorDiedError("the host left"), LEFT, 1)
+    assert (gang.trial.losses, gang.trial.failures) == (starts, 0)

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -13,7 +14,7 @@ import zmesh
 from tests.mesh.test_hosts import Nodes, nodes  # noqa: F401  # a fixture
 from tests.tune.test_hosts import kept_by_others
 from tests.until import until
-from zmesh import lifecycle
+from zmesh import lifecycle, train
 
 pytestmark = pytest.mark.slow
 
@@ -111,3 +112,36 @@ def test_older_checkpoints_outlive_the_hosts_of_two_programs(nodes: Nodes, tmp_p
         nodes.start(join=[lifecycle.parse_address(nodes.all[2].address)])
         nodes.await_members(nodes.all[2], 3)
     assert program(nodes.all[2].name).communicate()[0] == "True True\n"
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+def test_ranks_save_a_checkpoint_when_a_host_drains(nodes, tmp_path, limit):  # noqa: F811
+    first, second = nodes.start(), nodes.start()
+    nodes.await_members(first, 2)
+    zmesh.init(first.name)
+    pid = second.pid
+
+    def loop():
+        if checkpoint := train.get_checkpoint():
+            return checkpoint.to_dict()["info"]
+        assert train.get_preemption_info() is None
+        is_leaving = zmesh.nodes()[0]["NodePid"] == pid
+        if is_leaving:
+            os.kill(pid, signal.SIGTERM)
+        while (info := train.get_preemption_info()) is None:
+            time.sleep(0.05)
+        assert (train.get_context().get_world_rank() in info.preempted_ranks) == is_leaving
+        assert 0 < info.deadline_ms / 1000 - time.time() < 100
+        time.sleep(3)  # a node that does not wait for its ranks has left by then
+        train.report({}, train.Checkpoint.from_dict({"info": info}) if is_leaving else None)
+        if is_leaving and not limit:
+            os.kill(pid, signal.SIGKILL)
+        return time.sleep(200)
+
+    leaving = [node["NodeID"] for node in zmesh.nodes() if node["NodePid"] == pid]
+    run = train.RunConfig("run", tmp_path, train.FailureConfig(max_preemption_failures=limit))
+    trainer = train.DataParallelTrainer(loop, scaling_config=train.ScalingConfig((1, 2)), run_config=run)
+    if not limit:
+        with pytest.raises(train.WorkerGroupError, match=r"Died|Removed"):
+            trainer.fit()
+    assert trainer.fit().return_value.preempted_node_ids == leaving

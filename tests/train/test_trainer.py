@@ -398,3 +398,48 @@ def test_a_url_gets_each_checkpoint_once_and_has_the_result(monkeypatch: pytest.
 def test_a_rank_that_reports_to_tune_is_told_so() -> None:
     with pytest.raises(WorkerGroupError, match=r"Call train\.report\(\) on every rank"):
         DataParallelTrainer(lambda: tune.report({"loss": 1})).fit()
+
+
+def report_named(config):
+    for step, name in enumerate(config["names"]):
+        saved = None if train.get_context().get_world_rank() else train.Checkpoint.from_dict({"step": step})
+        train.report({"step": step}, saved, checkpoint_dir_name=name)
+    assert train.get_preemption_info() is None
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_named_checkpoints(tmp_path, workers):
+    result = DataParallelTrainer(
+        report_named,
+        train_loop_config={"names": ["dropped", "last", "best", None, "last"]},
+        scaling_config=ScalingConfig(workers),
+        run_config=RunConfig("run", tmp_path, checkpoint_config=CheckpointConfig(4)),
+    ).fit()
+    assert {path.name for path in (tmp_path / "run").iterdir() if path.is_symlink()} == {"best", "last"}
+    for loaded in result, train.Result.from_path(result.path):
+        assert loaded.checkpoint.path == str(tmp_path / "run/last")
+        steps = {pathlib.Path(saved.path).name: saved.to_dict()["step"] for saved, _ in loaded.best_checkpoints}
+        assert steps == {"checkpoint_000002": 1, "best": 2, "checkpoint_000004": 3, "last": 4}
+
+
+@pytest.mark.parametrize("name", ["", "..", "a/b", "study.db-wal", "checkpoints", 1])
+def test_invalid_checkpoint_names(name):
+    with pytest.raises(ConfigError, match="checkpoint_dir_name"):
+        report_named({"names": [name]})
+
+
+@pytest.mark.parametrize("scheme", ["", "memory://"])
+def test_a_checkpoint_name_that_cannot_be_used_warns(tmp_path, scheme, caplog):
+    (tmp_path / "named/taken").mkdir(parents=True)
+    run = RunConfig("named", f"{scheme}{tmp_path}")
+    result = DataParallelTrainer(report_named, train_loop_config={"names": ["taken"]}, run_config=run).fit()
+    assert result.checkpoint.to_dict() == {"step": 0}
+    assert "checkpoint_dir_name has no effect" in caplog.text
+
+
+def test_resuming_with_another_config_warns(tmp_path, caplog):
+    for lr in (1, 1, 2):
+        config = {"names": [None, "in/valid"], "lr": lr}
+        with pytest.raises(WorkerGroupError):
+            DataParallelTrainer(report_named, train_loop_config=config, run_config=RunConfig("run", tmp_path)).fit()
+        assert ("train_loop_config differs in lr " in caplog.text) == (lr == 2)

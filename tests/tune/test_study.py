@@ -541,3 +541,12 @@ def test_a_trial_that_gets_the_state_of_one_that_is_through_goes_on_with_its_own
     assert study.next_trial() is worst
     assert (worst.checkpoint, worst.config, worst.reached[0]) == (own, config, 1)
     study.check()
+
+
+@pytest.mark.parametrize(("limit", "starts"), [(0, 1), (7, 8), (-1, 20)])
+def test_a_separate_limit_on_host_losses(limit, starts):
+    study = study_of(1, max_failures=3, max_losses=limit)
+    for _ in range(20):
+        if trial := study.next_trial():
+            study.on_host_lost(trial, ConnectionError())
+    assert study.trials[0].losses == starts

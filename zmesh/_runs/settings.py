@@ -28,12 +28,19 @@ class FailureConfig:
     Attributes:
         max_failures: Number of times to retry from the latest checkpoint. -1 retries without limit.
         fail_fast: If True, stop the experiment at the first error. If "raise", `fit` also raises that error.
+        max_preemption_failures: Number of times to retry after losing a host, apart from `max_failures`, or -1 for no
+            limit. If None, there are five such retries, and further losses count towards `max_failures`.
     """
 
     max_failures: int = 0
     fail_fast: bool | Literal["raise"] = False
+    max_preemption_failures: int | None = None
 
     def __post_init__(self) -> None:
+        if self.max_preemption_failures is None:
+            vars(self).pop("max_preemption_failures", None)  # so that its cache key is that of earlier releases
+        else:
+            check_integer("max_preemption_failures", self.max_preemption_failures, 0, special={-1: "unlimited retries"})
         check_integer("max_failures", self.max_failures, 0, special={-1: "unlimited retries"}, allow_bool=True)
         if self.fail_fast not in (True, False, "raise"):
             raise ConfigError(f'fail_fast must be True, False or "raise"; got {self.fail_fast!r}')

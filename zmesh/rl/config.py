@@ -173,8 +173,8 @@ class AlgorithmConfig(Mapping[str, Any]):
             if "fcnet_activation" not in model_config and self.fcnet_activation != "tanh":
                 warn_unused(
                     'fcnet_activation="tanh" in DefaultModelConfig',
-                    f"it is that class's default, and {self.name} keeps {self.fcnet_activation!r}. Pass model_config as "
-                    "a dict instead",
+                    f"it is that class's default, and {self.name} keeps {self.fcnet_activation!r}. Pass model_config "
+                    "as a dict instead",
                 )
         given = dict(model_config or {})
         return self._set("rl_module", given | ({"rl_module_spec": rl_module_spec} if rl_module_spec else {}))

@@ -3,7 +3,8 @@
 - Run training: `torch.TorchTrainer`, `DataParallelTrainer`; `ScalingConfig`, `RunConfig`, `FailureConfig`,
   `CheckpointConfig`
 - Data: `DataConfig`, `get_dataset_shard`
-- Inside the function: `report`, `get_checkpoint`, `get_context`, `collective`; `torch.prepare_model` and others
+- Inside the function: `report`, `get_checkpoint`, `get_context`, `get_preemption_info`, `collective`;
+  `torch.prepare_model` and others
 - Results: `Result`, `Checkpoint`; `TrainingFailedError`, `WorkerGroupError`
 """
 
@@ -13,6 +14,7 @@ from zmesh.exceptions import TrainingFailedError, WorkerGroupError
 from zmesh.train import collective
 from zmesh.train import torch as torch  # not in __all__: `import *` would hide the package of this name
 from zmesh.train._execution.run import Result
+from zmesh.train._preemption import PreemptionInfo, get_preemption_info
 from zmesh.train.callback import UserCallback
 from zmesh.train.context import TrainContext, get_checkpoint, get_context, get_dataset_shard, report
 from zmesh.train.data_parallel_trainer import DataParallelTrainer
@@ -25,6 +27,7 @@ __all__ = [
     "DataConfig",
     "DataParallelTrainer",
     "FailureConfig",
+    "PreemptionInfo",
     "Result",
     "RunConfig",
     "ScalingConfig",
@@ -37,5 +40,6 @@ __all__ = [
     "get_checkpoint",
     "get_context",
     "get_dataset_shard",
+    "get_preemption_info",
     "report",
 ]

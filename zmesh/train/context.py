@@ -16,6 +16,7 @@ from zmesh._runs import scratch
 from zmesh._runs.checkpoints import Checkpoint
 from zmesh._runs.metrics import plain
 from zmesh.exceptions import ArgumentError, ConfigError
+from zmesh.train._execution.checkpoint_names import check_name
 from zmesh.train._execution.gang import REPORT
 from zmesh.tune import reporting
 
@@ -121,7 +122,9 @@ def current() -> TrainSession | None:
     return _thread_state.session or (_latest[-1] if _latest else None)
 
 
-def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> None:
+def report(
+    metrics: dict[str, Any], checkpoint: Checkpoint | None = None, checkpoint_dir_name: str | None = None
+) -> None:
     """Report metrics and, optionally, a checkpoint. Blocks until every rank has reported.
 
     Every rank must call this function the same number of times. The result records the metrics of rank 0, and the
@@ -138,6 +141,8 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
         metrics: Metric names and values. Single-element arrays and tensors are converted to numbers.
         checkpoint: The state to save, such as `Checkpoint.from_directory(path)`. You can modify or delete the directory
             as soon as `report` returns.
+        checkpoint_dir_name: A name for the checkpoint in the run's directory, where it is a symbolic link. Ignored with
+            a warning in remote storage and under Tune.
 
     Raises:
         FileNotFoundError: The checkpoint directory does not exist, or that of rank 0 is empty.
@@ -151,8 +156,13 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
         raise ArgumentError(
             f"checkpoint must be a Checkpoint, such as Checkpoint.from_directory(path); got {checkpoint!r}"
         )
+    names = () if checkpoint_dir_name is None else (checkpoint_dir_name,)  # earlier controllers accept only a pair
+    if names:
+        check_name(checkpoint_dir_name)
     session = current()
     if session is None:
+        if names:
+            warnings.warn("checkpoint_dir_name has no effect outside a trainer", stacklevel=2)
         reporting.report(metrics, checkpoint)
         return
     if checkpoint is not None and session.rank_info.rank and _is_empty(checkpoint.location):
@@ -168,7 +178,7 @@ def report(metrics: dict[str, Any], checkpoint: Checkpoint | None = None) -> Non
             checkpoint = checkpoint.lent(session.lend_dir)
         else:
             checkpoint = checkpoint.shared(session.replicas)
-    session.checkpoint = session.collective_call(REPORT, (plain(metrics), checkpoint)) or session.checkpoint
+    session.checkpoint = session.collective_call(REPORT, (plain(metrics), checkpoint, *names)) or session.checkpoint
 
 
 def _is_empty(path: str | None) -> bool:

@@ -12,14 +12,14 @@ from functools import partial
 from typing import Any
 
 from zmesh._runs.checkpoints import Checkpoint
-from zmesh._runs.settings import CheckpointConfig, RunConfig
+from zmesh._runs.settings import CheckpointConfig, FailureConfig, RunConfig
 from zmesh._runs.types import RunCallback
 from zmesh.exceptions import ConfigError, WorkerGroupError
 from zmesh.train._execution.controller import TrainController, describe_error
 from zmesh.train._execution.gang import FAILED, Gang, GangConfig
-from zmesh.train._execution.inline import run_inline
+from zmesh.train._execution.inline import OnReport, run_inline
 from zmesh.train._execution.progress import Progress
-from zmesh.train._execution.run import Result, RunRecorder
+from zmesh.train._execution.run import TRIAL_SCRATCH, Result, RunRecorder
 from zmesh.train._execution.worker import RankWorker
 from zmesh.train._types import TrainingFunction
 from zmesh.train.context import RankInfo
@@ -116,10 +116,11 @@ class DataParallelTrainer:
         name = TrainableSpec(self._function).__name__
         # under torchrun, only rank 0 writes results
         if self._scaling.least == 0 and RankInfo.from_environment().rank > 0:
-            return Result({}, return_value=self._fit_inline(name, self._first, lambda metrics, checkpoint: None))
+            return Result({}, return_value=self._fit_inline(name, self._first, lambda *report: None))
         self._run.check_storage()
         run = RunRecorder(self._run, name, self._first)
         try:
+            run.record_config(self._arguments[0] if self._arguments else {})
             gang = Gang(self._rules(), run.trial)
             if self._scaling.least == 0:
                 gang.on_started(1, 1, time.monotonic())
@@ -142,7 +143,7 @@ class DataParallelTrainer:
         """
 
         def train(config: dict[str, Any]) -> None:
-            folder = os.path.join(get_context().get_trial_dir() or "", ".training")
+            folder = os.path.join(get_context().get_trial_dir() or "", TRIAL_SCRATCH)
             shutil.rmtree(folder, ignore_errors=True)  # of a process that was killed
             try:
                 self._for_trial(folder, **config).fit()
@@ -169,17 +170,24 @@ class DataParallelTrainer:
         made._scaling = ScalingConfig(**scaling_config) if is_drawn else scaling_config or self._scaling
         callbacks: list[RunCallback] = [*self._run.callbacks, _TuneReporter()]
         made._run = RunConfig(
-            storage_path=folder, checkpoint_config=CheckpointConfig(num_to_keep=1), callbacks=callbacks
+            storage_path=folder,
+            checkpoint_config=CheckpointConfig(num_to_keep=1),
+            callbacks=callbacks,
+            failure_config=FailureConfig(max_preemption_failures=self._run.failure_config.max_preemption_failures),
         )
         return made
 
     def _rules(self) -> GangConfig:
         run, scaling = self._run, self._scaling
-        return GangConfig(scaling.least, scaling.most, run.failure_config.max_failures, run.checkpoint_config)
+        return GangConfig(
+            scaling.least,
+            scaling.most,
+            run.failure_config.max_failures,
+            run.checkpoint_config,
+            run.failure_config.max_preemption_failures,
+        )
 
-    def _fit_inline(
-        self, name: str, checkpoint: Checkpoint | None, report: Callable[[dict[str, Any], Checkpoint | None], None]
-    ) -> Any:
+    def _fit_inline(self, name: str, checkpoint: Checkpoint | None, report: OnReport) -> Any:
         """Run the function in this process."""
         setup = self._setup()
         if setup is not None:
@@ -257,9 +265,11 @@ def _arguments(function: Any, config: dict[str, Any] | None) -> tuple[Any, ...]:
     return ()
 
 
-def _report_inline(gang: Gang, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None) -> None:
+def _report_inline(
+    gang: Gang, run: RunRecorder, metrics: dict[str, Any], checkpoint: Checkpoint | None, *names: str
+) -> None:
     gang.report(metrics, [checkpoint], time.monotonic(), time.time())
-    run.reported([metrics])
+    run.reported([metrics], names)
 
 
 def _error(gang: Gang, run: RunRecorder) -> WorkerGroupError:

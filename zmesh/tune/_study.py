@@ -40,6 +40,7 @@ class StudyConfig:
         total: The expected number of trials, or None if unknown.
         concurrent: The maximum number of concurrent trials, or 0 for as many as fit.
         max_failures: The number of retries of a failed trial, or -1 for no limit.
+        max_losses: See `FailureConfig.max_preemption_failures`.
         fail_fast: Whether the first error ends the study.
         checkpoints: Which checkpoints to retain.
         space: What the searcher does not propose itself: constants and `sample_from` functions.
@@ -60,6 +61,7 @@ class StudyConfig:
     total: int | None = None
     concurrent: int = 0
     max_failures: int = 0
+    max_losses: int | None = None
     fail_fast: bool = False
     checkpoints: CheckpointConfig = field(default_factory=CheckpointConfig)
     space: dict[str, Any] = field(default_factory=dict)
@@ -296,8 +298,9 @@ class Study:
     def on_host_lost(self, trial: Trial, error: BaseException) -> None:
         """Record that a trial's host left the cluster. This does not count as a trial failure."""
         trial.losses += 1
-        if trial.losses > MAX_HOST_LOSSES:
-            self.on_failed(trial, error)
+        limit = self.rules.max_losses
+        if 0 <= (MAX_HOST_LOSSES if limit is None else limit) < trial.losses:
+            self.on_failed(trial, error, final=limit is not None)
         else:
             self._retry(trial)
 

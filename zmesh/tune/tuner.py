@@ -267,6 +267,7 @@ class Tuner:
             total=total,
             concurrent=_concurrent(config.max_concurrent_trials, searcher),
             max_failures=run.failure_config.max_failures,
+            max_losses=run.failure_config.max_preemption_failures,
             fail_fast=bool(run.failure_config.fail_fast),
             checkpoints=run.checkpoint_config,
             space={} if isinstance(searcher, BasicVariantGenerator) else self._space,

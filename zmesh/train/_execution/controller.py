@@ -32,6 +32,7 @@ from zmesh.train._execution.gang import (
     LEFT,
     LIST_CHECKPOINTS,
     PENDING,
+    PREEMPTION,
     RAISED,
     REPORT,
     RUNNING,
@@ -348,8 +349,10 @@ class TrainController:
         if met is None:
             return
         metrics: Sequence[dict[str, Any]] = ()
-        answer = met[0] if call == BROADCAST else None
+        answer = met[0] if call == BROADCAST else met if call == PREEMPTION else None
         if call == REPORT:
+            names = [report[2] for report in met if report[2:]]
+            met = [report[:2] for report in met]
             self._orders.check()
             for _, part in met:
                 if part is not None:
@@ -364,7 +367,7 @@ class TrainController:
         if call == REPORT:
             if self._run.has_callbacks:
                 self._progress.hide()
-            self._run.reported(list(metrics))
+            self._run.reported(list(metrics), names)
 
     def _check_capacity(self) -> None:
         """Periodically check whether more ranks would fit."""

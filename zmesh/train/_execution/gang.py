@@ -19,6 +19,7 @@ PENDING, RUNNING, BROKEN, FINISHED, FAILED = "PENDING", "RUNNING", "BROKEN", "FI
 
 # The collective calls.
 REPORT, BARRIER, BROADCAST = "train.report()", "collective.barrier()", "collective.broadcast_from_rank_zero()"
+PREEMPTION = "train.get_preemption_info()"
 # Sent like a collective call, but answered at once for one rank.
 LIST_CHECKPOINTS = "train.get_all_reported_checkpoints()"
 
@@ -40,12 +41,14 @@ class GangConfig:
         min_ranks, max_ranks: The allowed range for the number of ranks.
         max_failures: The number of restarts after a failure, or -1 for no limit.
         checkpoints: Which checkpoints to retain.
+        max_losses: See `FailureConfig.max_preemption_failures`.
     """
 
     min_ranks: int
     max_ranks: int
     max_failures: int = 0
     checkpoints: CheckpointConfig = field(default_factory=CheckpointConfig)
+    max_losses: int | None = None
 
 
 class Gang:
@@ -196,7 +199,12 @@ class Gang:
     def _decide(self, *, is_lost: bool = False) -> None:
         """Restart from the latest checkpoint, or fail if no retries remain."""
         trial, tries = self.trial, self.rules.max_failures
-        if is_lost and trial.losses < MAX_HOST_LOSSES:
+        if is_lost and self.rules.max_losses is not None:
+            trial.losses += 1
+            if 0 <= self.rules.max_losses < trial.losses:
+                self.status = FAILED
+                return
+        elif is_lost and trial.losses < MAX_HOST_LOSSES:
             trial.losses += 1  # a host that left is not a fault of the function
         else:
             trial.failures += 1

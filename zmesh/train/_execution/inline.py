@@ -9,7 +9,7 @@ from zmesh._runs.checkpoints import Checkpoint
 from zmesh.train._execution.gang import REPORT
 from zmesh.train.context import RankInfo, TrainSession, enter_session, leave_session
 
-OnReport = Callable[[dict[str, Any], Checkpoint | None], None]
+OnReport = Callable[..., None]  # takes the metrics, the checkpoint or None, and its name if it has one
 
 
 class _InlineSession(TrainSession):

@@ -2,6 +2,8 @@
 
 import logging
 import os
+import zlib
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -9,16 +11,19 @@ from zmesh._api.internal import has_ray_semantics
 from zmesh._base.urls import redact
 from zmesh._runs import results
 from zmesh._runs.checkpoints import LENT_DIR, Checkpoint
+from zmesh._runs.metrics import flat
 from zmesh._runs.settings import CheckpointConfig, RunConfig
 from zmesh._runs.types import FileSystem
 from zmesh.exceptions import ConfigError
+from zmesh.train._execution.checkpoint_names import CHECKPOINTS, named_checkpoints, update_links
 from zmesh.train.callback import TrainRunContext
 from zmesh.tune._storage.reader import open_experiment, read_checkpoint_config, read_trials
 from zmesh.tune._storage.study_db import StudyDB, archive_finished_run
 from zmesh.tune.experiment import ERROR, RUNNING, TERMINATED, Trial
 from zmesh.tune.reporting import get_checkpoint, get_context
+from zmesh.tune.search._variants import outline
 
-CHECKPOINTS = "checkpoints"  # the name of the checkpoint directory
+TRIAL_SCRATCH = ".training"  # the temporary storage path of a trainer that is a Tune trainable
 KIND = "a training run"  # stored in the database to distinguish a training run from an experiment
 
 _log = logging.getLogger("zmesh.train")
@@ -44,9 +49,13 @@ class Result(results.Result):
 
 def _result(trial: Trial, folder: str, checkpoints: CheckpointConfig, value: Any = None) -> Result:
     reports = [row[3] for row in trial.rows]
-    kept = checkpoints.best([(checkpoint, reports[at]) for checkpoint, at in trial.checkpoints()])
+    named = named_checkpoints(folder)
+    latest = trial.checkpoint and named.get(trial.checkpoint.location, trial.checkpoint)
+    kept = checkpoints.best(
+        [(named.get(checkpoint.location, checkpoint), reports[at]) for checkpoint, at in trial.checkpoints()]
+    )
     last = reports[-1] if reports else {}
-    return Result(last, trial.error, folder, trial.checkpoint, kept, reports, return_value=value)
+    return Result(last, trial.error, folder, latest, kept, reports, return_value=value)
 
 
 class RunRecorder:
@@ -76,6 +85,8 @@ class RunRecorder:
         self._callbacks: list[Any] = list(config.callbacks)
         self._context = TrainRunContext(replace(config, name=self.name))
         storage = config.storage(self.folder)
+        self._can_link = storage is None and os.path.basename(os.path.dirname(self.folder)) != TRIAL_SCRATCH
+        self._has_warned = False
         is_new = not has_ray_semantics() and archive_finished_run(self.folder, storage)
         self._db = StudyDB(self.folder, storage, is_shared=True, is_new=is_new)
         try:
@@ -97,13 +108,41 @@ class RunRecorder:
         self._db.increment_version()
         self.trial.status, self.trial.error, self.trial.failures, self.trial.losses = RUNNING, None, 0, 0
 
-    def reported(self, metrics: list[dict[str, Any]]) -> None:
+    def record_config(self, config: Mapping[str, Any]) -> None:
+        """Store checksums of `train_loop_config`, and warn if the run resumes with a different one."""
+        values = {key: outline(value) for key, value in flat(dict(config)).items()}
+        values = {
+            key: zlib.crc32(ascii(value).encode()) for key, value in values.items()
+        }  # they may be secret or large
+        earlier = self._db.metadata().get("values", values) if self.trial.kept else values
+        if changed := ", ".join(sorted(key for key in earlier | values if earlier.get(key) != values.get(key))):
+            _log.warning(
+                "train_loop_config differs in %s from the run that is being resumed. To start afresh, choose a "
+                "different name",
+                changed,
+            )
+        self._db.set_metadata(values=values)
+
+    def _name_checkpoint(self, names: Sequence[str]) -> None:
+        reason = "checkpoints are always numbered in remote storage and under Tune"
+        if self._can_link:
+            try:
+                update_links(self.folder, self.trial.rows[-1][0], names)
+                return
+            except OSError as error:
+                reason = str(error)
+        if names and not self._has_warned:
+            self._has_warned = True
+            _log.warning("checkpoint_dir_name has no effect: %s", reason)
+
+    def reported(self, metrics: list[dict[str, Any]], names: Sequence[str] = ()) -> None:
         """Save the latest report and its checkpoint, and pass every rank's metrics to the callbacks."""
         trial = self.trial
         checkpoint = trial.rows[-1][4]
         self._db.save([trial])  # save first, so that the backups reference the objects before they are released
         if checkpoint is not None:
             self._db.persist_checkpoints(trial, last=True)
+            self._name_checkpoint(names)
             self._db.upload()
             self._context.run_config.checkpoint_config.warn_without_score(metrics[0])
         for callback in self._callbacks:

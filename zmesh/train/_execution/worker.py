@@ -41,6 +41,7 @@ class _ActorSession(TrainSession):
         self.events: SimpleQueue[Event] = SimpleQueue()
         self.replies: SimpleQueue[Any] = SimpleQueue()
         self.is_waiting = False
+        self.drain_delay: object = None  # an actor; see _preemption.py
         self.pid = os.getpid()  # a forked child inherits the session, but cannot send events
 
     def record_order(self, name: str, fingerprint: Fingerprint) -> None:
