@@ -82,6 +82,7 @@ RANKS = (
     "zmesh._runs",
     "zmesh.tune",
     "zmesh.train",
+    "zmesh.util.collective",
     "zmesh.air",
     "zmesh.data",
     "zmesh.rl",
@@ -97,6 +98,7 @@ UPWARDS = {  # {(importer, what it imports from above): why}
         "zmesh._runtime.session.session",
     ): "a ref that arrives in a value belongs to the session there",
     ("zmesh._runtime.session.detached", "zmesh._detached.records"): "actors hold the records of detached actors",
+    ("zmesh.util", "zmesh.util.collective"): "types only",
     ("zmesh.actor", "zmesh._types"): "types only",
     ("zmesh._runtime.host.processes", "zmesh"): "where the package lies",
 }
@@ -116,6 +118,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
     "zmesh.util": (
         *PUBLIC,
         *("zmesh._memo.folder", "zmesh._wire.constraints", "zmesh._runtime.values.serialization"),
+        *("zmesh._runs", "zmesh.train"),  # only zmesh.util.collective ranks above them
     ),
     "zmesh._jobs": (*PUBLIC, "zmesh._jobs"),
     "zmesh.job_submission": (*PUBLIC, "zmesh._jobs"),

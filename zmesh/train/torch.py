@@ -114,7 +114,7 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
     join = partial(distributed.init_process_group, backend, timeout=timedelta(seconds=config.timeout_s))
     session, info = current(), _rank_info()
     if "MASTER_ADDR" not in os.environ:
-        with _gloo_on_loopback():
+        with _gloo_on(LOOPBACK):
             join(store=distributed.HashStore(), rank=0, world_size=1)
     elif session is None:  # torchrun provides the store
         join()
@@ -124,26 +124,27 @@ def _connect(config: TorchConfig, use_gpu: bool) -> None:
         store.set_timeout(timedelta(seconds=config.timeout_s))
         join(store=store, rank=info.rank, world_size=info.world_size)
     else:
-        _server = _start_store_server() if info.rank == 0 else None  # must live until `join` shares it
+        master = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        _server = _start_store_server(*master) if info.rank == 0 else None  # must live until `join` shares it
         join()
 
 
 @contextlib.contextmanager
-def _gloo_on_loopback() -> Iterator[None]:
-    """Make gloo listen on loopback, without changing the program's environment permanently."""
+def _gloo_on(address: str) -> Iterator[None]:
+    """Make gloo listen on the interface of an address, without changing the program's environment permanently."""
     with contextlib.ExitStack() as restore:
-        if "GLOO_SOCKET_IFNAME" not in os.environ and (interface := _system.interface_of(LOOPBACK)):
+        if "GLOO_SOCKET_IFNAME" not in os.environ and (interface := _system.interface_of(address)):
             os.environ["GLOO_SOCKET_IFNAME"] = interface
             restore.callback(os.environ.pop, "GLOO_SOCKET_IFNAME", None)
         yield
 
 
-def _start_store_server() -> "torch.distributed.TCPStore":
-    """Serve the rendezvous store on MASTER_ADDR only. By itself, torch would listen on every interface."""
+def _start_store_server(host: str, port: int) -> "torch.distributed.TCPStore":
+    """Serve the rendezvous store on one address only. By itself, torch would listen on every interface."""
     from torch import distributed
 
-    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     listener = socket.create_server((host, port), family=family_of(host), backlog=socket.SOMAXCONN)
+    port = listener.getsockname()[1]
     return distributed.TCPStore(
         host, port, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=listener.detach()
     )

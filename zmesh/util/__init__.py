@@ -27,6 +27,7 @@ from zmesh.util.serialization import deregister_serializer, inspect_serializabil
 if TYPE_CHECKING:  # at run time each module is imported when it is first used
     from zmesh.util import barrier as barrier
     from zmesh.util import checkpoint as checkpoint
+    from zmesh.util import collective as collective
     from zmesh.util import dask as dask
     from zmesh.util import joblib as joblib
     from zmesh.util import metrics as metrics
@@ -35,7 +36,18 @@ if TYPE_CHECKING:  # at run time each module is imported when it is first used
     from zmesh.util import semaphore as semaphore
     from zmesh.util import state as state
 
-_MODULES = ("barrier", "checkpoint", "dask", "joblib", "metrics", "multiprocessing", "queue", "semaphore", "state")
+_MODULES = (
+    "barrier",
+    "checkpoint",
+    "collective",
+    "dask",
+    "joblib",
+    "metrics",
+    "multiprocessing",
+    "queue",
+    "semaphore",
+    "state",
+)
 
 __all__ = [
     "ActorPool",

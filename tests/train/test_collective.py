@@ -1,0 +1,145 @@
+"""zmesh.util.collective gives the results that NumPy computes, and an error if a member is lost."""
+
+import os
+import signal
+
+import numpy as np
+import pytest
+
+import zmesh
+from tests.mesh.test_hosts import nodes  # noqa: F401  # a fixture
+from tests.until import until
+from zmesh.util import collective
+from zmesh.util.collective.types import ReduceOp
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+
+@zmesh.remote(num_cpus=1)
+class Member:
+    __preload__ = ("torch",)
+
+    def call(self, function, *arguments):
+        return function(*arguments)
+
+
+@pytest.fixture
+def members():
+    with zmesh.init("local", num_cpus=3):
+        yield [Member.remote() for _ in range(3)]
+
+
+def on_all(members, function, *arguments):
+    return zmesh.get([member.call.remote(function, *arguments) for member in members], timeout=120)
+
+
+def compare_with_numpy(name):
+    rank, size = collective.get_rank(name), collective.get_collective_group_size(name)
+    rng = np.random.default_rng(0)
+    forms = np.array, np.asfortranarray, torch.tensor, lambda array: torch.tensor(array.T.copy()).T
+    for op, oracle in zip(ReduceOp, (np.sum, np.prod, np.min, np.max), strict=True):
+        for _ in range(8):
+            form, root = forms[rng.integers(4, size=size)[rank]], rng.integers(size)
+            parts = rng.integers(-5, 5, (size, size, 2, 3)).astype(rng.choice(["f4", "f8", "i8"]))
+            values = parts[:, 0]
+            results = [form(values[rank]) for _ in range(5 + size)]
+            collective.allreduce(results[0], name, op)
+            collective.reduce(results[1], root, name, op)
+            collective.broadcast(results[2], root, name)
+            collective.reducescatter(results[3], list(map(form, parts[rank])), name, op)
+            if rank != root:
+                collective.recv(results[4], root, name)
+            for peer in set(range(size)) - {root} if rank == root else ():
+                collective.send(results[4], peer, name)
+            collective.allgather(results[5:], form(values[rank]), name)
+            total = oracle(values, 0)
+            expected = total, total if rank == root else values[rank], values[root], oracle(parts, 0)[rank]
+            np.testing.assert_equal([item.tolist() for item in results], np.array([*expected, values[root], *values]))
+    collective.barrier(name)
+    return rank
+
+
+def test_overlapping_groups_compute_what_numpy_does(members, capfd):
+    collective.create_collective_group(members, 3, [2, 0, 1], "gloo", "all", 100_000)
+    collective.create_collective_group(members[1:], 2, [0, 1], "GLOO", "pair")
+    assert on_all(members, compare_with_numpy, "all") == [2, 0, 1]
+    assert on_all(members[1:], compare_with_numpy, "pair") == [0, 1]
+    assert on_all(members, collective.get_rank, "pair") == [-1, 0, 1]
+    assert not any(on_all(members, torch.distributed.is_initialized))
+    for name in "all", "pair":
+        on_all(members, collective.destroy_collective_group, name)
+    until(lambda: not zmesh.util.list_named_actors())
+    assert capfd.readouterr().err == ""
+
+
+def test_a_name_is_reused_at_once(members):
+    def cycle(rank):
+        for _ in range(8):
+            collective.init_collective_group(3, rank, "gloo", "reused", 100_000)
+            collective.barrier("reused")
+            collective.destroy_collective_group("reused")
+
+    zmesh.get([member.call.remote(cycle, rank) for rank, member in enumerate(members)], timeout=200)
+
+
+def assert_survivors_fail_and_regroup(survivors, lose):
+    """Rank 0 is lost while rank 1 is in a barrier, and rank 2 waits for rank 1."""
+    calls = [survivors[0].call.remote(collective.barrier)]
+    calls.append(survivors[1].call.remote(lambda: collective.recv(np.zeros(1), 1)))
+    lose()
+    for call in calls:
+        with pytest.raises(RuntimeError, match="group 'default' has failed"):
+            zmesh.get(call, timeout=120)
+    on_all(survivors, collective.destroy_collective_group)
+    collective.create_collective_group(survivors, 2, [0, 1], "gloo")
+    on_all(survivors, compare_with_numpy, "default")
+
+
+def test_a_killed_member(members):
+    collective.create_collective_group(members, 3, range(3), "gloo")
+    assert_survivors_fail_and_regroup(members[1:], lambda: zmesh.kill(members[0]))
+    for member in members:
+        zmesh.kill(member)
+    until(lambda: not zmesh.util.list_named_actors())
+
+
+def test_a_host_that_stops_without_closing_its_connections(nodes):  # noqa: F811
+    first, second = nodes.start(num_cpus=2), nodes.start(resources={"far": 1})
+    nodes.await_members(first, 2)
+    zmesh.init(first.name)
+    far = Member.options(resources={"far": 1}).remote()
+    pids = [*on_all([far], os.getpid), second.pid]
+    near = [Member.remote(), Member.remote()]
+    collective.create_collective_group([far, *near], 3, range(3), "gloo")
+    on_all([far, *near], compare_with_numpy, "default")
+    try:
+        assert_survivors_fail_and_regroup(near, lambda: [os.kill(pid, signal.SIGSTOP) for pid in pids])
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+
+
+def test_mistakes_are_named(members):
+    with pytest.raises(RuntimeError, match=r"ranks \[1\] did not join within 0.1 s"):
+        collective.init_collective_group(2, 0, "gloo", gloo_timeout=100)
+    with pytest.raises((RuntimeError, ValueError), match="distinct ranks"):
+        on_all(members[:2], collective.init_collective_group, 2, 0, "gloo", "twice", 100_000)
+    with pytest.raises(RuntimeError, match="not in the group"):
+        collective.barrier()
+    collective.init_collective_group(1, 0, "gloo")
+    try:
+        for message, call in {
+            "already": lambda: collective.init_collective_group(1, 0, "gloo"),
+            "each rank": lambda: collective.create_collective_group(members, 3, [0, 1, 1]),
+            "read-only": lambda: collective.allreduce(np.frombuffer(bytes(8))),
+            "got list": lambda: collective.allreduce([1]),
+            "src_rank": lambda: collective.broadcast(np.zeros(1), 1),
+            "own rank": lambda: collective.send(np.zeros(1), 0),
+            "must hold 1": lambda: collective.allgather([], np.zeros(1)),
+        }.items():
+            with pytest.raises(zmesh.exceptions.MeshError, match=message):
+                call()
+        collective.barrier()
+    finally:
+        collective.destroy_collective_group()

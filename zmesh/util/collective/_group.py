@@ -1,0 +1,162 @@
+"""One process's membership of a group: a torch.distributed backend, apart from the default process group."""
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from datetime import timedelta
+from typing import Any
+
+from zmesh._api import cluster
+from zmesh._api import functions as api
+from zmesh._runs import scratch
+from zmesh.exceptions import ActorError, LocalProtocolError
+from zmesh.remote_function import remote
+from zmesh.runtime_context import get_runtime_context
+from zmesh.train._execution import network
+from zmesh.train.torch import TorchConfig, _gloo_on, _start_store_server
+from zmesh.util._liveness import _OPTIONS
+from zmesh.util.collective._rendezvous import Rendezvous
+from zmesh.util.collective.types import Backend
+from zmesh.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+GRACE_S = 3.0  # how long an operation may continue after a member has died, which may have done its part
+RETRY_S = 0.05  # between attempts to join while the previous rendezvous actor exits
+NCCL_POLL_S = 0.0002
+OPERATION_TIMEOUT = timedelta(seconds=TorchConfig.timeout_s)
+
+
+class Group:
+    """Joins a group, and waits up to `timeout_s` for its other members."""
+
+    def __init__(self, name: str, size: int, rank: int, backend: Backend, timeout_s: float) -> None:
+        self.name, self.size, self.rank, self.backend = name, size, rank, backend
+        self._timeout_s, self._token = timeout_s, os.urandom(8)
+        self._resources = contextlib.ExitStack()
+        self._error = ""
+        self._transport: Any = None
+        self._actor: Any = None
+        try:
+            self._join()
+            self._connect()
+        except BaseException as error:
+            self.leave(f"rank {rank} could not connect: {error!r}")
+            raise
+
+    def _join(self) -> None:
+        here = NodeAffinitySchedulingStrategy(get_runtime_context().get_node_id(), soft=False)
+        factory: Any = remote(Rendezvous).options(
+            name=f"collective:{self.name}", get_if_exists=True, lifetime="detached", scheduling_strategy=here
+        )
+        deadline = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                self._actor = factory.options(**_OPTIONS).remote()
+                stay = self._actor.stay.remote(self._token)
+                stay.future()  # marks its error as handled
+                api.get(self._actor.join.remote(self._token, [stay], self.rank, self.size, str(self.backend)))
+                break
+            except ActorError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(RETRY_S)
+        self._failure: futures.Future[str] = self._actor.failure.remote(self._token).future()
+
+    def _exchange(self, step: str, value: Any) -> list[Any]:
+        values: list[Any] | str = api.get(self._actor.exchange.remote(self._token, step, value, self._timeout_s))
+        if isinstance(values, str):
+            raise self._fail(values)
+        return values
+
+    def _connect(self) -> None:
+        """Connect as the ranks of Train do: through a private file and loopback on one node, otherwise over TCP."""
+        from torch import distributed
+
+        here, *others = cluster.nodes()
+        timeout = timedelta(seconds=self._timeout_s)
+        store: Any = None
+        if len(set(self._exchange("node", here["NodeID"]))) == 1:
+            address = network.LOOPBACK
+            folder = None if self.rank else self._resources.enter_context(scratch.folder())
+            store = distributed.FileStore(os.path.join(self._exchange("store", folder)[0], "store"))
+        else:
+            peers = [node["NodeManagerAddress"] for node in others if node["Alive"]]
+            address = network.local_address(here["NodeManagerAddress"], peers)
+            store = None if self.rank else _start_store_server(address, 0)
+            host, port = self._exchange("store", None if self.rank else (address, store.port))[0]
+            if self.rank:
+                if problem := network.first_unreachable([(host, port)]):
+                    raise self._fail(f"rank {self.rank} cannot connect to {problem}. Allow ephemeral TCP ports")
+                store = distributed.TCPStore(host, port, timeout=timeout)
+        store.set_timeout(OPERATION_TIMEOUT)
+        if self.backend is Backend.NCCL:
+            self._transport = distributed.ProcessGroupNCCL(store, self.rank, self.size)
+        else:
+            with _gloo_on(address):
+                self._transport = self._watch(
+                    lambda: distributed.ProcessGroupGloo(store, self.rank, self.size, OPERATION_TIMEOUT),
+                    self._timeout_s,
+                )
+        self._exchange("connected", None)  # rank 0 must keep the store until now
+
+    def run(self, operation: str, *arguments: Any) -> None:
+        """Call a method of the torch backend, and wait for its completion."""
+        if self._error:
+            raise self._fail(self._error)
+        transport = self._transport
+        try:
+            if self.backend is Backend.GLOO:  # the thread keeps the backend, whose destructor waits for its operations
+                self._watch(lambda: getattr(transport, operation)(*arguments).wait())
+            else:
+                work = getattr(transport, operation)(*arguments)  # on the caller's CUDA stream
+                while not work.is_completed():
+                    if futures.wait([self._failure], NCCL_POLL_S).done:
+                        transport.abort()
+                        raise self._fail(self._reason())
+                work.wait()
+        except BaseException as error:
+            if not self._error and isinstance(error, RuntimeError):
+                futures.wait([self._failure], GRACE_S)  # a broken connection is usually noticed before its cause
+                raise self._fail(self._reason() or f"{operation} raised on rank {self.rank}: {error}") from error
+            self._fail(f"{operation} raised on rank {self.rank}: {error!r}")
+            raise
+
+    def _watch(self, function: Callable[[], Any], timeout_s: float | None = None) -> Any:
+        """Call a function in a thread, and abandon it if the group fails. gloo does not notice a lost host."""
+        result: futures.Future[Any] = futures.Future()
+
+        def call() -> None:
+            try:
+                result.set_result(function())
+            except Exception as error:
+                result.set_exception(error)
+
+        threading.Thread(target=call, name="collective", daemon=True).start()
+        futures.wait([result, self._failure], timeout_s, futures.FIRST_COMPLETED)
+        if not futures.wait([result], GRACE_S).done:
+            raise self._fail(self._reason() or f"rank {self.rank} could not connect to the others in time")
+        return result.result()
+
+    def _reason(self) -> str:
+        """Return why the rendezvous considers the group failed, or ""."""
+        if not self._failure.done():
+            return ""
+        error = self._failure.exception()
+        return self._failure.result() if error is None else f"the host of a member has died: {error}"
+
+    def _fail(self, reason: str) -> LocalProtocolError:
+        """Make the group unusable for all members, and return the error to raise."""
+        self._error = self._error or reason
+        self.leave(self._error)
+        return LocalProtocolError(f"the collective group {self.name!r} has failed: {self._error}")
+
+    def leave(self, failure: str = "") -> None:
+        """Close this member's connections."""
+        actor, self._actor = self._actor, None
+        if actor is not None:
+            with contextlib.suppress(ActorError):
+                api.get(actor.leave.remote(self._token, failure))
+        self._transport = None
+        self._resources.close()
