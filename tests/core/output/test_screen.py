@@ -21,10 +21,12 @@ def test_a_line_grows_until_others_write() -> None:
         assert screen.end() == ""
 
 
-def test_each_state_of_a_progress_bar_is_a_line_of_a_file() -> None:
+def test_a_progress_bar_keeps_its_carriage_returns_in_a_file() -> None:
     screen = Screen()
     shown = [screen.show(A, text) for text in ("\r10 %", "\r20 %\r30 %", "\n", "40 %\r", "50 %\r\n")]
-    assert "".join(shown) == "".join(f"(f pid=1) {state} %\n" for state in (10, 20, 30, 40, 50))
+    assert "".join(shown) == "".join(
+        f"(f pid=1) {state}" for state in ("10 %\r", "20 %\r", "30 %\n", "40 %\n", "50 %\n")
+    )
 
 
 def test_a_progress_bar_moves_in_its_place_on_a_terminal() -> None:

@@ -12,7 +12,7 @@ BARS_MAX = 1024  # progress bars that have not ended: one that is forgotten may 
 
 
 class Screen:
-    """A file or pipe, where each state of a progress bar is a line."""
+    """A file or pipe, where carriage returns separate the states of a progress bar until others write."""
 
     def __init__(self) -> None:
         self.last: Writer | None = None  # whose line stands last, and has not ended
@@ -22,9 +22,11 @@ class Screen:
         begin = ""
         if writer != self.last:
             begin, text = self.end() + writer[2], text.lstrip("\r") or "\n"
-        text = text.replace("\r\n", "\n").replace("\r", "\n")
+        text = text.replace("\r\n", "\n")
+        if text.endswith("\r"):  # otherwise the next state would overwrite the prefix
+            text = f"{text[:-1]}\n"
         self.last = None if text.endswith("\n") else writer
-        return begin + text[:-1].replace("\n", f"\n{writer[2]}") + text[-1:]
+        return begin + text[:-1].replace("\n", f"\n{writer[2]}").replace("\r", f"\r{writer[2]}") + text[-1:]
 
     def end(self) -> str:
         """Return what to print before others write."""
