@@ -150,6 +150,8 @@ def walk(node):
     """Like `ast.walk`, without the blocks that only check that a value is rejected."""
     if isinstance(node, ast.With) and re.search(r"raises\(\S*(Config|Argument)Error", ast.unparse(node.items[0])):
         return
+    if isinstance(node, ast.FunctionDef) and len(node.body) == 1 and not any(walk(node.body[0])):
+        return  # its parameters are rejected values too
     yield node
     for child in ast.iter_child_nodes(node):
         yield from walk(child)
@@ -207,5 +209,8 @@ def settings():
 
 
 def files_that_set(option):
-    keys = [option.name] if option.position is None else [option.name, option.position]
-    return {path for caller in option.callers for key in keys for path in settings().get((caller, key), ())}
+    uses = [(caller, option.name) for caller in option.callers]
+    if option.position is not None:  # the functions in ALSO_TAKEN_BY have other parameters at that position
+        others = ALSO_TAKEN_BY.get(owner := option.function.__qualname__.removesuffix(".__init__"), set()) - {owner}
+        uses += [(caller, option.position) for caller in option.callers - others]
+    return {path for use in uses for path in settings().get(use, ())}

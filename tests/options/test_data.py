@@ -312,3 +312,20 @@ def test_table_formats(tmp_path, monkeypatch):
     assert deltalake.write_deltalake.call_args.kwargs["storage_options"] == options
     data.read_delta(tmp_path / "other", storage_options=options).take_all()
     assert options in deltalake.DeltaTable.call_args.args
+
+
+def test_numbers_of_blocks(monkeypatch):
+    monkeypatch.setattr(data.DataContext.get_current(), "target_max_block_size", 4000)
+    numbers = data.range(1000, override_num_blocks=2)
+    each_matters(lambda **o: numbers.random_shuffle(seed=0, **o).materialize().num_blocks(), num_blocks=7)
+    each_matters(lambda **o: numbers.groupby("id", **o).map_groups(dict).materialize().num_blocks(), num_partitions=17)
+    each_matters(
+        lambda **o: numbers.join(numbers, "full_outer", on=("id",), **o).materialize().num_blocks(), num_partitions=17
+    )
+
+
+def test_an_empty_write_creates_its_directory_unless_told_not_to(tmp_path):
+    data.range(0).write_csv(tmp_path / "created")
+    with pytest.raises(FileNotFoundError):
+        data.range(0).write_csv(tmp_path / "absent", try_create_dir=False)
+    assert [path.name for path in tmp_path.iterdir()] == ["created"]

@@ -2,10 +2,13 @@
 
 import asyncio
 import json
+import logging
 import os
+import re
 import ssl
 import subprocess
 import sys
+import threading
 import time
 from unittest import mock
 
@@ -18,6 +21,7 @@ from zmesh import data, keys, lifecycle, serve, train, tune
 from zmesh._runtime.host import processes, rundir
 from zmesh.cluster_utils import Cluster
 from zmesh.dag import InputNode
+from zmesh.data._engine import workers
 from zmesh.exceptions import PlacementGroupUnschedulableError
 from zmesh.job_submission import JobSubmissionClient
 from zmesh.serve import schema
@@ -27,6 +31,7 @@ from zmesh.util.multiprocessing import Pool
 from zmesh.util.queue import Full, Queue
 from zmesh.util.scheduling_strategies import NodeLabelSchedulingStrategy
 from zmesh.util.semaphore import Semaphore
+from zmesh.watch.metrics import exposition
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +87,8 @@ def test_keys(tmp_path, monkeypatch):
 
 def test_the_memory_of_a_private_node():
     def program():
-        with zmesh.init("local", num_cpus=1, memory=2**30):
+        with zmesh.init("local", num_cpus=1, memory=2**30, logging_level="CRITICAL"):
+            assert logging.getLogger("zmesh").level == logging.CRITICAL
             assert zmesh.cluster_resources()["memory"] == 2**30
 
     code = "import pickle, sys; pickle.load(sys.stdin.buffer)()"
@@ -94,12 +100,13 @@ def test_jobs(cluster, monkeypatch):
     job = client.submit_job(
         entrypoint="sleep 600",
         metadata={"a": "b"},
+        entrypoint_num_cpus=2,
         entrypoint_num_gpus=1,
         entrypoint_memory=2**28,
         entrypoint_resources={"one": 1},
         restarts=3,
     )
-    reserved = {"GPU": 1, "memory": 2**28, "one": 1}
+    reserved = {"CPU": 2, "GPU": 1, "memory": 2**28, "one": 1}
     until(lambda: {name: before[name] - zmesh.available_resources().get(name, 0) for name in reserved} == reserved)
     assert client.get_job_info(job).metadata == {"a": "b"}
     assert client._jobs.find(job).order.restarts == 3  # tests/jobs shows what this does
@@ -186,6 +193,11 @@ def test_resources_of_trials_and_ranks():
     assert tune.run(strategy, resources_per_trial=group).trials[0].last_result["is"] == "SPREAD"
     with pytest.raises(PlacementGroupUnschedulableError, match="Imaginary"):
         train.DataParallelTrainer(lambda: None, scaling_config=train.ScalingConfig(accelerator_type="Imaginary")).fit()
+    trainer = train.DataParallelTrainer(
+        lambda: zmesh.get_runtime_context().get_assigned_resources(),
+        scaling_config=train.ScalingConfig(resources_per_worker={"CPU": 2, "one": 1}),
+    )
+    assert trainer.fit().return_value == {"CPU": 2, "one": 1}
 
 
 def test_a_population_takes_turns_if_resources_depend_on_the_config():
@@ -292,3 +304,52 @@ def test_drawing_a_graph(monkeypatch):
     with InputNode() as value:
         zmesh.remote(abs).bind(value).experimental_compile().visualize(filename="graph", view=True)
     graphviz.Digraph().render.assert_called_once_with("graph", view=True)
+
+
+def test_limits_on_work_in_flight(monkeypatch):
+    items = iter(range(200))
+    next(zmesh.util.map_unordered(zmesh.remote(abs), items, backpressure_size=3))
+    assert next(items) == 4
+
+    class Slow:
+        def __call__(self, batch):
+            time.sleep(0.2)
+            return batch
+
+    def submit(pool, *arguments, real=workers.ActorPool.submit):
+        refs = real(pool, *arguments)
+        loads.append((len(pool._busy) + len(pool._starting), max(pool._busy.values())))
+        return refs
+
+    loads = []
+    monkeypatch.setattr(workers.ActorPool, "submit", submit)
+    pool = data.ActorPoolStrategy(max_size=1, max_tasks_in_flight_per_actor=1)
+    data.range(8, override_num_blocks=8).materialize().map_batches(Slow, compute=pool).take_all()
+    assert set(loads) == {(1, 1)}
+
+
+def test_waiting_for_a_placement_group():
+    first = zmesh.util.placement_group([{"one": 1}])
+    assert first.wait(60)
+    second = zmesh.util.placement_group([{"one": 1}])
+    release = threading.Timer(20, zmesh.util.remove_placement_group, [first])  # within the default timeout
+    release.start()
+    assert not second.wait(timeout_seconds=0.01)
+    release.cancel()
+    for group in first, second:
+        zmesh.util.remove_placement_group(group)
+
+
+def test_repeated_observations():
+    zmesh.util.metrics.Histogram("repeated", boundaries=[1]).observe(3, times=5)
+    until(lambda: re.search(r"repeated_sum\S* 15", exposition(state.Watch().metrics())))
+
+
+def test_spilled_objects_are_compressed():
+    def program():
+        with zmesh.init("local", num_cpus=1, object_store_memory=64 << 20, spill_compression="lz4"):
+            refs = [zmesh.put(bytes(8 << 20)) for _ in range(20)]
+            assert 0 < zmesh.status()["store"]["spilled"] < len(refs) << 20
+
+    code = "import pickle, sys; pickle.load(sys.stdin.buffer)()"
+    subprocess.run([sys.executable, "-c", code], input=zmesh.cloudpickle.dumps(program), check=True)

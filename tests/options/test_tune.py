@@ -12,6 +12,7 @@ import zmesh.testing
 from tests.options.effects import each_matters
 from zmesh import train, tune
 from zmesh.tune import schedulers
+from zmesh.tune._study import Study
 from zmesh.tune.search import BasicVariantGenerator, ConcurrencyLimiter, Searcher
 from zmesh.tune.search.optuna import OptunaSearch
 
@@ -294,3 +295,29 @@ def test_torch(monkeypatch):
     monkeypatch.setattr(torch, "use_deterministic_algorithms", Mock())
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
     each_matters(lambda **o: (for_torch.enable_reproducibility(**o), torch.rand(1)), seed=1)
+
+
+def test_which_trials_of_a_population_are_perturbed():
+    def configs(**options):
+        scheduler = schedulers.PopulationBasedTraining(
+            "training_iteration", "b", "max", 2, custom_explore_fn=lambda config: {"x": 0}, synch=True, **options
+        )
+        analysis = tune.run(Curve, config=GRID, scheduler=scheduler, max_concurrent_trials=1)
+        return [trial.config for trial in analysis.trials]
+
+    each_matters(configs, burn_in_period=9, quantile_fraction=0)
+
+
+def test_trial_names():
+    (trial,) = tune.run(Curve, config={"x": 7}, trial_name_creator=lambda trial: f"x{trial.config['x']}").trials
+    assert str(trial) == "x7"
+
+
+def test_a_searcher_limits_concurrency():
+    def running(searcher):
+        study = Study(
+            tune.Tuner(Curve, param_space=GRID, tune_config=tune.TuneConfig(search_alg=searcher))._rules, "s", "f"
+        )
+        return sum(study.next_trial() is not None for _ in range(3))
+
+    assert (running(BasicVariantGenerator()), running(BasicVariantGenerator(max_concurrent=2))) == (3, 2)
