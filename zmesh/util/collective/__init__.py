@@ -224,7 +224,7 @@ def _input(value: Any) -> Any:
     import torch
 
     if isinstance(value, numpy.ndarray):
-        return torch.from_numpy(numpy.require(value, requirements="CW"))
+        return torch.from_numpy(numpy.require(value, requirements=["C", "W"]))
     if not isinstance(value, torch.Tensor):
         raise ArgumentError(f"expected a torch tensor or a NumPy array; got {type(value).__name__}")
     return value.detach().contiguous()
