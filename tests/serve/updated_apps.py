@@ -4,6 +4,7 @@ import asyncio
 import importlib
 import os
 import pathlib
+import socket
 import sys
 import time
 from urllib.request import urlopen
@@ -79,8 +80,11 @@ class WarmsUp:
         elif route == "stream":
             [self.reply] = handle.options(stream=True).stream.remote()
         else:
-            with urlopen(route, timeout=60) as response:
-                self.reply = response.read().decode()
+            with socket.socket() as unrelated:
+                socket.setdefaulttimeout(60)
+                with urlopen(route) as response:
+                    self.reply = response.read().decode()
+                assert os.get_blocking(unrelated.fileno())
 
     def __call__(self):
         return "warm"

@@ -104,7 +104,7 @@ class ConcurrencyLimiter:
     async def paused(self, timeout_s: float, limit_s: float) -> AsyncIterator[int]:
         """Queue new requests, and wait up to `timeout_s` for the running ones. Yield the number that still run.
 
-        Every `limit_s`, the queued requests are rejected, because the block may be waiting for one of them.
+        A request that has been queued for `limit_s` is rejected, because the block may be waiting for it.
         """
 
         def resume() -> None:
@@ -123,13 +123,20 @@ class ConcurrencyLimiter:
             cleanup.callback(asyncio.create_task(self._reject_queued(limit_s)).cancel)
             yield self._running
 
-    async def _reject_queued(self, interval_s: float) -> None:
+    async def _reject_queued(self, limit_s: float) -> None:
+        deadlines: dict[asyncio.Future[None], float] = {}
         while True:
-            await asyncio.sleep(interval_s)
-            waiters, self._waiting = [waiter for waiter in self._waiting if not waiter.done()], {}
-            _log.warning("reconfigure() is still running; rejecting the %d requests that wait for it", len(waiters))
-            for waiter in waiters:
-                waiter.set_exception(BackPressureError("the replica is still running reconfigure(); retry later"))
+            now = asyncio.get_running_loop().time()
+            deadlines = {waiter: deadlines.get(waiter, now + limit_s) for waiter in self._waiting if not waiter.done()}
+            if late := [waiter for waiter, deadline in deadlines.items() if deadline <= now]:
+                reason = (
+                    f"reconfigure() has not returned within {limit_s:g} s; it is slow, or waits for its own request"
+                )
+                _log.warning("rejecting %d requests: %s", len(late), reason)
+                for waiter in late:
+                    del self._waiting[waiter]
+                    waiter.set_exception(BackPressureError(reason))
+            await asyncio.sleep(limit_s / 20)
 
     def evict(self, number: int) -> None:
         """Evict up to `number` queued requests, oldest first, so that they run on another host."""

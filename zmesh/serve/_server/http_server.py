@@ -609,8 +609,11 @@ def _is_from_this_process(scope: Any) -> bool:
         return False
     for descriptor in _system.open_descriptors():
         with contextlib.suppress(OSError):  # it is not a connected socket
+            was_blocking = os.get_blocking(descriptor)
             candidate = socket.socket(fileno=descriptor)
             try:
+                if candidate.gettimeout() is not None:  # a default timeout has made it non-blocking
+                    os.set_blocking(descriptor, was_blocking)
                 if (candidate.getsockname()[1:2], candidate.getpeername()[1:2]) == ((client[1],), (server[1],)):
                     return True
             finally:
