@@ -2,6 +2,7 @@
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -143,3 +144,17 @@ def test_mistakes_are_named(members):
         collective.barrier()
     finally:
         collective.destroy_collective_group()
+
+
+def test_waiting_for_a_live_member_warns(members, monkeypatch, caplog):
+    monkeypatch.setattr("zmesh.util.collective._group.SLOW_S", 0.01)
+    members[0].call.remote(collective.init_collective_group, 2, 1, "gloo", "late", 200_000)
+    collective.init_collective_group(2, 0, "gloo", "late", 200_000)
+    with ThreadPoolExecutor() as threads:
+        waiting = threads.submit(collective.barrier, "late")
+        try:
+            until(lambda: "other members of the group 'late'" in caplog.text)
+        finally:
+            on_all(members[:1], collective.barrier, "late")
+    waiting.result()
+    collective.destroy_collective_group("late")

@@ -1,8 +1,8 @@
 """Collective operations among actors or tasks, with the API of `ray.util.collective`. Requires torch.
 
 Operations take torch tensors or NumPy arrays, block, and write their results in place. All members must make the same
-calls in the same order, with equal shapes and dtypes, from one thread at a time. If a member dies, the operations that
-wait for it raise RuntimeError. Then destroy the group in each survivor, and create it again.
+calls in the same order, with equal shapes and dtypes, from one thread at a time. If a member exits without having
+destroyed the group, all operations of the others raise RuntimeError. Destroy the group in each, and create it again.
 """
 
 import contextlib

@@ -1,6 +1,7 @@
 """One process's membership of a group: a torch.distributed backend, apart from the default process group."""
 
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -26,6 +27,9 @@ GRACE_S = 3.0  # how long an operation may continue after a member has died, whi
 RETRY_S = 0.05  # between attempts to join while the previous rendezvous actor exits
 NCCL_POLL_S = 0.0002
 OPERATION_TIMEOUT = timedelta(seconds=TorchConfig.timeout_s)
+SLOW_S = 60.0  # warn about an operation that takes longer
+
+_log = logging.getLogger("zmesh")
 
 
 class Group:
@@ -103,8 +107,8 @@ class Group:
 
     def run(self, operation: str, *arguments: Any) -> None:
         """Call a method of the torch backend, and wait for its completion."""
-        if self._error:
-            raise self._fail(self._error)
+        if reason := self._error or self._reason():
+            raise self._fail(reason)
         transport = self._transport
         try:
             if self.backend is Backend.GLOO:  # the thread keeps the backend, whose destructor waits for its operations
@@ -134,6 +138,8 @@ class Group:
                 result.set_exception(error)
 
         threading.Thread(target=call, name="collective", daemon=True).start()
+        if timeout_s is None and not futures.wait([result, self._failure], SLOW_S, futures.FIRST_COMPLETED).done:
+            _log.warning("rank %d has waited %g s for the other members of the group %r", self.rank, SLOW_S, self.name)
         futures.wait([result, self._failure], timeout_s, futures.FIRST_COMPLETED)
         if not futures.wait([result], GRACE_S).done:
             raise self._fail(self._reason() or f"rank {self.rank} could not connect to the others in time")
