@@ -14,7 +14,7 @@ from zmesh._runs.metrics import PLAIN
 TABLE = """create table if not exists exact_metrics(trial integer, iteration integer, timestamp real, items blob,
     primary key (trial, iteration));"""
 INSERT = "insert or replace into exact_metrics values (?, ?, ?, ?)"
-REPORT_BYTES_MAX = 256 << 20  # SQLite rejects a row of 1 GB, and with it the whole transaction
+REPORT_BYTES_MAX = 4 << 20  # a program may report a whole model in every epoch
 
 
 def is_json(value: Any) -> bool:
