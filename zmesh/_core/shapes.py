@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from zmesh._wire.constraints import ENVIRONMENT, NODE, is_constraint
+from zmesh._wire.constraints import ENVIRONMENT, NODE, is_constraint, is_label
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
@@ -53,6 +53,11 @@ def group_of(shape: Shape) -> bytes:
                 return b""
             return group if len(group) == GROUP_ID_BYTES else b""
     return b""
+
+
+def without_labels(shape: Shape) -> Shape:
+    """Return what a bundle reserves. Its constraints on labels only guide the coordinator's choice of a node."""
+    return {name: amount for name, amount in shape.items() if not (amount == 1 and is_label(str(name)))}
 
 
 def is_bundle(shape: Any) -> bool:

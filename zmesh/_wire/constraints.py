@@ -23,3 +23,8 @@ CONSTRAINT_PLENTY = 1 << 40
 def is_constraint(name: str) -> bool:
     """Whether a name in a shape is a constraint."""
     return name == SPREAD or name.startswith((NODE, LABEL, LABEL_SELECTOR, ENVIRONMENT))
+
+
+def is_label(name: str) -> bool:
+    """Whether a name in a shape is a constraint on labels."""
+    return name.startswith((LABEL, LABEL_SELECTOR))

@@ -6,6 +6,7 @@ from typing import Any
 from zmesh import runtime_context
 from zmesh._api import functions as api
 from zmesh._api.cluster import resolve_addresses
+from zmesh._options import labels
 from zmesh._options.limits import is_address_resource, is_amount, is_text
 from zmesh._wire.constraints import NODE, UNIT, is_constraint
 from zmesh.exceptions import (
@@ -84,7 +85,12 @@ class PlacementGroup:
 
 
 def placement_group(
-    bundles: Sequence[Mapping[str, float]], strategy: str = "PACK", name: str = "", lifetime: str | None = None
+    bundles: Sequence[Mapping[str, float]],
+    strategy: str = "PACK",
+    name: str = "",
+    lifetime: str | None = None,
+    *,
+    bundle_label_selector: Sequence[Mapping[str, str]] | None = None,
 ) -> PlacementGroup:
     """Reserve a set of resource bundles atomically: all of them or none. Does not wait for the reservation.
 
@@ -97,6 +103,7 @@ def placement_group(
             bundles to be on one node, and "STRICT_SPREAD" requires a different node for each.
         name: A name for `get_placement_group`. It must be unique in the mesh.
         lifetime: "detached" makes the group outlive the program and its node.
+        bundle_label_selector: For each bundle, the labels that its node must have, as in the option `label_selector`.
 
     Raises:
         ConfigError: An argument is invalid, or the name is already in use.
@@ -112,7 +119,12 @@ def placement_group(
         raise ConfigError(f"name must be a string that can be encoded as UTF-8; got {name!r}")
     if lifetime not in (None, "detached"):
         raise ConfigError(f"lifetime must be None or 'detached'; got {lifetime!r}")
-    group_id = api.auto_init().groups.create(name, strategy, _shapes(specs), detached=lifetime == "detached")
+    selectors = bundle_label_selector or [{}] * len(specs)
+    if not isinstance(selectors, list | tuple) or len(selectors) != len(specs):
+        raise ConfigError(f"bundle_label_selector must be a list with one dict for each bundle; got {selectors!r:.200}")
+    constraints = [dict.fromkeys(labels.constraints(selector), 1) for selector in selectors]
+    shapes = [shape | wanted for shape, wanted in zip(_shapes(specs), constraints, strict=True)]
+    group_id = api.auto_init().groups.create(name, strategy, shapes, detached=lifetime == "detached")
     return PlacementGroup(group_id, specs)
 
 

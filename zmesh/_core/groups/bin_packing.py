@@ -11,8 +11,10 @@ _core/groups/coordinator.py reserves them.
 from collections import Counter
 from collections.abc import Iterator
 
+from zmesh._core.scheduling.labels import amount_of, label_text
 from zmesh._core.scheduling.resources import SHARES_MAX, assign_gpus
 from zmesh._core.shapes import add_to, shape_key
+from zmesh._wire.constraints import is_label
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import UNIT, Shape
 
@@ -44,6 +46,9 @@ def plan(
     # Without the resources that no bundle needs, such as the name of each node, more nodes are alike.
     names = dict.fromkeys(name for shape in bundles.values() for name in shape)
     usable = {node: {name: amount for name, amount in shape.items() if name in names} for node, shape in free.items()}
+    for name in filter(is_label, names):
+        for node, shape in usable.items():
+            shape[name] = amount_of(name, (totals or free)[node])
     if not _may_fit(strategy, list(bundles.values()), usable, placed):
         return None, True
     search = _Search(strategy, bundles, usable, placed, totals or free)
@@ -171,7 +176,10 @@ def why_not(strategy: str, bundles: list[Shape], totals: dict[NodeID, Shape]) ->
             most[name] = max(most.get(name, 0), amount)
     for index, shape in enumerate(bundles):
         for name, amount in shape.items():
-            if amount > most.get(name, 0):
+            if is_label(name):
+                if not any(amount_of(name, total) for total in totals.values()):
+                    return f"bundle {index} needs a node with {label_text(name)}, and no node of the mesh matches"
+            elif amount > most.get(name, 0):
                 return (
                     f"bundle {index} needs {name} {amount / UNIT:g}, and no node of the mesh has more than "
                     f"{most.get(name, 0) / UNIT:g} in all"

@@ -22,7 +22,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.effects import Effect, Send
 from zmesh._core.groups import bin_packing as packing
 from zmesh._core.scheduling.resources import Resources
-from zmesh._core.shapes import GROUP_ID_BYTES, ShapeKey, is_bundle, shape_key
+from zmesh._core.shapes import GROUP_ID_BYTES, ShapeKey, is_bundle, shape_key, without_labels
 from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, is_durable
 from zmesh._wire.messages import UNIT, Shape
@@ -163,7 +163,7 @@ class GroupCoordinator:
         is_ours = m.group[:NODE_ID_BYTES] == self._node or (is_durable(m.group) and m.nodes)
         if len(m.group) != GROUP_ID_BYTES or not is_ours or self._knows(m.group):
             return "the group's ID belongs to another node, or is already in use"
-        if not m.bundles or not all(is_bundle(shape) for shape in m.bundles):
+        if not m.bundles or not all(isinstance(one, dict) and is_bundle(without_labels(one)) for one in m.bundles):
             return "each bundle must map names of resources to amounts above 0"
         return "the program that would own it has exited" if m.job and not self._alive(m.job) else ""
 
@@ -385,7 +385,7 @@ class GroupCoordinator:
         patience_s = min(PATIENCE_S * 2**group.failures, PATIENCE_MAX_S)
         group.timer = self._timers.set(now + patience_s + ANSWER_S, lambda then: self._timed_out(group, then))
         for node in group.asked:
-            bundles = [(index, group.bundles[index]) for index, one in found.items() if one == node]
+            bundles = [(index, without_labels(group.bundles[index])) for index, one in found.items() if one == node]
             self._tell(node, Reserve(group.id, group.epoch, bundles, patience_s), now)
             available = self._heard.get(node, ({}, {}))[0]
             for _, shape in bundles:  # so that the next group's plan does not count on the same
@@ -506,7 +506,7 @@ class GroupCoordinator:
                 "state": group.state,
                 "why": group.text,
                 "bundles": {
-                    index: {name: amount / UNIT for name, amount in shape.items()}
+                    index: {name: amount / UNIT for name, amount in without_labels(shape).items()}
                     for index, shape in enumerate(group.bundles)
                 },
                 "bundles_to_node_id": {index: node.hex() for index, node in enumerate(group.nodes)},

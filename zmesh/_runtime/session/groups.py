@@ -8,6 +8,7 @@ from zmesh._core.shapes import BUNDLE, GROUP_ID_BYTES, bundle_names, group_of
 from zmesh._runtime.session.detached import new_key, records_of
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
+from zmesh._wire.constraints import is_label
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, is_durable
 from zmesh._wire.messages import PENDING, UNIT, Shape
 from zmesh._wire.messages.actors import GROUPS, NAME_FIND
@@ -41,7 +42,7 @@ class Groups:
         """
         session, reactor, core = self._session, self._reactor, self._core
         reactor.check_usable()
-        specs = [{one: amount / UNIT for one, amount in shape.items()} for shape in bundles]
+        specs = [{one: amount / UNIT for one, amount in shape.items() if not is_label(one)} for shape in bundles]
         told = serialization.to_inline(serialization.pack(specs))
         job = b"" if detached else core.me if own else session.job
         if detached:
