@@ -9,7 +9,7 @@ import contextlib
 import itertools
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from zmesh import _system
 
@@ -66,13 +66,26 @@ def select(devices: Sequence[str]) -> None:
         os.environ[HIP] = os.environ[CUDA]
 
 
+def ray_leaves_visible(env_vars: Mapping[str, str], *, has_gpus: bool) -> bool:
+    """Return whether Ray would leave the device variables of a worker with this runtime environment as they are."""
+
+    def is_set(name: str) -> bool:
+        return env_vars.get(name, os.environ.get(name, "")).lower() in ("1", "true")
+
+    if not has_gpus and not is_set("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"):
+        return True
+    names = [name for name in VARIABLES if is_set(f"RAY_EXPERIMENTAL_NOSET_{name}")]
+    return CUDA in names or (bool(names) and not _entries(NVIDIA_GPUS))
+
+
 class Booking:
     """The GPUs that a worker has booked. User code may change the variables, but not this."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_ray_semantics: Callable[[], bool] = bool) -> None:
+        self._has_ray_semantics = has_ray_semantics
         # The node may have been started with some GPUs hidden, so its GPU 0 need not be GPU 0 of the machine.
         self._of_node = visible() if variable() else []
-        self._variables = {name: os.environ.get(name) for name in VARIABLES}
+        self._variables = self._unrestricted = {name: os.environ.get(name) for name in VARIABLES}
         self.devices: list[str] = []
 
     def take(self, indexes: Sequence[int]) -> None:
@@ -83,13 +96,19 @@ class Booking:
         self._variables = {name: os.environ.get(name) for name in VARIABLES}
 
     def restore(self, env_vars: Mapping[str, str]) -> None:
-        """Undo changes of the variables. Those of a runtime environment apply only if no GPU is booked."""
-        given = {} if self.devices else {name: env_vars[name] for name in VARIABLES if name in env_vars}
-        _assign(self._variables | given)
+        """Undo changes of the variables. Those of a runtime environment apply unless they select the booked GPUs."""
+        given = {name: env_vars[name] for name in VARIABLES if name in env_vars}
+        if self._is_unrestricted(env_vars):
+            _assign(self._unrestricted | given)
+        else:
+            _assign(self._variables | ({} if self.devices else given))
+
+    def _is_unrestricted(self, env_vars: Mapping[str, str]) -> bool:
+        return self._has_ray_semantics() and ray_leaves_visible(env_vars, has_gpus=bool(self.devices))
 
     def conflict(self, env_vars: Mapping[str, str]) -> str:
         """Return a warning if a runtime environment names other devices than the booked ones, or else ""."""
-        for name in VARIABLES:
+        for name in () if self._is_unrestricted(env_vars) else VARIABLES:
             text = env_vars.get(name)
             if text is None or text == self._variables[name]:
                 continue

@@ -18,7 +18,7 @@ from typing import Any
 from zmesh import _system
 from zmesh._runtime.host import gpus
 from zmesh._runtime.host.processes import fork
-from zmesh._runtime.program import generators
+from zmesh._runtime.program import generators, ray_mode
 from zmesh._runtime.program.files import ProgramFiles, is_installed
 
 HEAVY_MODULES = 50  # numpy has 80; importing a smaller package takes milliseconds, which is not worth a process
@@ -83,7 +83,8 @@ def import_ahead(order: dict[str, Any]) -> bool:
         ProgramFiles().take_over(order["config"])
     if "ZMESH_KEEP_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = str(order["cpus"])
-    gpus.select([])  # as in its workers: those with GPUs import for themselves
+    if not (ray_mode.has_semantics() and gpus.ray_leaves_visible({}, has_gpus=False)):
+        gpus.select([])  # as in its workers: those with GPUs import for themselves
     before = _system.open_descriptors()
     with generators.watching_imports() as with_ids:
         for name in order["modules"]:

@@ -32,7 +32,7 @@ from zmesh._runtime.monitoring.profiler import Profiles
 from zmesh._runtime.network.local_sockets import ClientSockets
 from zmesh._runtime.output.detached_log import DetachedLog
 from zmesh._runtime.output.worker_streams import WorkerOutput
-from zmesh._runtime.program import generators, loggers, outdated_modules, preload  # noqa: F401  # as above
+from zmesh._runtime.program import generators, loggers, outdated_modules, preload, ray_mode  # noqa: F401  # as above
 from zmesh._runtime.reactor.reactor import Reactor
 from zmesh._runtime.reactor.waiter import Waiter
 from zmesh._runtime.session import numpy_versions, session
@@ -79,7 +79,7 @@ class Worker:
         self._import_ends = 0.0  # until then the interrupt waits for the end of an import
         self._exiting = False
         self._numpy_of_program = ""
-        self.gpus = gpus.Booking()
+        self.gpus = gpus.Booking(ray_mode.has_semantics)
         self.running: Running | None = None
         self.actor: ActorProcess | None = None
         self._labelled_spec: WorkSpec | None = None  # its name is in the black box
@@ -327,6 +327,7 @@ class Worker:
             program = {"program": program, "fingerprint": fingerprint, "modules": modules}
         if described is not None:
             is_new = not self.environment.variables
+            self.gpus.restore(described.get("env_vars", {}))  # a setup hook may initialize the driver
             self.environment.enter(described)
             if is_new and (conflict := self.gpus.conflict(self.environment.variables)):
                 print(f"zmesh: {conflict}", file=sys.stderr)

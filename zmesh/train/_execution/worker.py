@@ -99,7 +99,7 @@ class RankWorker:
             "protocol": 2,  # ranks of zmesh 0.2 lack this key, `open_test_port`, `try_ports` and `close`
             "pid": os.getpid(),
             "gpus": gpus,
-            "gpu_variables": [name for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES") if name in os.environ],
+            "gpu_variables": ["CUDA_VISIBLE_DEVICES", *({"HIP_VISIBLE_DEVICES"} & os.environ.keys())],
             "can_share_gpus": self.shares_gpus and not is_mig and not _has_opened_gpu_driver(),
         }
 
