@@ -20,11 +20,11 @@ from zmesh._options.requirements import local_path, read_requirements, resolve
 from zmesh._wire.constraints import ENVIRONMENT, START_VARIABLES
 from zmesh.exceptions import ConfigError
 
-KEYS = ("env_vars", "working_dir", "py_modules", "pip", "worker_process_setup_hook")
+KEYS = ("env_vars", "working_dir", "py_modules", "pip", "py_executable", "worker_process_setup_hook")
 _ALTERNATIVES = {  # {key of Ray that zmesh does not have: what to do instead}
     **dict.fromkeys(
-        ("conda", "container", "image_uri", "py_executable"),
-        "start the nodes in that environment, or use pip=",
+        ("conda", "container", "image_uri"),
+        "start the nodes in that environment, or use pip= or py_executable=",
     ),
 }
 _PACKAGE_KEYS = ("packages", "pip_check", "pip_version", "uv_check", "uv_version")  # only the first has an effect
@@ -38,6 +38,20 @@ _READ_AT_START = (
     r"|PYTHON_(CPU_COUNT|GIL|JIT|FROZEN_MODULES|PERF_JIT_SUPPORT|CONTEXT_AWARE_WARNINGS|THREAD_INHERIT_CONTEXT)"
     r"|(LD|LC|MALLOC)_\w+|LANG|LOCPATH|GCONV_PATH|GLIBC_TUNABLES"
 )
+# Variables that a `py_executable` gets in addition. Nodes show them to monitoring tools, so credentials are left out.
+_READ_BY_LAUNCHER = r"PATH|VIRTUAL_ENV|UV_(?!\w*(INDEX|LINKS|MIRROR|PASSWORD|TOKEN|URL))\w+"
+LAUNCHER = "ZMESH_LAUNCHER"  # among the start variables: a Launcher as JSON, which replaces all the others
+# Python refuses this value, so a node that does not know LAUNCHER fails the task instead of using another Python.
+_FOR_OLDER_NODES = {"PYTHONUTF8": "py_executable requires a newer zmesh on this host"}
+
+
+class Launcher(NamedTuple):
+    """How to start a worker with a `py_executable`."""
+
+    command: str
+    variables: dict[str, str]
+    working_dir: list[str]  # [digest, ObjectID in hexadecimal], or []
+    directory: str  # where the command runs without a `working_dir`
 
 
 class Package(NamedTuple):
@@ -66,7 +80,7 @@ def check(given: Any) -> dict[str, Any]:
     if not isinstance(given, Mapping):
         raise ConfigError(f"runtime_env must be a dict with keys among {', '.join(KEYS)}; got {type(given).__name__}")
     checks = {"env_vars": _variables, "working_dir": _directory, "py_modules": _modules, "pip": _requirements}
-    checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns}
+    checks |= {"worker_process_setup_hook": _hook, "excludes": _patterns, "py_executable": _command}
     given = dict(given)
     if given.pop("config", None):
         _warn_ignored("config", "an environment is set up when it is first needed")
@@ -76,7 +90,7 @@ def check(given: Any) -> dict[str, Any]:
         given["pip"] = uv
     checked = {}
     for key, value in given.items():
-        if key not in checks:
+        if key not in checks and not (value is None and key in _ALTERNATIVES):
             instead = f": {_ALTERNATIVES[key]}" if key in _ALTERNATIVES else f"; valid keys are: {', '.join(checks)}"
             raise ConfigError(f"unknown key {key!r} in runtime_env{instead}")
         if value is not None:
@@ -111,11 +125,19 @@ def _directory(value: Any) -> Any:
     if not isinstance(value, str | os.PathLike):
         raise ConfigError(f"runtime_env: working_dir must be the path of a directory; got {value!r}")
     path = os.path.abspath(os.path.expanduser(os.fspath(value)))
-    if not os.path.isdir(path):
-        raise ConfigError(
-            f"runtime_env: working_dir {value!r} is not a local directory; archive URLs are not supported"
-        )
-    return path
+    if os.path.isdir(path):
+        return path
+    if not os.fspath(value).partition("?")[0].endswith(".zip"):
+        raise ConfigError(f"runtime_env: working_dir {value!r} is not a local directory or a .zip archive")
+    from zmesh._options import zip_sources
+
+    return zip_sources.unpacked(os.fspath(value))
+
+
+def _command(value: Any) -> str:
+    if not is_text(value) or not value.strip() or "\0" in value:
+        raise ConfigError(f'runtime_env: py_executable must be a command line such as "uv run"; got {value!r}')
+    return str(value)
 
 
 def _patterns(value: Any) -> list[str]:
@@ -201,6 +223,14 @@ def load_hook(hook: str) -> Any:
     return pickle.loads(bytes.fromhex(hook.removeprefix(_PICKLED))) if is_pickled else pkgutil.resolve_name(hook)
 
 
+def expand(variables: Mapping[str, str]) -> dict[str, str]:
+    """Replace each `${NAME}` in the values with that environment variable, or with nothing if it is not set."""
+    return {
+        name: re.sub(r"\$\{(\w+)\}", lambda match: os.environ.get(match[1], ""), value)
+        for name, value in variables.items()
+    }
+
+
 def merge(base: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return `base` overridden by `given`. Environment variables are merged; other keys are replaced."""
     merged = {key: given.get(key, base.get(key)) for key in KEYS if key in given or key in base}
@@ -224,6 +254,8 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
             named[key] = [package[0] for package in packages_of({key: named[key]})]
     name = archives.digest_of(json.dumps(named, sort_keys=True).encode())
     at_start = {key: value for key, value in merged.get("env_vars", {}).items() if re.fullmatch(_READ_AT_START, key)}
+    if "py_executable" in merged:
+        at_start = {LAUNCHER: json.dumps(_launcher(merged, at_start), sort_keys=True)} | _FOR_OLDER_NODES
     if at_start:
         name += START_VARIABLES + json.dumps(at_start, sort_keys=True)
     if len(name) > START_VARIABLES_BYTES_MAX:
@@ -232,6 +264,14 @@ def describe(base: Mapping[str, Any] | None, packed: Mapping[str, Any]) -> dict[
             f"got {len(name):,}"
         )
     return merged | {"id": name}
+
+
+def _launcher(merged: Mapping[str, Any], at_start: dict[str, str]) -> Launcher:
+    own = {name: value for name, value in merged.get("env_vars", {}).items() if re.fullmatch(_READ_BY_LAUNCHER, name)}
+    if "working_dir" not in merged:
+        return Launcher(merged["py_executable"], at_start | own, [], os.getcwd())
+    digest, oid = merged["working_dir"]
+    return Launcher(merged["py_executable"], at_start | own, [digest, oid.hex()], "")
 
 
 def start_variables(environment: str) -> dict[str, str]:

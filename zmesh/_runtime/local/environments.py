@@ -40,6 +40,8 @@ class LocalEnvironments(Environments):
 
     @staticmethod
     def _refuse_pip(given: Mapping[str, Any]) -> None:
+        if "py_executable" in given:
+            raise ConfigError("runtime_env: py_executable does not work with init(local=True), which has no workers")
         if "pip" in given:
             text = "pip does not work with init(local=True), as tasks run in this process: install them first"
             raise ConfigError(f"runtime_env: {text}")

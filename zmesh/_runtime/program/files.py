@@ -6,6 +6,7 @@ another program. Then a package with the files beside the script takes its place
 
 import contextlib
 import os
+import re
 import stat
 import sys
 from typing import Any
@@ -15,6 +16,8 @@ from zmesh._options.limits import is_text
 from zmesh._runtime.host.machine import numpy_version, python_minor
 from zmesh._runtime.host.processes import current_directory, import_path
 from zmesh._runtime.program import extensions, ray_mode, state
+
+_OF_AN_INTERPRETER = r"/(site|dist)-packages(/|$)|/lib(64)?/python3[.\dt]+(zip|/lib-dynload)?$"
 
 
 def job_config() -> dict[str, Any]:
@@ -81,6 +84,7 @@ class ProgramFiles:
         self._added: list[str] = []  # paths that were added to sys.path
         self._copy: tuple[str, str] | None = None  # (directory of the program, its copy on this host)
         self.elsewhere = False  # the program runs on another host or in another container
+        self.has_own_interpreter = False  # from `py_executable`: the packages of the program's interpreter stay hidden
 
     def take_over(self, told: dict[str, Any]) -> None:
         """Use the directory and import path of the program, as far as this host has them.
@@ -91,6 +95,8 @@ class ProgramFiles:
         sys.path[:] = [path for path in sys.path if path not in self._added]
         owners = {os.fsdecode(path): owner for path, owner in told.get("owners", {}).items()}
         paths = [*map(os.fsdecode, told["sys_path"])]
+        if self.has_own_interpreter:
+            paths = [path for path in paths if not re.search(_OF_AN_INTERPRETER, path)]
         self._told, self._added = told | {"cwd": os.fsdecode(told["cwd"]), "sys_path": paths, "owners": owners}, []
         self.elsewhere = told.get("files", "") != self._files
         os.umask(told.get("umask", 0o077))

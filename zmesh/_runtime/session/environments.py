@@ -4,8 +4,6 @@ A directory is packed again only if its files have changed. The same content is 
 program holds until its end, as workers that start later need it too.
 """
 
-import os
-import re
 import sys
 import threading
 from collections.abc import Mapping, Sequence
@@ -87,7 +85,7 @@ class Environments:
         packed = dict(given)
         excludes = packed.pop("excludes", ())
         if "env_vars" in packed and ray_mode.has_semantics():
-            packed["env_vars"] = {name: _expanded(value) for name, value in packed["env_vars"].items()}
+            packed["env_vars"] = envs.expand(packed["env_vars"])
         if "working_dir" in packed:
             packed["working_dir"] = self._package(packed["working_dir"], excludes, module=False)
         if "py_modules" in packed:
@@ -154,8 +152,3 @@ class Environments:
                 self._shared[digest] = (package, ref)
             self._packages[key] = (files, package)
         return package
-
-
-def _expanded(value: str) -> str:
-    """Replace each `${NAME}` with that environment variable, or with nothing if it is not set."""
-    return re.sub(r"\$\{(\w+)\}", lambda match: os.environ.get(match[1], ""), value)

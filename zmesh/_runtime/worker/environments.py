@@ -351,6 +351,10 @@ class Environment:
         if "working_dir" in described:
             packages[0] = self._working_copy(packages[0])
         here: dict[str, Any] = {"env_vars": dict(variables)} if variables else {}
+        if "py_executable" in described:
+            here["py_executable"] = described["py_executable"]
+            if "working_dir" in described:
+                self.launch_directory(*described["working_dir"])  # keeps it in the cache: the interpreter may be in it
         installed: list[str] = []
         if "pip" in described:
             lines, contents = described["pip"]
@@ -412,6 +416,11 @@ class Environment:
         if differing or self.program.uses_copy:  # the copy of an earlier package must not stay in use
             self.program.put_in_place(root, self._cache.get(f"{_WORK}{digest}-{self._job_id.hex()}-linked", make))
 
+    def launch_directory(self, digest: str, oid: bytes) -> str:
+        """Return the copy of a package in which a `py_executable` runs. Programs share what it installs there."""
+        package = self._unpacked(digest, oid)
+        return self._cache.get(f"{_WORK}{digest}-launcher", lambda path: _copy_tree(package, path))
+
     def _working_copy(self, package: str) -> str:
         """Return this program's copy of an unpacked package, so that other programs do not see what its tasks write."""
         name = f"{_WORK}{os.path.basename(package).removeprefix('files-')}-{self._job_id.hex()}"
@@ -428,7 +437,7 @@ class Environment:
 
 
 def _set_variables(variables: dict[str, str]) -> None:
-    os.environ.update(variables)
+    os.environ.update(ray_mode.keep_stand_in(variables))
     tzset()
     if "TMPDIR" in variables and "tempfile" in sys.modules:
         sys.modules["tempfile"].__dict__["tempdir"] = None  # it caches the directory

@@ -1,6 +1,7 @@
-"""Gives a worker a new interpreter, if its runtime environment sets variables that a process reads when it starts.
+"""Gives a worker a new interpreter, if its runtime environment has a `py_executable` or variables read at startup.
 
 Such a worker is forked like any other and then calls exec. It keeps its pid, its parent, its pipes and its black box.
+A launcher such as `uv run` may take that pid instead, and run the worker as its child, in the same process group.
 """
 
 import gc
@@ -10,23 +11,38 @@ import subprocess
 import sys
 
 from zmesh import _system
+from zmesh._base.urls import redact
+from zmesh._options.environments import LAUNCHER, Launcher
 from zmesh._runtime.host import stacks
 from zmesh._runtime.host.rundir import RunDir
+from zmesh._runtime.program.files import is_trusted
 from zmesh._runtime.worker.blackbox import BlackBoxes
-from zmesh._runtime.worker.environments import TAIL_CHARS
+from zmesh._runtime.worker.environments import TAIL_CHARS, Environment
 from zmesh._runtime.worker.forkserver import WorkerStart, run_and_exit
 from zmesh._runtime.worker.main import Worker, make_worker
+from zmesh.exceptions import MeshError, RuntimeEnvError
 
 PROBE_TIMEOUT_S = 60.0
+LAUNCHER_TIMEOUT_S = 1800.0  # it may install packages
+READY = "zmesh: the worker can start"
 
 # zmesh and its dependencies come from the node's import path, whatever PYTHONPATH says.
 _IMPORT = "import sys; sys.path[:] = {path!a}; from zmesh._runtime.worker.interpreter import main"
+_FETCH = """
+import sys; sys.path[:] = {path!a}
+from zmesh._runtime.connect.connect import connect
+from zmesh._runtime.session.object_ref import ObjectRef
+session = connect("auto", {{}}, log_to_driver=False, parent_node={node!a})
+ref = ObjectRef(session.values.borrow({oid!a}), session)
+sys.stdout.buffer.write(session.get([ref._entry], None)[0])
+session.shutdown()
+"""
 
 
 def run(worker: Worker, start: WorkerStart) -> None:
     """Run a worker that was just forked, in a new interpreter if it needs one."""
     if start.variables:
-        worker.environment.start_error = _exec(worker, start)
+        worker.environment.start_error = (_launch if LAUNCHER in start.variables else _exec)(worker, start)
     worker.run(start)
 
 
@@ -42,20 +58,70 @@ def _exec(worker: Worker, start: WorkerStart) -> str:
         return f"{problem}: {error}"
     if probe.returncode:
         return f"{problem} (exit code {probe.returncode}):\n{probe.stderr[-TAIL_CHARS:].decode(errors='replace')}"
+    os.execve(sys.executable, [*python, f"{code}; main()", _hand_over(worker, start)], variables)
+
+
+def _launch(worker: Worker, start: WorkerStart) -> str:
+    """Replace this process with its `py_executable`. Returns only if that does not work, with the reason."""
+    launcher = Launcher(*json.loads((start.variables or {})[LAUNCHER]))
+    problem = redact(f"runtime_env: py_executable {launcher.command!r} does not start a worker")
+    folder, descriptors = os.path.dirname(__file__), start.boxes.descriptors
+    needs = json.dumps([sys.version_info[:2], os.path.normpath(f"{folder}/../../.."), sys.path, descriptors])
+    # As in Ray, a shell reads the command, which is followed by a script. `env` allows it to begin with NAME=VALUE.
+    command = [
+        "/bin/sh",
+        "-c",
+        f'exec /usr/bin/env {launcher.command.strip()} "$@"',
+        "sh",
+        f"{folder}/bootstrap.py",
+        needs,
+    ]
+    variables = os.environ | launcher.variables
+    try:
+        if launcher.working_dir:
+            digest, oid = launcher.working_dir
+            os.chdir(Environment(lambda oid: _fetch(worker, oid)).launch_directory(digest, bytes.fromhex(oid)))
+        elif is_trusted(launcher.directory, -1):
+            os.chdir(launcher.directory)
+        probe = subprocess.run(
+            command, env=variables, capture_output=True, timeout=LAUNCHER_TIMEOUT_S, pass_fds=descriptors
+        )
+    except subprocess.TimeoutExpired:
+        return f"{problem} within {LAUNCHER_TIMEOUT_S:g} s"
+    except (OSError, MeshError) as error:
+        return f"{problem}: {error}"
+    if probe.returncode or READY.encode() not in probe.stdout:
+        output = redact(probe.stderr.decode(errors="replace"))[-TAIL_CHARS:]
+        return f"{problem} in {os.getcwd()} (exit code {probe.returncode}):\n{output}"
+    os.execve(command[0], [*command, _hand_over(worker, start)], variables)
+
+
+def _fetch(worker: Worker, oid: bytes) -> bytes:
+    """Return a package. A child process fetches it, because a worker connects to its node only once."""
+    code = _FETCH.format(path=sys.path, node=worker.directory, oid=oid)
+    child = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, timeout=LAUNCHER_TIMEOUT_S)
+    if child.returncode:
+        raise RuntimeEnvError(f"its working_dir is unavailable:\n{child.stderr[-TAIL_CHARS:].decode(errors='replace')}")
+    return child.stdout
+
+
+def _hand_over(worker: Worker, start: WorkerStart) -> str:
+    """Keep the worker's descriptors open across exec, and return the argument that `main` reads."""
     for fd in start.boxes.descriptors:
         os.set_inheritable(fd, True)
     state = [worker.core.node.hex(), worker.directory, start.peer.hex(), start.slot, start.boxes.slots, os.getppid()]
-    os.execve(sys.executable, [*python, f"{code}; main()", json.dumps([*state, start.boxes.descriptors])], variables)
+    return json.dumps([*state, start.boxes.descriptors])
 
 
-def main() -> None:
+def main(*, is_launched: bool = False) -> None:
     """Continue as the worker in the new interpreter."""
     node, directory, peer, slot, slots, parent, descriptors = json.loads(sys.argv.pop())
-    _system.die_with_parent(parent)  # not every system keeps this across exec
+    _system.die_with_parent(os.getppid() if is_launched else parent)  # not every system keeps this across exec
     for fd in descriptors:
         os.set_inheritable(fd, False)
     run_dir = RunDir(directory)
     stacks.listen(run_dir)
     worker = make_worker(bytes.fromhex(node), run_dir)
+    worker.environment.program.has_own_interpreter = is_launched
     gc.freeze()
     run_and_exit(lambda: worker.run(WorkerStart(bytes.fromhex(peer), slot, BlackBoxes(slots, descriptors))))

@@ -1,0 +1,48 @@
+"""The script that a `py_executable` runs. Its interpreter need not have zmesh, so this imports only from Python itself.
+
+zmesh comes from the node's installation, and so do those of its dependencies that the interpreter lacks.
+"""
+
+import os
+import sys
+
+if __name__ == "__main__" and sys.path[0] == os.path.dirname(os.path.realpath(__file__)):
+    del sys.path[0]  # the modules beside this one would hide those of the user
+
+import importlib
+import json
+from importlib.machinery import ModuleSpec, PathFinder
+
+DEPENDENCIES = ("click", "cloudpickle", "lz4", "msgpack", "numpy", "psutil", "zmq")
+
+
+class Finder:
+    """Finds some top-level packages in directories that are not on the import path."""
+
+    def __init__(self, names: "tuple[str, ...]", directories: "list[str]") -> None:
+        self._names, self._directories = names, directories
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
+        """Return the spec of one of the packages."""
+        return PathFinder.find_spec(name, self._directories) if name in self._names else None
+
+
+def main() -> None:
+    """Check that this process can be a worker and, if the worker's state follows the first argument, become it."""
+    version, home, node_path, descriptors = json.loads(sys.argv[1])
+    if list(sys.version_info[:2]) != version:
+        sys.exit(f"it is Python {sys.version.split()[0]}, but the node runs {version[0]}.{version[1]}")
+    try:
+        for descriptor in descriptors:
+            os.fstat(descriptor)
+    except OSError:
+        sys.exit("the command must pass its open file descriptors on to Python")
+    sys.meta_path[:] = [Finder(("zmesh",), [home]), *sys.meta_path, Finder(DEPENDENCIES, node_path)]
+    interpreter = importlib.import_module("zmesh._runtime.worker.interpreter")
+    if sys.argv[2:]:
+        interpreter.main(is_launched=True)
+    print(interpreter.READY)
+
+
+if __name__ == "__main__":
+    main()
