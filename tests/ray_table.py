@@ -1,15 +1,15 @@
-"""Reads ray_table.toml and generates docs/ray-api.md from it. `python -m tests.test_docs` writes the page."""
+"""Generates docs/ray-api.md from the compatibility table. `python -m tests.test_docs` writes the page."""
 
 import itertools
-import pathlib
 import tomllib
 from typing import NamedTuple
 
 from tests.cli_reference import table
+from zmesh.as_ray._check import TABLE
 from zmesh.as_ray._table import ADVICE, ATTRIBUTES, MODULES, NAMES
 
 INTRODUCTION = """\
-<!-- Generated from tests/ray_table.toml by `python -m tests.test_docs`. Do not edit. -->
+<!-- Generated from zmesh/as_ray/compatibility.toml by `python -m tests.test_docs`. Do not edit. -->
 
 # Ray API compatibility
 
@@ -50,7 +50,7 @@ class Row(NamedTuple):
 
 
 def rows():
-    sections = tomllib.loads(pathlib.Path(__file__).with_suffix(".toml").read_text())
+    sections = tomllib.loads(TABLE.read_text())
     return [
         Row(section, name, **entry)
         for section, entries in sections.items()

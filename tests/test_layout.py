@@ -136,6 +136,7 @@ MAY_IMPORT = {  # {package: the only packages it may import}
             *PUBLIC,
             "zmesh._base.dataclass",
             "zmesh.as_ray",
+            "zmesh.job_submission",
             "zmesh._jobs",
             "zmesh._memo.usage",
             "cli",

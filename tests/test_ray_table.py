@@ -1,4 +1,4 @@
-"""ray_table.toml agrees with the code: the names that it lists exist, with its defaults, and absent ones do not."""
+"""compatibility.toml agrees with the code: its names exist, with its defaults, and absent ones do not."""
 
 import ast
 import builtins

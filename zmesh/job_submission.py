@@ -2,13 +2,18 @@
 
 import asyncio
 import enum
+import logging
+import os
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from zmesh._api import internal
-from zmesh._base.urls import redacted_repr
-from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id
+from zmesh import lifecycle
+from zmesh._api import cluster, internal
+from zmesh._api import functions as api
+from zmesh._base.urls import redact, redacted_repr
+from zmesh._jobs import environment as job_environment
+from zmesh._jobs.client import POLL_INTERVAL_S, Jobs, check_id, check_variables
 from zmesh._jobs.record import Record
 from zmesh._options import environments
 from zmesh._options.init import check_others
@@ -45,6 +50,7 @@ class JobDetails:
         driver_exit_code: The command's exit code, or None if it has not exited.
         driver_node_id: ID of the node that it is assigned to, or None.
         type: Always "SUBMISSION".
+        runtime_env: Its runtime environment, with absolute paths.
     """
 
     submission_id: str
@@ -57,7 +63,9 @@ class JobDetails:
     driver_exit_code: int | None = None
     driver_node_id: str | None = None
     type: str = "SUBMISSION"
+    runtime_env: dict[str, Any] | None = field(default=None, repr=False)
 
+    __zmesh_added__ = ("runtime_env",)  # see _memo/keys.py
     __repr__ = redacted_repr
 
     @property
@@ -72,11 +80,17 @@ class JobSubmissionClient:
     Methods that take a job ID raise a MeshError if no live host has that job.
 
     Args:
-        address: As for `zmesh.init`. None uses the running node of this host.
+        address: As for `zmesh.init`, or a URL such as "http://HOST:8265", which stands for the node of that host. None
+            uses the running node of this host.
+        create_cluster_if_needed: Ignored, as in Ray with these addresses.
+        cookies: Ignored with a warning. The client uses the mesh's key instead of HTTP.
+        metadata: Strings to store with every job.
+        headers: Ignored with a warning.
+        verify: Ignored with a warning. The node is always authenticated.
 
     Raises:
         NotRunningError: There is no such node.
-        ConfigError: The address is a dashboard URL.
+        ConfigError: The address is invalid, or is a URL outside the mesh that this program is connected to.
 
     Example:
         >>> client = zmesh.job_submission.JobSubmissionClient()  # doctest: +SKIP
@@ -84,15 +98,42 @@ class JobSubmissionClient:
         'job-5f0c2b9a1e'
     """
 
-    def __init__(self, address: str | None = None, **others: Any) -> None:
+    def __init__(
+        self,
+        address: str | None = None,
+        create_cluster_if_needed: bool = False,
+        cookies: Mapping[str, Any] | None = None,
+        metadata: Mapping[str, str] | None = None,
+        headers: Mapping[str, Any] | None = None,
+        verify: str | bool | None = True,
+        **others: Any,
+    ) -> None:
         check_others(others)
-        if address and address.startswith(("http://", "https://")):
-            raise ConfigError(
-                f"{address!r} is a dashboard URL, but jobs are submitted directly to the mesh; omit the address on a "
-                "host that runs a node, or pass the HOST:PORT of any member"
+        if cookies or headers or verify not in (True, None):
+            logging.getLogger("zmesh").warning(
+                "cookies, headers and verify have no effect: jobs are not sent over HTTP"
             )
-        internal.init_for_any_python(address or "auto")
-        self._jobs = Jobs()
+        if not address and internal.has_ray_semantics():
+            address = os.environ.get("RAY_API_SERVER_ADDRESS")
+        self._address = self._node = address or "auto"
+        self._metadata = dict(metadata or {})
+        if self._address.startswith(("http://", "https://")):
+            self._node = internal.find_ray_node(address)
+            if api.is_initialized() and lifecycle.status(self._node)["node"] not in cluster.python_versions():
+                raise ConfigError(
+                    f"this program is connected to another mesh than that of {redact(self._address)}: call shutdown() "
+                    "first"
+                )
+        internal.init_for_any_python(self._node)
+
+    @property
+    def _jobs(self) -> Jobs:
+        internal.init_for_any_python(self._node)  # the program may have called `shutdown`
+        return Jobs()
+
+    def get_address(self) -> str:
+        """Return the address that this client was created with, or "auto"."""
+        return self._address
 
     def submit_job(
         self,
@@ -106,49 +147,53 @@ class JobSubmissionClient:
         entrypoint_memory: float | None = None,
         entrypoint_resources: Mapping[str, float] | None = None,
         restarts: int = 0,
+        job_id: str | None = None,
     ) -> str:
         """Submit a shell command as a job, and return the job's ID.
 
         The `entrypoint_*` resources are reserved for the command itself; by default, nothing is. Tasks and actors that
-        the command creates reserve their own.
+        the command creates reserve their own. A command that reserves nothing starts on the node of
+        `ray start --head`, if there is one.
 
         Args:
             entrypoint: The shell command.
             submission_id: The ID to use. Defaults to a random one.
-            runtime_env: Supports "working_dir", a directory to upload and run in; "excludes", patterns of its files to
-                leave out; and "env_vars", a dict of strings.
+            runtime_env: The files, variables and packages of the job. See docs/jobs.md.
             metadata: Strings to store with the job, which `get_job_info` returns.
             entrypoint_num_cpus: CPUs to reserve.
             entrypoint_num_gpus: GPUs to reserve.
             entrypoint_memory: Memory to reserve, in bytes.
             entrypoint_resources: Custom resources to reserve.
             restarts: Maximum number of restarts after a failure of the job's host. Ray has no such option.
+            job_id: Ray's former name of `submission_id`.
 
         Raises:
-            ConfigError: An argument is invalid, or `runtime_env` has other keys.
+            ConfigError: An argument is invalid.
             ValueError: A job with this ID already exists.
         """
-        environment = dict(runtime_env or {})
-        working_dir, variables = environment.pop("working_dir", None), environment.pop("env_vars", {})
-        excludes = environments.check({"excludes": environment.pop("excludes", None)}).get("excludes", ())
-        if environment:
-            raise ConfigError(
-                f"the runtime_env of a job supports only working_dir, excludes and env_vars; got "
-                f"{', '.join(environment)}. Pass other keys to zmesh.init() in the job's program"
-            )
+        if isinstance(variables := dict(runtime_env or {}).get("env_vars"), Mapping):
+            check_variables(variables)
+        environment, submission_id = environments.check(runtime_env), submission_id or job_id
+        if "env_vars" in environment and internal.has_ray_semantics():
+            environment["env_vars"] = environments.expand(environment["env_vars"])
         if submission_id and check_id(submission_id) in (one.job_id for one in self._jobs.all()):
             raise ValueError(f"a job with the ID {submission_id!r} already exists")
         resources = {"GPU": entrypoint_num_gpus or 0.0, "memory": entrypoint_memory or 0.0}
-        return self._jobs.submit(
+        resources |= entrypoint_resources or {}
+        jobs = self._jobs
+        head = None if entrypoint_num_cpus or any(resources.values()) else cluster.started_head()
+        return jobs.submit(
             entrypoint,
             job_id=submission_id or "",
-            working_dir=working_dir,
-            excludes=excludes,
-            environment=variables,
-            metadata=metadata or {},
+            working_dir=environment.get("working_dir"),
+            excludes=environment.get("excludes", ()),
+            environment=environment.get("env_vars", {}),
+            runtime_env=environment,
+            first_node=head["node"] if head else "",
+            metadata=self._metadata | dict(metadata or {}),
             restarts=restarts,
             num_cpus=entrypoint_num_cpus or 0.0,
-            resources=resources | dict(entrypoint_resources or {}),
+            resources=resources,
         )
 
     def get_job_status(self, job_id: str) -> JobStatus:
@@ -210,4 +255,5 @@ def _details(record: Record) -> JobDetails:
         dict(order.metadata),
         record.exit_code,
         record.node or None,
+        runtime_env=job_environment.decode(order.environment)[0],
     )

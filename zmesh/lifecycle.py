@@ -127,7 +127,10 @@ def _job_folders(run_dir: str) -> list[str]:
     from zmesh._runtime.host import rundir
 
     top, name = os.path.split(run_dir)
-    state = (rundir.running(run_dir) or {}).get("state_directory")
+    record = rundir.running(run_dir) or {}
+    if record.get("settings", {}).get("ray"):  # scripts expect `ray start` to give a cluster without earlier jobs
+        return [os.path.join(run_dir, rundir.TRANSIENT_JOBS)]
+    state = record.get("state_directory")
     return [*([state] if state else []), os.path.join(top, JOBS_FOLDER, name)]
 
 

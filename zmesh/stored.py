@@ -22,6 +22,7 @@ from typing import Any
 
 from zmesh._base.formats import check_format
 from zmesh._moved import current_path
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.values import by_value, serialization, task_errors, tensors
 from zmesh._version import __version__
 from zmesh.exceptions import ConfigError, RemoteTraceback, SerializationError, TaskError
@@ -115,6 +116,7 @@ def pack(value: Any, what: str) -> serialization.Packed:
     return serialization.Packed(data, buffers, [], len(data) + sum(view.nbytes for view in buffers))
 
 
+@ray_mode.durable_pickle()
 def _dumps(base: Any, value: Any, buffer_callback: Any) -> bytes:
     with io.BytesIO() as file:
         file.write(HEADER)

@@ -98,6 +98,22 @@ def test_pip_considers_ray_installed():
     assert "already satisfied: ray" in run(*ZMESH, "as-ray", *pip).stdout
 
 
+def test_the_version_can_be_chosen_for_pip_the_program_and_its_workers(tmp_path):
+    env = os.environ | {"ZMESH_RAY_VERSION": "2.57.0"}
+    pip = (sys.executable, "-m", "pip", "install", "--no-index", "--dry-run", "ray[default]==2.57.0")
+    assert "already satisfied: ray" in run(*ZMESH, "as-ray", *pip, env=env).stdout
+    program = """
+        import importlib.metadata, ray
+        versions = lambda: (ray.__version__, importlib.metadata.version("ray"))
+        print(*versions(), *ray.get(ray.remote(versions).remote()))
+    """
+    assert run_as_ray(tmp_path, program, env=env).stdout.split() == ["2.57.0"] * 4
+    assert (
+        "must be a version"
+        in run(*ZMESH, "as-ray", "true", env=env | {"ZMESH_RAY_VERSION": "../2"}, check=False).stderr
+    )
+
+
 def test_the_exit_code_is_that_of_the_command():
     assert run(*ZMESH, "as-ray", "sh", "-c", "exit 3", check=False).returncode == 3
     missing = run(*ZMESH, "as-ray", "missing.py", check=False)

@@ -28,6 +28,40 @@ found = zmesh.get([look.options(scheduling_strategy=one).remote() for one in on]
 print(json.dumps([sorted(found), zmesh.cluster_resources()["CPU"]]))
 """
 
+RAY_PROGRAM = """
+import os, ray
+
+ray.init(address=os.environ["ip_head"])
+look = ray.remote(lambda: os.uname().nodename + ":" + os.environ.get("WORD", ""))
+on = [{"node:" + node["NodeManagerAddress"]: 0.01} for node in ray.nodes()]
+print("driver", os.uname().nodename, "tasks", *sorted(ray.get([look.options(resources=one).remote() for one in on])))
+"""
+RAY_PREAMBLE = """#!/bin/bash
+#SBATCH --nodes=2 --ntasks-per-node=1 --cpus-per-task=4
+set -eo pipefail
+nodes=($(scontrol show hostnames "$SLURM_JOB_NODELIST"))
+"""
+RAY_START = """
+head_ip=$(srun --nodes=1 --ntasks=1 -w "${nodes[0]}" hostname --ip-address)
+export ip_head=$head_ip:6379
+srun --nodes=1 --ntasks=1 -w "${nodes[0]}" \\
+    ray start --head --node-ip-address="$head_ip" --port=6379 --num-cpus "$SLURM_CPUS_PER_TASK" --block &
+head=$!
+srun --nodes=1 --ntasks=1 -w "${nodes[1]}" ray start --address "$ip_head" --num-cpus "$SLURM_CPUS_PER_TASK" --block &
+worker=$!
+until ray status | grep '/8.0 CPU'; do sleep 1; done
+srun --overlap --nodes=1 --ntasks=1 -w "${nodes[1]}" ray job submit --address "http://$head_ip:8265" \\
+    --runtime-env-json '{"env_vars": {"WORD": "plum"}}' -- python ray_program.py
+ray stop
+wait $head
+wait $worker
+"""
+RAY_SYMMETRIC_RUN = """
+export ip_head=${nodes[0]}:6379 WORD=plum
+srun ray symmetric-run --address "$ip_head" --min-nodes "$SLURM_JOB_NUM_NODES" --num-cpus="$SLURM_CPUS_PER_TASK" \\
+    -- python -u ray_program.py
+"""
+
 
 @pytest.fixture(scope="module")
 def site():
@@ -55,6 +89,20 @@ def test_the_batch_script_runs_its_program_once_on_a_mesh_of_all_hosts(site):
     ((found, cpus),) = results
     assert ([host for host, _ in found], cpus) == (["host-0", "host-1"], 64)
     assert " CPUs=64 " in found[0][1], "SLURM has allocated what the nodes offer"
+
+
+@pytest.mark.parametrize("script", [RAY_START, RAY_SYMMETRIC_RUN], ids=["start", "symmetric-run"])
+def test_a_batch_script_for_ray_runs_on_all_hosts_and_ends_by_itself(site, script):
+    _, folder, run = site
+    (folder / "ray.sh").write_text(f"{RAY_PREAMBLE}{script}echo finished\n")
+    (folder / "ray_program.py").write_text(RAY_PROGRAM)
+    run(ZMESH, "as-ray", "sbatch", "--output=ray.out", "ray.sh")
+    try:
+        until(lambda: not run("squeue", "-h"), 120)
+    finally:
+        print(output := (folder / "ray.out").read_text())
+    assert output.count("driver host-0 tasks host-0:plum host-1:plum\n") == 1
+    assert output.endswith("finished\n")
 
 
 def test_the_pool_gets_the_cpus_that_it_promises_and_cancels_its_job(site):

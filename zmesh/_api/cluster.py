@@ -4,7 +4,7 @@ from typing import Any
 
 from zmesh._api import functions as api
 from zmesh._base.tracebacks import shortened
-from zmesh._options.limits import is_address_resource
+from zmesh._options.limits import HEAD_LABEL, HEAD_RESOURCE, is_address_resource
 from zmesh._runtime.host.machine import python_minor
 from zmesh._runtime.program import ray_mode
 from zmesh._wire.constraints import NODE
@@ -83,6 +83,8 @@ def nodes() -> list[dict[str, Any]]:
         >>> [node["Alive"] for node in zmesh.nodes()]
         [True]
     """
+    members = _members()
+    head = _head(members)
     return [
         {
             "NodeID": member["node"],
@@ -91,15 +93,28 @@ def nodes() -> list[dict[str, Any]]:
             "NodeManagerAddress": host_of(member["address"]),
             "NodeManagerPort": int(member["address"].rpartition(":")[2]),
             "NodePid": member["pid"],
-            "Resources": member["total"] | _address_resource(member) if _is_alive(member) else {},
+            "Resources": member["total"] | _ray_resources(member, head) if _is_alive(member) else {},
             "Labels": dict(member["labels"]),
         }
-        for member in _members()
+        for member in members
     ]
 
 
-def _address_resource(member: dict[str, Any]) -> dict[str, float]:
-    return {f"{NODE}{host_of(member['address'])}": 1.0} if ray_mode.has_semantics() else {}
+def _head(members: list[dict[str, Any]]) -> str:
+    """Return the ID of the node that stands for Ray's head: that of `ray start --head`, or else the lowest."""
+    ranks = [(not _is_alive(member), HEAD_LABEL not in member["labels"], member["node"]) for member in members]
+    return str(min(ranks)[-1])
+
+
+def _ray_resources(member: dict[str, Any], head: str) -> dict[str, float]:
+    if not ray_mode.has_semantics():
+        return {}
+    return {f"{NODE}{host_of(member['address'])}": 1.0} | ({HEAD_RESOURCE: 1.0} if member["node"] == head else {})
+
+
+def started_head() -> dict[str, Any] | None:
+    """Return the live member that `ray start --head` has started, if there is one."""
+    return next((member for member in _members() if _is_alive(member) and HEAD_LABEL in member["labels"]), None)
 
 
 def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
@@ -112,6 +127,8 @@ def resolve_addresses(shapes: list[dict[str, int]]) -> list[dict[str, int]]:
     if not wanted:
         return shapes
     found = {f"{NODE}{node['NodeManagerAddress']}": node["NodeID"] for node in reversed(nodes()) if node["Alive"]}
+    if HEAD_RESOURCE in wanted:
+        found[HEAD_RESOURCE] = _head(_members())
     if missing := [name for name in wanted if name not in found]:
         raise TaskUnschedulableError(f"no node has the resource {missing[0]!r}; the mesh has {', '.join(found)}")
     return [
@@ -152,6 +169,11 @@ def _members() -> list[dict[str, Any]]:
     others = [one["node"] for one in report.get("members", ()) if one["total"] and one["state"] == "alive"]
     if others and not report["resources"]["total"]:  # a guest knows less about load than a full member
         report = api.auto_init().status(node=others[0], brief=True)
+    return members_of(report)
+
+
+def members_of(report: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the members in a node's status, without guests."""
     resources, store = report["resources"], report.get("store")
     alone = {"node": report["node"], "name": "", "state": "alive", "address": "127.0.0.1:0", "pid": report["pid"]}
     alone |= {"labels": report.get("labels", {}), "store": [store["used"], store["capacity"]] if store else []}
@@ -170,8 +192,7 @@ def cluster_resources() -> dict[str, float]:
         >>> zmesh.cluster_resources()["CPU"] > 0
         True
     """
-    alive = [member for member in _members() if _is_alive(member)]
-    return _sum([member["total"] | _store(member, 0) | _address_resource(member) for member in alive])
+    return _sum([*resources_per_node().values()])
 
 
 @shortened
@@ -186,10 +207,22 @@ def available_resources() -> dict[str, float]:
         >>> zmesh.available_resources()["CPU"] <= zmesh.cluster_resources()["CPU"]
         True
     """
-    alive = [member for member in _members() if _is_alive(member)]
-    # Blocked tasks that resume may oversubscribe a node until other tasks finish.
-    free = [{name: max(0.0, amount) for name, amount in member["available"].items()} for member in alive]
-    return _sum([one | _store(member, 1) | _address_resource(member) for one, member in zip(free, alive, strict=True)])
+    return _sum([*resources_per_node(available=True).values()])
+
+
+def resources_per_node(
+    members: list[dict[str, Any]] | None = None, *, available: bool = False
+) -> dict[str, dict[str, float]]:
+    """Return {node ID: total or available resources} of the live members, by default those of this program's mesh."""
+    members = members or _members()
+    head, key = _head(members), "available" if available else "total"
+    return {
+        # Blocked tasks that resume may oversubscribe a node until other tasks finish.
+        member["node"]: {name: max(0.0, amount) for name, amount in member[key].items()}
+        | _store(member, available)
+        | _ray_resources(member, head)
+        for member in filter(_is_alive, members)
+    }
 
 
 def _store(member: dict[str, Any], share: int) -> dict[str, float]:

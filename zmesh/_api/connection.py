@@ -17,6 +17,7 @@ from zmesh._base.tracebacks import (
     shortened,
 )
 from zmesh._options import init as init_settings
+from zmesh._options.limits import JOB_CONFIG_VARIABLE
 from zmesh.exceptions import ConfigError, LocalProtocolError, NotRunningError
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ _lock = threading.Lock()
 _session: "Session | None" = None
 _pid = 0
 _init_call: tuple[str, dict[str, Any]] = ("", {})  # (file:line that called `init`, the settings it was given)
+_is_for_jobs = False  # a job client has started the session, so `init` may replace it
 _is_pinned = False  # `init` and `shutdown` do nothing; see `keep`
 
 
@@ -160,8 +162,40 @@ def init(
             return Context(_information(), connected=True)
         imported = not _has_own_session() and is_called_at_module_level()  # a task imports a module with init()
         if not (ignore_reinit_error or _is_pinned or imported):
+            if _replace_job_session(given, logging_level):
+                return Context(_information(), connected=True)
             init_settings.check_reinit(given, *(_init_call if _has_own_session() else ("", {})))
         return Context(_information(), connected=False)
+
+
+def _replace_job_session(given: dict[str, Any], logging_level: int | str | None) -> bool:
+    """Reconnect to the node of a job client if `init` has other settings for the program. Return whether it has."""
+    global _session
+    if not (_is_for_jobs and _has_own_session()) or given.items() <= _init_call[1].items():
+        return False
+    address = _init_call[1]["address"]
+    is_same_node = given.get("address", "auto") == "auto" or find_ray_node(given["address"]) == find_ray_node(address)
+    if given.get("local") or not is_same_node:
+        return False
+    require_running().shutdown()
+    _session = None
+    _start_session(given | {"address": address}, logging_level, False)
+    return True
+
+
+def find_ray_node(address: str | None) -> str:
+    """Return the name or HOST:PORT of the running node that Ray's tools would use for an address, such as a URL."""
+    from zmesh._runtime.connect import ray_addresses
+
+    node = ray_addresses.resolve(_or_default(address or "auto"))
+    return "default" if node in (None, "auto") else str(node)
+
+
+def _or_default(address: str | None) -> str | None:
+    from zmesh._runtime.program import ray_mode
+
+    default = os.environ.get("ZMESH_NODE") or (ray_mode.is_standing_in() and os.environ.get("RAY_ADDRESS"))
+    return address if address not in (None, "auto") else default or address
 
 
 def init_for_any_python(address: str) -> None:
@@ -178,7 +212,7 @@ def _start_session(
     given: dict[str, Any], logging_level: int | str | None, ignore_reinit_error: bool, *, any_python: bool = False
 ) -> None:
     """Start the session from the non-default arguments of `init`. The caller holds the lock."""
-    global _session, _pid, _init_call
+    global _session, _pid, _init_call, _is_for_jobs
     if _session is not None and _has_own_session() and _session.lost:  # its node has died
         _session.shutdown()
         _session = None
@@ -190,6 +224,8 @@ def _start_session(
         given = _init_call[1] | {name: value for name, value in inherited.items() if value} | given
         parent_node = parent.information.get("run_dir")
     environment = _environment(given["runtime_env"]) if "runtime_env" in given else None
+    if JOB_CONFIG_VARIABLE in os.environ and "ZMESH_JOB" in os.environ and not (any_python or given.get("local")):
+        environment = _within_job(environment or {})
     init_settings.set_memo(given.get("memo"))
     _set_ray_semantics(given.get("ray_semantics"))
     session = _connect(given, init_settings.node_settings(given) | {"any_python": any_python}, parent_node)
@@ -200,6 +236,7 @@ def _start_session(
             session.shutdown()
             raise
     _session, _pid, _init_call = session, os.getpid(), (call_site(), given)
+    _is_for_jobs = any_python
 
 
 def _set_ray_semantics(value: object) -> None:
@@ -214,6 +251,16 @@ def _environment(runtime_env: Any) -> dict[str, Any]:
     from zmesh._options import environments
 
     return environments.check(runtime_env)
+
+
+def _within_job(environment: dict[str, Any]) -> dict[str, Any]:
+    """Return the runtime environment of the job that runs this program, overridden by that of `init`."""
+    import json
+
+    from zmesh._options import environments
+
+    of_job = environments.check(json.loads(os.environ[JOB_CONFIG_VARIABLE]).get("runtime_env"))
+    return of_job | environment | environments.merge(of_job, environment)
 
 
 def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str | None) -> "Session":
@@ -232,8 +279,11 @@ def _connect(given: dict[str, Any], settings: dict[str, Any], parent_node: str |
     from zmesh._runtime.connect import connect
     from zmesh._runtime.program import ray_mode
 
-    default = os.environ.get("ZMESH_NODE") or (ray_mode.is_standing_in() and os.environ.get("RAY_ADDRESS"))
-    name = address if address not in (None, "auto") else default or address
+    name = _or_default(address)
+    if ray_mode.has_semantics() and not parent_node:
+        from zmesh._runtime.connect import ray_addresses
+
+        name = ray_addresses.resolve(name)
     log_to_driver = given.get("log_to_driver", True)
     return connect.connect(
         name, settings, key_file=key_file, log_to_driver=log_to_driver, namespace=namespace, parent_node=parent_node

@@ -6,6 +6,7 @@ Each function connects to a mesh first if this process has no session yet.
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
+from zmesh._api.connection import find_ray_node as find_ray_node
 from zmesh._api.connection import init_for_any_python as init_for_any_python
 from zmesh._api.functions import auto_init
 from zmesh._runtime.host import processes, time_slices
@@ -108,6 +109,17 @@ def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
 def python_path_here(python_path: str) -> str:
     """Adapt the PYTHONPATH of a command from another host, which may have been run by `zmesh as-ray`, to this host."""
     return ray_mode.python_path_here(python_path)
+
+
+def install_packages(runtime_env: dict[str, Any], python_path: str) -> str:
+    """Return the virtual environment for the key "pip" of a job with this PYTHONPATH. Its workers use the same one."""
+    from zmesh._options.environments import requirements
+    from zmesh._runtime.worker.environments import Cache, cache_root, virtual_environment
+
+    if ray_mode.STAND_IN in python_path:
+        ray_mode.stand_in()
+    wanted = requirements(runtime_env["pip"])
+    return Cache(cache_root()).get(*virtual_environment(*wanted, runtime_env.get("env_vars", {})))
 
 
 # User code. These functions need no session.

@@ -53,7 +53,7 @@ def _describe_non_ref(value: Any) -> str:
 def get(refs: "ObjectRef[T]", timeout: float | None = None, *, writable: bool = True) -> T: ...
 @overload
 def get(refs: "Iterable[ObjectRef[T]]", timeout: float | None = None, *, writable: bool = True) -> list[T]: ...
-def get(refs: Any, timeout: float | None = None, *, writable: bool = True) -> Any:
+def get(refs: Any = None, timeout: float | None = None, *, writable: bool = True, object_refs: Any = None) -> Any:
     """Wait for an ObjectRef and return its value, or for an iterable of refs and return a list of their values.
 
     Data on another host is copied to this one. Data that was lost with a host is recomputed if possible by running its
@@ -69,6 +69,7 @@ def get(refs: Any, timeout: float | None = None, *, writable: bool = True) -> An
         refs: An ObjectRef, or an iterable of ObjectRefs.
         timeout: Maximum number of seconds to wait. 0 does not wait; None waits indefinitely.
         writable: If False, contiguous arrays in the values are read-only.
+        object_refs: Ray's name for `refs`.
 
     Raises:
         GetTimeoutError: Not all values were ready in time. The tasks keep running: call `get` again, or `zmesh.cancel`.
@@ -89,6 +90,10 @@ def get(refs: Any, timeout: float | None = None, *, writable: bool = True) -> An
             session, entries = refs._session, [refs._entry]
         else:
             if isinstance(refs, ObjectRef | ObjectRefGenerator | Mapping) or not isinstance(refs, Iterable):
+                if refs is None and object_refs is not None:
+                    return get(object_refs, timeout, writable=writable)
+                if isinstance(refs, ObjectRefGenerator) and refs._session.has_ray_semantics():
+                    return refs
                 raise ArgumentError(f"get() takes an ObjectRef or a list of ObjectRefs; got {_describe_non_ref(refs)}")
             refs = list(refs)
             entries = entries_of(refs, "get()")
@@ -140,7 +145,12 @@ def wait(
 ) -> tuple[list[Any], list[Any]]: ...
 @shortened
 def wait(
-    refs: Iterable[Any], *, num_returns: int = 1, timeout: float | None = None, fetch_local: bool = True
+    refs: Any = None,
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+    ray_waitables: Any = None,
 ) -> tuple[list[Any], list[Any]]:
     """Wait until `num_returns` of the refs have a value or an error, or until the timeout expires.
 
@@ -153,6 +163,7 @@ def wait(
         num_returns: Number of refs to wait for, between 1 and the number of refs.
         timeout: Maximum number of seconds to wait. 0 does not wait; None waits indefinitely.
         fetch_local: Ignored; `get` fetches objects from other hosts.
+        ray_waitables: Ray's name for `refs`.
 
     Returns:
         A tuple `(ready, rest)` of lists, both in the order given. `ready` has at most `num_returns` refs.
@@ -173,6 +184,7 @@ def wait(
         found: tuple[list[Any], list[Any]] | None = wait_loop.wait(refs, num_returns, timeout)
         if found is not None:
             return found
+    refs = ray_waitables if refs is None else refs
     given, refs = refs, as_ref_list(refs, "wait()")
     if any(isinstance(ref, ObjectRefGenerator) for ref in refs):
         return _wait_with_streams(refs, num_returns, timeout)

@@ -13,13 +13,14 @@ from typing import Any
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._base.validation import INT32_MAX, check_integer
+from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts
 from zmesh._jobs.manager import ensure_manager, find_manager
 from zmesh._jobs.record import COPIES, FOLLOWED, PENDING, Order, Record, merged, ranked
 from zmesh._jobs.record_files import RecordFiles
 from zmesh._jobs.streams import STDERR, STDOUT
 from zmesh._options import archives
-from zmesh._options.limits import is_amount, is_text
+from zmesh._options.limits import JOB_CONFIG_VARIABLE, is_amount, is_text
 from zmesh.exceptions import ArgumentError, ConfigError, MeshError
 
 PACKAGE_BYTES_MAX = 64 << 20  # three hosts hold it in memory until the job has finished
@@ -52,6 +53,8 @@ class Jobs:
         metadata: Mapping[str, str] = {},  # never changed
         resources: Mapping[str, float] = {},  # never changed
         excludes: Sequence[str] = (),
+        runtime_env: Mapping[str, Any] | None = None,
+        first_node: str = "",
     ) -> str:
         """Submit a command, and return the job ID once it is recorded on three hosts (or on all, if there are fewer).
 
@@ -67,6 +70,8 @@ class Jobs:
             metadata: Strings to store with the job.
             resources: Other resources to reserve: {"GPU", "memory" or a custom name: amount}.
             excludes: Patterns of files in `working_dir` to leave out.
+            runtime_env: The validated environment from which `working_dir`, `excludes` and `environment` were taken.
+            first_node: ID of the node for its first attempt. By default, any node with room is chosen.
 
         Raises:
             ConfigError: An argument is invalid, or the directory is unreadable or too large.
@@ -78,26 +83,30 @@ class Jobs:
             if not is_amount(amount):
                 raise ConfigError(f"{key} of a job must be a non-negative number; got {amount!r}")
         check_integer("restarts", restarts, 0, INT32_MAX)
-        for key, value in environment.items():
-            if not (is_text(key) and is_text(value)):
-                raise ConfigError(f"environment variable {key!r} of a job must be a string; got {type(value).__name__}")
-        package = b""
+        check_variables(environment)
+        package, files = b"", job_environment.module_files(runtime_env or {})
         if working_dir is not None:
             if not os.path.isdir(working_dir):
                 raise ConfigError(f"the working_dir of a job must be a directory; got {working_dir}")
-            _, package = archives.pack(archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes))
+            files += archives.files_of(os.path.abspath(working_dir), module=False, excludes=excludes)
+        if files or working_dir is not None:
+            _, package = archives.pack(files)
             if len(package) > PACKAGE_BYTES_MAX:
+                what = "py_modules" if working_dir is None else f"working_dir {working_dir}"
                 raise ConfigError(
-                    f"working_dir {working_dir} is too large for a job: {len(package):,} bytes when packed, and the "
+                    f"{what} is too large for a job: {len(package):,} bytes when packed, and the "
                     f"limit is {PACKAGE_BYTES_MAX:,}"
                 )
-        else:
+        if working_dir is None:
             environment = {**environment, outdated_scripts.VARIABLE: outdated_scripts.checksums(os.getcwd(), command)}
         job_id = check_id(job_id) if job_id else new_id()
         own = internal.node_info().id
         versions = cluster.python_versions()
         python = next(iter(versions.values()), "")  # this program's, if any member has it
         living = [node for node, version in versions.items() if version == python]
+        variables = {name: value for name, value in os.environ.items() if name != JOB_CONFIG_VARIABLE}
+        if runtime_env is not None:
+            variables[job_environment.VARIABLE] = job_environment.encode(runtime_env)
         order = Order(
             job_id,
             name,
@@ -106,18 +115,21 @@ class Jobs:
             num_cpus,
             os.getcwd(),
             package,
-            internal.keep_stand_in(dict(os.environ) | dict(environment)),
+            internal.keep_stand_in(variables | dict(environment)),
             own,
             dict(metadata),
             time.time(),
             {key: amount for key, amount in resources.items() if amount},
             python,
         )
+        record = Record(order, why="waiting to be scheduled")
+        if first_node in living:
+            record = record.changed(node=first_node, why="starting")
         error: MeshError | None = None
         for node in ranked(job_id, living):
             try:
                 manager = ensure_manager(node)
-                copies = api.get(manager.submit.remote(Record(order, why="waiting to be scheduled")))
+                copies = api.get(manager.submit.remote(record))
             except MeshError as found:  # the host has died; submitting the same ID to the next one is idempotent
                 error = found
                 continue
@@ -289,6 +301,13 @@ def _rest(tail: bytes, written: int, offset: int) -> bytes:
 def new_id() -> str:
     """Return a random job ID."""
     return f"job-{secrets.token_hex(5)}"
+
+
+def check_variables(environment: Mapping[str, str]) -> None:
+    """Raise ConfigError unless the environment variables of a job are strings."""
+    for key, value in environment.items():
+        if not (is_text(key) and is_text(value)):
+            raise ConfigError(f"environment variable {key!r} of a job must be a string; got {type(value).__name__}")
 
 
 def check_id(job_id: str) -> str:

@@ -17,6 +17,7 @@ from zmesh import _system, actor
 from zmesh._api import cluster, internal
 from zmesh._api import functions as api
 from zmesh._api.observer import Observer, publish
+from zmesh._jobs import environment as job_environment
 from zmesh._jobs import streams
 from zmesh._jobs.job_table import JobTable, Run, SyncReply
 from zmesh._jobs.log_directory import create_log_directory, restore_log_directory
@@ -227,7 +228,9 @@ class JobManager:
                 return
             if begun is NOT_READY:
                 if now > one.since_s + PENDING_NOTICE_S:
-                    self._table.on_waiting(run, "waiting for free CPUs on its host")
+                    record = self._table.records.get(run[0])
+                    has_pip = record is not None and "pip" in job_environment.decode(record.order.environment)[0]
+                    self._table.on_waiting(run, f"waiting for {'pip, or for ' * has_pip}free CPUs on its host")
                 return
             if isinstance(begun, Exception):
                 why = str(begun).splitlines()[0] if str(begun) else type(begun).__name__

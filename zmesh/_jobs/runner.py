@@ -13,6 +13,7 @@ import zipfile
 from zmesh import _system
 from zmesh._api import functions as api
 from zmesh._api.internal import python_path_here
+from zmesh._jobs import environment as job_environment
 from zmesh._jobs import outdated_scripts, streams
 from zmesh._jobs.log_directory import recreate
 from zmesh._jobs.record import FOLLOWED, SEPARATE_STDERR, Order
@@ -74,6 +75,7 @@ class JobRunner:
             environment = {key: value for key, value in environment.items() if key not in _GPUS}
             environment |= {key: os.environ[key] for key in _GPUS if key in os.environ}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # its output is read while it runs
+        directory = ""
         if order.package:
             directory = log + FILES_SUFFIX
             recreate(os.path.dirname(log))
@@ -82,8 +84,7 @@ class JobRunner:
             with zipfile.ZipFile(io.BytesIO(order.package)) as archive:
                 for file in archive.infolist():
                     os.chmod(archive.extract(file, directory), (file.external_attr >> 16 & 0o777) | 0o200)
-        else:
-            directory = order.directory
+        directory = job_environment.enter(environment, directory, order.directory)
         os.chdir(directory)
         environment["PWD"] = directory
         pipes = [os.pipe() for _ in range(2 if SEPARATE_STDERR in order.metadata else 1)]

@@ -24,6 +24,7 @@ from joblib.hashing import NumpyHasher
 
 from zmesh._memo import released
 from zmesh._memo.keys import Scheme, join_digests, split_digests
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import serialization
 from zmesh._runtime.values.change_detection import Excerpt
@@ -50,6 +51,7 @@ class _Pass:
     differing: set[Scheme] = field(default_factory=set)
 
 
+@ray_mode.durable_pickle()
 def digest(value: Any, of_ref: Callable[[ObjectRef[Any]], str]) -> str:
     """Return a digest of a value, 32 hexadecimal digits. Thread-safe; runs user code.
 

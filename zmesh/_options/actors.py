@@ -84,6 +84,8 @@ def parse(given: Mapping[str, Any], base: ActorOptions | None = None) -> ActorOp
     """
     values = {name: getattr(base, name) for name in VALID} if base is not None else {}
     for name, value in opts.translate_ray_options(given).items():
+        if name == "allow_out_of_order_execution" or (name == "enable_tensor_transport" and not value):
+            continue  # calls to async and threaded actors are never ordered, and those to other actors always are
         if name not in VALID:
             raise opts.unknown_option(name, " for an actor", VALID)
         values[name] = DEFAULTS[name] if value is None else value

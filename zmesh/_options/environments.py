@@ -128,7 +128,9 @@ def _directory(value: Any) -> Any:
     if os.path.isdir(path):
         return path
     if not os.fspath(value).partition("?")[0].endswith(".zip"):
-        raise ConfigError(f"runtime_env: working_dir {value!r} is not a local directory or a .zip archive")
+        raise ConfigError(
+            f"runtime_env: working_dir {value!r} is not a local directory; it must be a directory or a .zip archive"
+        )
     from zmesh._options import zip_sources
 
     return zip_sources.unpacked(os.fspath(value))

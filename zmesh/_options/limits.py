@@ -9,6 +9,9 @@ from zmesh.exceptions import ConfigError
 AMOUNT_MAX = 10**14  # of a resource: 100 TB; times 10,000 it still fits into 63 bits
 STREAMING = -1  # the value of `num_returns` for a generator
 MEMO_VARIABLE = "ZMESH_MEMO"  # holds the folder for memo=True; tasks inherit it from their program
+JOB_CONFIG_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # in a job: {"runtime_env": ...}, which frameworks also read
+HEAD_RESOURCE = "node:__internal_head__"
+HEAD_LABEL = "ray-head"  # of the node that `ray start --head` has started
 
 
 def is_amount(value: Any) -> bool:
@@ -53,6 +56,6 @@ def memo_folder(given: Any) -> Any:
 
 
 def is_address_resource(name: str) -> bool:
-    """Return whether a resource name has the form "node:<IP address>", which selects the node with that address."""
+    """Return whether a resource name selects a node: it has the form "node:<IP address>", or is HEAD_RESOURCE."""
     kind, _, address = name.partition(":")
-    return kind == "node" and ("." in address or ":" in address) and "@" not in address
+    return kind == "node" and ("." in address or ":" in address or name == HEAD_RESOURCE) and "@" not in address

@@ -29,7 +29,6 @@ _SHARE_WITHOUT_RESOURCES = 16
 _STRATEGIES = ("DEFAULT", "SPREAD")
 _WITHOUT_EFFECT = ("enable_task_events", "_labels", "_metadata")  # they concern the task events that Ray records
 _ALTERNATIVES = {  # {option of Ray that zmesh does not have: what to do instead}
-    "allow_out_of_order_execution": "omit it; calls to async and threaded actors are not ordered",
     "enable_tensor_transport": "omit it; arrays are passed through shared memory",
     "object_store_memory": "omit it; all tasks share one store, whose size zmesh.init() sets",
     "tensor_transport": "omit it; arrays are passed through shared memory",

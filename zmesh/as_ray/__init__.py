@@ -1,5 +1,6 @@
 """Makes `import ray` give zmesh, so that programs and libraries written for Ray run unchanged. See docs/as-ray.md."""
 
+import os
 import sys
 
 from zmesh._runtime.program import ray_mode
@@ -21,6 +22,10 @@ def enable() -> None:
             "Ray is already imported, so zmesh cannot stand in for it: call zmesh.as_ray.enable() before importing "
             "any library that uses Ray. In a notebook, restart the kernel first"
         )
+    if version := os.environ.get("ZMESH_RAY_VERSION"):
+        from zmesh.as_ray._metadata import directory_for
+
+        sys.path.insert(0, directory_for(version))
     ray_mode.stand_in()
 
 

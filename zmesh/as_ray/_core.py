@@ -81,9 +81,35 @@ def init(address: str | None = None, *, job_config: JobConfig | None = None, **s
     if job_config is not None:
         given = {"runtime_env": job_config.runtime_env, "namespace": job_config.ray_namespace} | given
     kept = {name: value for name, value in given.items() if not name.startswith("_") and name not in _IGNORED_SETTINGS}
-    context = api.init(address, **kept)
+    context = api.init(address or None, **kept)
     context.address_info |= {"node_id": context["node"], "node_ip_address": node_ip_address(), "webui_url": None}
+    context.address_info |= dict.fromkeys(("address", "gcs_address"), cluster_address())
     return context
+
+
+def cluster_address(context: object = None) -> str:
+    """Return an address with which `init` in another process connects to this mesh: HOST:PORT, or a node's name."""
+    information = api.require_running().information
+    if "address" in information:
+        return str(information["address"])
+    address: str = (cluster.started_head() or cluster._members()[0])["address"]
+    return os.path.basename(information.get("run_dir", "local")) if address.endswith(":0") else address
+
+
+GCS_ADDRESS = property(cluster_address)
+PLAIN_CLASS = property(operator.attrgetter("_cls"))
+
+
+def actor_class_attribute(actor_class: Any, name: str) -> Any:
+    """Return an attribute of the class behind an actor class. In Ray, the actor class inherits it."""
+    if name.startswith("__") or "_cls" not in vars(actor_class):
+        raise AttributeError(f"actor class {vars(actor_class).get('__name__')} has no attribute {name!r}")
+    return getattr(actor_class._cls, name)
+
+
+def actor_class_names(actor_class: Any) -> set[str]:
+    """Return the attributes of an actor class, including those of `actor_class_attribute`."""
+    return {*object.__dir__(actor_class), *(name for name in dir(actor_class._cls) if not name.startswith("__"))}
 
 
 def disconnect(context: api.Context) -> None:
@@ -113,6 +139,11 @@ class Worker:
     def connected(self) -> bool:
         """Whether it is connected to a mesh."""
         return api.is_initialized()
+
+    @property
+    def gcs_client(self) -> SimpleNamespace:
+        """An object with the `address` of the mesh."""
+        return SimpleNamespace(address=cluster_address())
 
     @property
     def mode(self) -> int | None:

@@ -7,6 +7,7 @@ _CORE, _TUNE = "zmesh.as_ray._core", "zmesh.as_ray._tune"
 _CHECKPOINTS = "zmesh.as_ray._checkpoints"
 _DATASETS, _EXPRESSIONS = "zmesh.as_ray._datasets", "zmesh.as_ray._expressions"
 _PREPROCESSORS = ("chain", "concatenator", "discretizer", "encoder", "hasher", "imputer", "normalizer", "scaler")
+_ROWS = "zmesh.as_ray._state"
 _SINKS = "zmesh.as_ray._sinks"
 _STOPPERS = (
     "experiment_plateau",
@@ -28,13 +29,17 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ray.data.datasource": ("zmesh.data.datasource", "zmesh.data.datasink"),
     "ray.data.datasource.datasink": ("zmesh.data.datasink",),
     "ray.data.datasource.datasource": ("zmesh.data.datasource",),
+    "ray.data.datasource.file_based_datasource": ("zmesh.data.datasource",),
     "ray.data.datasource.filename_provider": ("zmesh.data.datasource",),
     "ray.data.datasource.partitioning": ("zmesh.data.datasource",),
     "ray.data.exceptions": ("zmesh.exceptions",),
     "ray.data.grouped_data": ("zmesh.data.grouped",),
     **{f"ray.data.preprocessors.{name}": ("zmesh.data.preprocessors",) for name in _PREPROCESSORS},
     **{f"ray.data.preprocessors.{name}": ("zmesh.data.preprocessors",) for name in ("tokenizer", "vectorizer")},
-    "ray.data.read_api": ("zmesh.data",),
+    "ray.dashboard.modules.job.common": ("zmesh.job_submission",),
+    "ray.dashboard.modules.job.sdk": ("zmesh.job_submission",),
+    **dict.fromkeys(("ray.experimental.state.api", "ray.util.state.api"), ("zmesh.util.state",)),
+    "ray.data.read_api": ("zmesh.data", "zmesh.data.datasource", "zmesh.data._json_datasource"),
     **{f"ray.dag.{name}": ("zmesh.dag",) for name in ("class_node", "dag_node", "input_node", "output_node")},
     **{
         f"ray.rllib.algorithms{path}": _RL
@@ -60,10 +65,12 @@ MODULES: dict[str, tuple[str, ...]] = {
     "ray.tune.tune": ("zmesh.tune",),
     "ray.tune.tune_config": ("zmesh.tune.tuner",),
     "ray.util.check_serialize": ("zmesh.util",),
+    "ray.util.collective.collective": ("zmesh.util.collective",),
     "ray.types": ("zmesh._runtime.session.object_ref",),
 }
 
 _WORKER = {
+    **dict.fromkeys(("BaseContext", "RayContext"), "zmesh._api.connection:Context"),
     "LOCAL_MODE": f"{_CORE}:LOCAL_MODE",
     "SCRIPT_MODE": f"{_CORE}:SCRIPT_MODE",
     "WORKER_MODE": f"{_CORE}:WORKER_MODE",
@@ -74,7 +81,17 @@ _STATE = {
     "available_resources": "zmesh:available_resources",
     "cluster_resources": "zmesh:cluster_resources",
     "nodes": f"{_CORE}:nodes",
+    "state": f"{_ROWS}:GLOBAL_STATE",
+    **{name: f"{_ROWS}:{name}" for name in ("actors", "available_resources_per_node", "total_resources_per_node")},
 }
+_STATE_API = {
+    **{f"get_{kind}": f"{_ROWS}:get_{kind}" for kind in ("actor", "node", "placement_group", "task")},
+    **{
+        f"list_{kind}": f"{_ROWS}:list_{kind}"
+        for kind in ("actors", "jobs", "nodes", "objects", "placement_groups", "tasks", "workers")
+    },
+}
+_MEMORY = {"memory_summary": f"{_ROWS}:memory_summary"}
 _FREE = {"free": f"{_CORE}:do_nothing"}  # an object is freed with its last ref
 _TREES = {
     "flatten_dict": f"{_TUNE}:flatten_dict",
@@ -110,13 +127,13 @@ NAMES: dict[str, dict[str, str]] = {
         "logger": f"{_CORE}:LOGGER",
         "nodes": f"{_CORE}:nodes",
     },
-    "ray._private.internal_api": _FREE,
+    "ray._private.internal_api": _FREE | _MEMORY,
+    "ray._private.runtime_env.constants": {"RAY_JOB_CONFIG_JSON_ENV_VAR": "zmesh._options.limits:JOB_CONFIG_VARIABLE"},
     "ray._private.services": {"get_node_ip_address": f"{_CORE}:node_ip_address"},
     "ray._private.state": _STATE,
     "ray._private.worker": _WORKER,
     "ray._raylet": {"OPTIMIZED": f"{_CORE}:TRUE"},
     "ray.autoscaler.sdk": {"request_resources": f"{_CORE}:do_nothing"},  # pools grow with the work that waits
-    "ray.cloudpickle": {name: f"zmesh.as_ray._pickling:{name}" for name in ("dump", "dumps")},
     "ray.air.util.tensor_extensions.utils": _RAGGED,
     "ray.data": {
         **{
@@ -137,11 +154,19 @@ NAMES: dict[str, dict[str, str]] = {
         "call_with_retry": f"{_CORE}:call_with_retry",
     },
     "ray.exceptions": {name: f"{_CORE}:{name}" for name in ("ObjectFetchTimedOutError", "ObjectFreedError")},
+    "ray.experimental": dict.fromkeys(
+        ("get_local_object_locations", "get_object_locations"), f"{_ROWS}:object_locations"
+    ),
     "ray.experimental.tqdm_ray": {"safe_print": "builtins:print", "tqdm": f"{_CORE}:progress_bar"},
     "ray.internal": _FREE,
     "ray.job_config": {"JobConfig": f"{_CORE}:JobConfig"},
     "ray.ray_constants": {"REDIS_DEFAULT_PASSWORD": f"{_CORE}:EMPTY"},
     "ray.rllib.utils.metrics": {name: f"{_TUNE}:{name}" for name in _RL_RESULT_KEYS},
+    # The commands of an installed Ray call `main` and `cli`, so they too reach zmesh if they come first on PATH.
+    "ray.scripts.scripts": {"main": "zmesh_cli.ray.main:main", **_MEMORY},
+    "ray.serve.scripts": {"cli": "zmesh_cli.ray.main:serve_main"},
+    "ray.serve.schema": {"ReplicaRank": "zmesh.serve.context:ReplicaRank"},
+    **dict.fromkeys(("ray.experimental.state.api", "ray.util.state", "ray.util.state.api"), _STATE_API),
     "ray.state": _STATE,
     "ray.train": {name: f"{_CHECKPOINTS}:{name}" for name in ("ReportedCheckpoint", "get_all_reported_checkpoints")},
     "ray.train._internal.session": {"get_session": f"{_TUNE}:current_session"},
@@ -213,11 +238,17 @@ ATTRIBUTES: dict[str, dict[str, dict[str, str]]] = {
             "job_id": f"{_CORE}:ref_job_id",
             "task_id": f"{_CORE}:ref_task_id",
         },
-        "zmesh.actor:ActorClass": _REMOTE,
+        "zmesh.actor:ActorClass": {
+            "__dir__": f"{_CORE}:actor_class_names",
+            "__getattr__": f"{_CORE}:actor_class_attribute",
+            "__ray_actor_class__": f"{_CORE}:PLAIN_CLASS",
+            **_REMOTE,
+        },
         "zmesh.actor:ActorMethod": _REMOTE,
         "zmesh.remote_function:RemoteFunction": _REMOTE,
         "zmesh.runtime_context:RuntimeContext": {
             "actor_id": f"{_CORE}:ACTOR_ID",
+            "gcs_address": f"{_CORE}:GCS_ADDRESS",
             "get": f"{_CORE}:context_ids",
             "get_session_name": f"{_CORE}:session_name",
             "get_task_function_name": f"{_CORE}:task_function_name",
@@ -272,7 +303,6 @@ ADVICE = {
     "ray.tune.schedulers.": "use ASHAScheduler, HyperBandScheduler, MedianStoppingRule or PopulationBasedTraining",
     "ray.tune.search.": "use OptunaSearch, or subclass Searcher",
     "ray.util.accelerators": 'give the model as a string, such as accelerator_type="A100"',
-    "ray.util.collective": "use torch.distributed, which TorchTrainer sets up",
     "ray.util.connect": "use ray.init('HOST:PORT')",
     "ray.workflow": "pass ObjectRefs from task to task, and cache results with @ray.remote(memo=FOLDER)",
 }

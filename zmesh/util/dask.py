@@ -21,7 +21,7 @@ from dask.utils import funcname, key_split
 from zmesh._api import functions as api
 from zmesh._api.cluster import nodes
 from zmesh._runtime.session.object_ref import ObjectRef
-from zmesh.exceptions import LocalProtocolError
+from zmesh._runtime.values.serialization import current_pickle
 from zmesh.remote_function import RemoteFunction, remote
 from zmesh.util._dask_shuffle import Shuffle, StoreLease, replace_partds
 from zmesh.util._private_api import private_api
@@ -132,9 +132,7 @@ class _Persisted(Task):  # type: ignore[misc]  # dask has no types
         return self({})
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        try:
-            self.args[0].__reduce__()
-        except LocalProtocolError:  # the program pickles a collection itself, and the copy must outlive the ref
+        if current_pickle() is None:  # the program pickles a collection itself, and the copy must outlive the ref
             return DataNode, (self.key, self.result())
         return super().__reduce_ex__(protocol)
 

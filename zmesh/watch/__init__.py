@@ -13,11 +13,13 @@ def timeline(filename: str | None = None) -> list[dict[str, Any]] | None:
     Open the file at https://ui.perfetto.dev, which shows one row per worker. Each worker keeps its last 4,096 runs.
 
     Args:
-        filename: The file to write. If it is given, the function returns None.
+        filename: The file to write. If it is given, the function returns None. It holds an object with the key
+            "traceEvents" or, with `init(ray_semantics=True)`, the list itself.
 
     Example:
         >>> zmesh.timeline("trace.json")
     """
+    from zmesh._api.internal import has_ray_semantics
     from zmesh.watch.watch import Watch
 
     trace = Watch().timeline(last_s=3600.0)
@@ -25,5 +27,5 @@ def timeline(filename: str | None = None) -> list[dict[str, Any]] | None:
     if filename is None:
         return events
     with open(filename, "w") as file:
-        json.dump(trace, file)
+        json.dump(events if has_ray_semantics() else trace, file)
     return None

@@ -19,8 +19,10 @@ _RAY_KEYS = {  # {Ray's key: zmesh's key}
 }
 
 
-def check_filters(filters: Iterable[Sequence[Any]] | None, keys: Iterable[str]) -> list[Filter]:
-    """Validate filters, and translate Ray's keys to zmesh's.
+def check_filters(
+    filters: Iterable[Sequence[Any]] | None, keys: Iterable[str], *, translate: bool = True
+) -> list[Filter]:
+    """Validate filters, and by default translate Ray's keys to zmesh's.
 
     Raises:
         ConfigError: A filter is not (key, "=" or "!=", value), or its key is unknown.
@@ -29,7 +31,7 @@ def check_filters(filters: Iterable[Sequence[Any]] | None, keys: Iterable[str]) 
     for one in filters or ():
         if isinstance(one, str) or len(one) != 3 or one[1] not in ("=", "!="):
             raise ConfigError(f'a filter must be (key, "=" or "!=", value), e.g. ("state", "=", "FAILED"); got {one!r}')
-        key = _RAY_KEYS.get(one[0], one[0])
+        key = _RAY_KEYS.get(one[0], one[0]) if translate else one[0]
         if key not in known:
             raise ConfigError(f"unknown filter key {one[0]!r}: use one of {', '.join(known)}")
         found.append((key, one[1], one[2]))

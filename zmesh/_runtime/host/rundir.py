@@ -30,6 +30,7 @@ from zmesh._wire.versions import PROTOCOL_MAJOR, incompatible
 from zmesh.exceptions import AlreadyRunningError, ConfigError
 
 DETACHED_LOGS = ("detached.log", "detached.log.old")  # output of detached actors; the second is the older half
+TRANSIENT_JOBS = "transient-jobs"  # the directory of job records that end with the node
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 _TMP = "/tmp"
 _PRIVATE = "p-"
@@ -273,11 +274,11 @@ def _is_held(path: str) -> bool:
 
 def _empty(path: str) -> None:
     """Delete the files of a node: sockets, record, logs, and what serving left. Leaves all others alone."""
-    served = os.path.join(path, "serve")  # see zmesh/serve/_server/listener.py
-    if os.path.isdir(served):
-        import shutil
+    for name in ("serve", TRANSIENT_JOBS):  # for the first, see zmesh/serve/_server/listener.py
+        if os.path.isdir(directory := os.path.join(path, name)):
+            import shutil
 
-        shutil.rmtree(served, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):
         for entry in os.scandir(path):
             if entry.name in _OURS or stat.S_ISSOCK(entry.stat(follow_symlinks=False).st_mode):

@@ -4,30 +4,42 @@ The stand-in is a directory with a module `ray` and its metadata. First on the i
 `importlib.metadata`, pip and subprocesses need, and it hides an installed Ray.
 """
 
+import contextlib
 import os
 import sys
-from collections.abc import Mapping
+from _thread import _local
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 _SUFFIX = "/as_ray/site"
 STAND_IN = _PACKAGE + _SUFFIX
+METADATA_PREFIX = "ray-metadata-"  # of a directory that precedes the stand-in, to give it another version
+_COMMANDS = _PACKAGE + "/as_ray/bin"
 
 _semantics: bool | None = None  # None: Ray's semantics apply if zmesh stands in
+_thread_state = _local()
 
 
 def stand_in() -> None:
-    """Put the stand-in first on the import path of this process and its subprocesses."""
-    sys.path[:] = [STAND_IN, *(path for path in sys.path if path != STAND_IN)]
+    """Put the stand-in first on the import path of this process and its subprocesses, and its commands on PATH."""
+    sys.path[:] = _first_on(sys.path)
     os.environ.update(keep_stand_in({"PYTHONPATH": os.environ.get("PYTHONPATH", "")}))
+    others = [path for path in os.get_exec_path() if path != _COMMANDS]
+    os.environ.update(PATH=os.pathsep.join([_COMMANDS, *others]), ZMESH_RAY_PYTHON=sys.executable)
+
+
+def _first_on(paths: list[str]) -> list[str]:
+    metadata = [path for path in sys.path if os.path.basename(path).startswith(METADATA_PREFIX)]
+    return [*metadata[:1], STAND_IN, *(path for path in paths if path not in (STAND_IN, *metadata))]
 
 
 def keep_stand_in(variables: dict[str, str]) -> dict[str, str]:
     """Return environment variables whose PYTHONPATH, if they have one, starts with the stand-in if that is in use."""
     if "PYTHONPATH" not in variables or not is_standing_in():
         return variables
-    others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path and path != STAND_IN]
-    return variables | {"PYTHONPATH": os.pathsep.join([STAND_IN, *others])}
+    others = [path for path in variables["PYTHONPATH"].split(os.pathsep) if path]
+    return variables | {"PYTHONPATH": os.pathsep.join(_first_on(others))}
 
 
 def python_path_here(python_path: str) -> str:
@@ -49,6 +61,21 @@ def set_semantics(value: bool | None) -> None:
 def has_semantics() -> bool:
     """Return whether Ray's behaviour applies where zmesh differs on purpose."""
     return is_standing_in() if _semantics is None else _semantics
+
+
+def allows_pickled_refs() -> bool:
+    """Return whether any pickler may pickle refs and actor handles, as in Ray. They then live until shutdown."""
+    return (has_semantics() or is_standing_in()) and not getattr(_thread_state, "is_durable", False)
+
+
+@contextlib.contextmanager
+def durable_pickle() -> Iterator[None]:
+    """Refuse refs and actor handles in this thread's pickles, which are to outlive the program."""
+    before, _thread_state.is_durable = getattr(_thread_state, "is_durable", False), True
+    try:
+        yield
+    finally:
+        _thread_state.is_durable = before
 
 
 def state() -> dict[str, bool]:

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from zmesh._core import effects as fx
 from zmesh._core.records import Entry, Inputs, Spec
+from zmesh._runtime.program import ray_mode
 from zmesh._runtime.session.object_ref import ObjectRef
 from zmesh._runtime.values import arguments as calls
 from zmesh._runtime.values import serialization, task_errors
 from zmesh._runtime.values.errors import build_error
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import ERROR, FAILED, INLINE, PENDING, STORED
-from zmesh.exceptions import ArgumentError, GetTimeoutError, ObjectLostError, SerializationError
+from zmesh.exceptions import ArgumentError, GetTimeoutError, LocalProtocolError, ObjectLostError, SerializationError
 
 if TYPE_CHECKING:
     from zmesh._runtime.session.session import Session
@@ -48,6 +49,7 @@ class Values:
 
     def __init__(self, session: "Session") -> None:
         self._session = session
+        self._pickled_by_user: dict[bytes, object] = {}  # {ObjectID: ref}, kept because pickles cannot be counted
         self._core, self._reactor, self._store = session.core, session.reactor, session.store
         self._reading = _Reading()
         self.borrows = 0  # refs that arrived inside values and functions
@@ -206,7 +208,13 @@ class Values:
     def note(self, ref: ObjectRef[Any]) -> bytes:
         """Note a ref that is pickled as part of a value, and return its ObjectID."""
         self._session.check_open()
-        serialization.note_ref(ref)
+        try:
+            serialization.note_ref(ref)
+        except LocalProtocolError:
+            if not ray_mode.allows_pickled_refs():
+                raise
+            self._session.promote([ref._entry])
+            self._pickled_by_user.setdefault(self._session.object_id(ref._entry), ref)
         return self._session.object_id(ref._entry)
 
     # Reading.

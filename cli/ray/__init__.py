@@ -1,0 +1,1 @@
+"""The commands `ray` and `serve` under `zmesh as-ray`. They translate to what zmesh has."""

@@ -1,0 +1,154 @@
+"""Shell scripts control zmesh with Ray's commands."""
+
+import json
+import os
+import re
+import sys
+import tempfile
+import zipfile
+
+import pytest
+
+from tests.as_ray.programs import ZMESH, run
+from tests.ports import free_ports
+from tests.until import until
+
+pytestmark = pytest.mark.slow
+
+HEAD = "ray start --head --node-ip-address 127.0.0.1 --port $PORT --num-cpus 2 --dashboard-port $WEB"
+WORKER = "ray start --address localhost:$PORT --num-cpus 1"
+
+
+@pytest.fixture
+def sh(tmp_path):
+    """Return a function that runs a script. With its own runtime directory, `ray stop` sees only the test's nodes."""
+    with tempfile.TemporaryDirectory(prefix="zt-") as runtime:
+        env = os.environ | {"XDG_RUNTIME_DIR": runtime, "PORT": str(free_ports()), "WEB": str(free_ports())}
+        env["PATH"] = f"{os.path.dirname(sys.executable)}:{env['PATH']}"
+
+        def run_script(script, code=0):
+            done = run(*ZMESH, "as-ray", "sh", "-ec", script, env=env, cwd=tmp_path, check=False)
+            assert done.returncode == code, done.stdout + done.stderr
+            return done.stdout + done.stderr
+
+        yield run_script
+        run_script("ray stop --force")
+
+
+def test_nodes_on_one_host_form_a_cluster_and_stop_with_the_head(sh, tmp_path):
+    sh("ray status", 1)
+    started = sh(f"{HEAD} --temp-dir /nowhere --include-dashboard=false --redis-password hunter2")
+    assert re.findall(r"(\S+) has no effect", started) == ["--temp-dir", "--redis-password"]
+    assert "hunter2" not in started
+    sh(HEAD, 1)
+    sh(f"""{WORKER} --labels zone=a & {WORKER} --labels zone=b --resources '{{"units": 8}}'; wait $!""")
+    until(lambda: {" 0.0/4.0 CPU", " 0.0/8.0 units"} <= set(sh("ray status --address 127.0.0.1:$PORT").splitlines()))
+    assert sh("ray health-check; ray status").count("node_") == 3
+    (head,) = json.loads(sh("ray list nodes --format json -f state=ALIVE -f is_head_node=true"))
+    (tmp_path / "program.py").write_text("""
+import ray
+ray.init()
+here = lambda: ray.get_runtime_context().get_node_id()
+print(here(), ray.get(ray.remote(resources={"node:__internal_head__": 0.01})(here).remote()))
+selectors = [{"zone": "b"}, {"zone": "in(a,c)"}, {"zone": "!in(a,b)"}]
+group = ray.util.placement_group([{"CPU": 1}] * 3, bundle_label_selector=selectors)
+zone = ray.remote(lambda: ray.get_runtime_context().get_node_labels().get("zone"))
+print(*ray.get([zone.options(placement_group=group, placement_group_bundle_index=i).remote() for i in range(3)]))
+assert ray.util.placement_group_table(group)["bundles"][0] == {"CPU": 1}
+assert not ray.util.placement_group([{"CPU": 1}], bundle_label_selector=[{"zone": "c"}]).wait(0.2)
+""")
+    output = sh("RAY_ADDRESS=http://localhost:$WEB python program.py")
+    assert output.split()[:5] == [head["node_id"], head["node_id"], "b", "a", "None"]
+    sh("zmesh down")
+    until(lambda: sh("python -c 'from zmesh import lifecycle; print(lifecycle.running())'") == "[]\n")
+
+
+def test_jobs_have_rays_exit_codes_and_end_with_the_cluster(sh):
+    sh(HEAD)
+    assert "a  b\n\nJob 'first' succeeded" in sh("ray job submit --submission-id first -- echo 'a  b'")
+    assert "already exists" in sh("ray job submit --submission-id first -- true", 1)
+    assert "' failed" in sh("ray job submit -- sh -c 'exit 7'", 1)
+    job = re.search(r"Job '(raysubmit_\w+)' submitted successfully", sh("ray job submit --no-wait sleep 1000"))[1]
+    until(lambda: f"Status for job '{job}': RUNNING" in sh(f"ray job status {job}"))
+    sh(f"ray job delete {job}", 1)
+    assert "was stopped" in sh(f"ray job stop {job}; ray job delete {job}")
+    sh(f"ray job status {job}", 1)
+    assert sh("ray job logs first") == "a  b\n"
+    assert "submission_id='first'" in sh("ray job list")
+    sh(f"ray stop; {HEAD}")
+    assert sh("ray job list") == "[]\n"
+
+
+def test_the_environment_of_a_job_reaches_its_command_and_its_tasks(sh, tmp_path):
+    with zipfile.ZipFile(tmp_path / "tiny-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("tiny.py", "VALUE = 'installed'")
+        wheel.writestr("tiny-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny\nVersion: 1\n")
+        wheel.writestr("tiny-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr("tiny-1.dist-info/RECORD", "")
+    (tmp_path / "hooks.py").write_text("calls = []\ndef setup(): calls.append(1)")
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/main.py").write_text("""
+import os, ray
+def look():
+    import hooks, tiny
+    return tiny.VALUE, len(hooks.calls), os.environ["A"], os.environ.get("B"), os.path.exists("main.py")
+ray.init(runtime_env={"env_vars": {"B": "init"}})
+print(*look(), *ray.get(ray.remote(look).remote()))
+""")
+    (tmp_path / "submit.py").write_text("""
+import os, ray
+from ray.job_submission import JobSubmissionClient
+client = JobSubmissionClient(f"http://127.0.0.1:{os.environ['WEB']}", metadata={"team": "a"}, headers={"a": "b"})
+ray.init(namespace="later")
+assert ray.get_runtime_context().namespace == "later"
+ray.shutdown()
+environment = {"working_dir": "app", "py_modules": ["hooks.py"], "worker_process_setup_hook": "hooks.setup"}
+environment |= {"pip": ["--no-index", "./tiny-1-py3-none-any.whl"], "env_vars": {"A": "job"}}
+details = client.get_job_info(client.submit_job(entrypoint="python main.py", job_id="it", runtime_env=environment))
+assert (details.metadata, details.runtime_env["env_vars"]) == ({"team": "a"}, {"A": "job"})
+""")
+    assert "headers and verify have no effect" in sh(f"{HEAD}; python submit.py")
+    assert "installed 0 job None True installed 1 job init True" in sh("ray job logs -f it")
+    assert "No matching distribution" in sh(
+        """ray job submit --runtime-env-json '{"pip": ["--no-index", "tiny==2"]}' true""", 1
+    )
+
+
+def test_a_host_without_the_key_is_told_how_to_copy_it(sh):
+    sh(HEAD)
+    assert "zmesh key export | zmesh key import" in sh(f"XDG_CONFIG_HOME=$PWD/other {WORKER}", 1)
+
+
+def test_symmetric_run_exits_with_its_command_and_leaves_no_node(sh):
+    command = "ray symmetric-run --address 127.0.0.1:$PORT --num-cpus 3"
+    assert "/3.0 CPU" in sh(f"{command} -- sh -c 'ray status; exit 7'", 7)
+    assert "no node responded" in sh(f"RAY_SYMMETRIC_RUN_CLUSTER_WAIT_TIMEOUT=0 {command} --min-nodes 2 -- true", 1)
+    assert "Did not find" in sh("ray stop")
+
+
+def test_serve_takes_rays_options(sh, tmp_path):
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src/hello.py").write_text(
+        "from ray import serve\napp = serve.deployment(name='f')(lambda: 'hi').bind()"
+    )
+    sh(f"{HEAD}; serve start --http-port {free_ports()}; serve run --app-dir src --non-blocking hello:app")
+    sh("serve deploy --working-dir src --name second --route-prefix /2 hello:app -a http://localhost:$WEB")
+    assert "status: RUNNING" in sh("serve status -n default")
+    assert "status: RUNNING" in sh("serve status -n second")
+    assert "RUNNING" not in sh("serve shutdown -y; serve status")
+
+
+@pytest.mark.parametrize(
+    ("script", "code", "message"),
+    [
+        ("ray start", 1, "either --head"),
+        (f"{HEAD} --resources '[1]'", 2, "JSON object"),
+        (f"{HEAD} --labels zone", 1, "labels must"),
+        ("ray symmetric-run --address 127.0.0.1:$PORT true", 1, "after `--`"),
+        ("ray job list --address http://127.0.0.1:$WEB", 1, "no node of yours"),
+        ("ray job list --address http://:x", 1, "not a valid URL"),
+        ("ray memory", 2, "zmesh objects"),
+    ],
+)
+def test_errors_name_their_cause(sh, script, code, message):
+    assert message in sh(script, code)

@@ -1,0 +1,28 @@
+"""Ray's addresses and arguments work without the stand-in."""
+
+import pytest
+
+import zmesh
+from tests.ports import free_ports
+from zmesh import lifecycle
+from zmesh.exceptions import ConfigError
+from zmesh.job_submission import JobSubmissionClient
+
+
+@pytest.mark.slow
+def test_a_url_stands_for_the_node_of_its_host(caplog):
+    node = lifecycle.start("submission", {"num_cpus": 1, "port": free_ports()})
+    url = f"http://{node.address}"
+    try:
+        with zmesh.init("local", num_cpus=1), pytest.raises(ConfigError, match="another mesh"):
+            JobSubmissionClient(url)
+        for ignored in ({"cookies": {"a": "b"}}, {"headers": {"a": "b"}}, {"verify": False}):
+            caplog.clear()
+            client = JobSubmissionClient(url, metadata={"team": "a"}, **ignored)
+            assert "have no effect" in caplog.text
+        client.submit_job(entrypoint="true", job_id="named", metadata={"run": "1"})
+        assert zmesh.init(namespace="later")["node"] == node.id
+        assert client.get_job_info("named").metadata == {"team": "a", "run": "1"}
+    finally:
+        zmesh.shutdown()
+        lifecycle.stop("submission", now=True)

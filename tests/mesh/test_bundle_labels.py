@@ -1,0 +1,20 @@
+"""`bundle_label_selector` restricts the nodes of a placement group's bundles."""
+
+import pytest
+
+import zmesh
+from zmesh.exceptions import ConfigError, PlacementGroupUnschedulableError
+from zmesh.util import placement_group
+
+
+def test_a_bundle_is_placed_only_on_a_matching_node():
+    with zmesh.init("local", num_cpus=2, labels={"zone": "a"}):
+        matching, other = (
+            placement_group([{"CPU": 1}], bundle_label_selector=[{"zone": text}]) for text in ("a", "!a")
+        )
+        ready, _ = zmesh.wait(ray_waitables=[matching.ready()])
+        assert zmesh.get(object_refs=ready) == [matching]
+        with pytest.raises(PlacementGroupUnschedulableError, match="label zone not in"):
+            zmesh.get(other.ready())
+        with pytest.raises(ConfigError, match="for each bundle"):
+            placement_group([{"CPU": 1}], bundle_label_selector=[{}, {}])

@@ -1,0 +1,71 @@
+"""The runtime environment of a job. It travels in a variable of the job's order, and its modules in the package."""
+
+import json
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from zmesh._api import internal
+from zmesh._options import archives
+from zmesh._options.limits import JOB_CONFIG_VARIABLE
+from zmesh.exceptions import RuntimeEnvError
+
+VARIABLE = "ZMESH_JOB_RUNTIME_ENV"
+MODULES = ".zmesh-modules"  # the directory of `py_modules` in the package
+_OF_THE_COMMAND = ("env_vars", "excludes", "working_dir")
+
+
+def encode(runtime_env: Mapping[str, Any]) -> str:
+    """Return the value of VARIABLE for a validated environment."""
+    # Tasks of other jobs keep running in the command's own directory, and follow its changes to variables.
+    for_tasks = internal.has_ray_semantics() or any(key not in _OF_THE_COMMAND for key in runtime_env)
+    return json.dumps({"runtime_env": runtime_env, "for_tasks": for_tasks})
+
+
+def decode(variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
+    """Return the environment of a job, and whether it also applies to the job's tasks."""
+    encoded = json.loads(variables.get(VARIABLE, "{}"))
+    return encoded.get("runtime_env", {}), encoded.get("for_tasks", False)
+
+
+def module_files(runtime_env: Mapping[str, Any]) -> list[archives.File]:
+    """Return the files of `py_modules`, named as in the package."""
+    return [
+        file._replace(name=f"{MODULES}/{file.name}")
+        for path in runtime_env.get("py_modules", ())
+        for file in archives.files_of(path, module=True, excludes=runtime_env.get("excludes", ()))
+    ]
+
+
+def enter(variables: dict[str, str], unpacked: str, submitted_in: str) -> str:
+    """Install a job's packages on this host, update its variables, and return the directory in which it runs.
+
+    Args:
+        variables: The environment variables of its command.
+        unpacked: The directory of its package, or "".
+        submitted_in: The current directory of the program that submitted it.
+    """
+    runtime_env, for_tasks = decode(variables)
+    variables.pop(VARIABLE, None)
+    if not for_tasks:
+        return unpacked or submitted_in
+
+    def prepend(name: str, directory: str) -> None:
+        variables[name] = os.pathsep.join(filter(None, (directory, variables.get(name))))
+
+    if "pip" in runtime_env:
+        try:
+            venv = internal.install_packages(runtime_env, variables.get("PYTHONPATH", ""))
+        except RuntimeEnvError as error:  # the job's record keeps only the first line
+            raise RuntimeEnvError(" ".join(str(error).split())) from None
+        prepend("PATH", os.path.join(venv, "bin"))
+    if names := [os.path.basename(path) for path in runtime_env.get("py_modules", ())]:
+        runtime_env["py_modules"] = [os.path.join(unpacked, MODULES, name) for name in names]
+        prepend("PYTHONPATH", os.path.join(unpacked, MODULES))
+    if "working_dir" in runtime_env:
+        runtime_env |= {"working_dir": unpacked, "excludes": [f"/{MODULES}/"]}
+        prepend("PYTHONPATH", unpacked)
+    variables[JOB_CONFIG_VARIABLE] = json.dumps({"runtime_env": runtime_env})
+    if "working_dir" in runtime_env:
+        return unpacked
+    return submitted_in if os.path.isdir(submitted_in) else os.path.expanduser("~")
