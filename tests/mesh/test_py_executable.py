@@ -16,6 +16,7 @@ import pytest
 import zmesh
 from tests.until import until
 from zmesh._options import environments, zip_sources
+from zmesh._runtime.worker.interpreter import _with_python
 from zmesh.exceptions import ConfigError, RuntimeEnvError
 
 
@@ -65,6 +66,13 @@ def test_a_launcher_runs_in_the_working_directory_and_its_child_ends_with_the_ac
 def test_a_command_that_starts_no_worker_fails_the_task(command, message):
     with pytest.raises(RuntimeEnvError, match=message):
         zmesh.get(zmesh.remote(runtime_env={"py_executable": command})(lambda: 1).remote())
+
+
+def test_uv_runs_python_so_that_it_finds_the_project_in_the_current_directory():
+    for command in ("uv run", "/bin/uv -q run --locked", "uv run --python python3.11 --with python-dateutil"):
+        assert _with_python(command) == f"{command} python"
+    for command in ("uv run -p 3.11 python -u", "/opt/uv/bin/python3", "sh run"):
+        assert _with_python(command) == command
 
 
 def test_nodes_do_not_learn_the_credentials_of_uv():

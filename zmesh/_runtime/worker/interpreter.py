@@ -7,6 +7,7 @@ A launcher such as `uv run` may take that pid instead, and run the worker as its
 import gc
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -71,7 +72,7 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
     command = [
         "/bin/sh",
         "-c",
-        f'exec /usr/bin/env {launcher.command.strip()} "$@"',
+        f'exec /usr/bin/env {_with_python(launcher.command.strip())} "$@"',
         "sh",
         f"{folder}/bootstrap.py",
         needs,
@@ -94,6 +95,12 @@ def _launch(worker: Worker, start: WorkerStart) -> str:
         output = redact(probe.stderr.decode(errors="replace"))[-TAIL_CHARS:]
         return f"{problem} in {os.getcwd()} (exit code {probe.returncode}):\n{output}"
     os.execve(command[0], [*command, _hand_over(worker, start)], variables)
+
+
+def _with_python(command: str) -> str:
+    """Complete a bare `uv run`. Given only a script, uv would look for the project in that script's directory."""
+    arguments = re.search(r"\buv\b.*?\srun(\s.*|$)", re.sub(r"\s(-p|--python)[\s=]+\S+", "", command), re.DOTALL)
+    return f"{command} python" if arguments and not re.search(r"[\s/]python[\d.]*(\s|$)", arguments[1]) else command
 
 
 def _fetch(worker: Worker, oid: bytes) -> bytes:
