@@ -114,6 +114,12 @@ def test_the_version_can_be_chosen_for_pip_the_program_and_its_workers(tmp_path)
     )
 
 
+def test_a_directory_named_zmesh_does_not_hide_it(tmp_path):
+    (tmp_path / "zmesh").mkdir()
+    (tmp_path / "program.py").write_text(WHICH)
+    assert run(*ZMESH, "as-ray", sys.executable, tmp_path / "program.py").stdout == "2.55.1\n"
+
+
 def test_the_exit_code_is_that_of_the_command():
     assert run(*ZMESH, "as-ray", "sh", "-c", "exit 3", check=False).returncode == 3
     missing = run(*ZMESH, "as-ray", "missing.py", check=False)
