@@ -4,7 +4,8 @@ import json
 import os
 from pathlib import Path
 
-CPUS = 2
+CPUS = 2  # of each host
+HOSTS = int(os.environ.get("JOB_HOSTS", "1"))
 PARALLEL = os.environ.get("JOB_PARALLEL", "1") == "1"  # else the job takes the library's path without Ray
 
 
