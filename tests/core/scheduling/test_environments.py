@@ -1,4 +1,4 @@
-"""Runtime environments in matchmaking: a worker serves one for life, and every node can make any."""
+"""Runtime environments in matchmaking: a worker keeps one for life, and any node can set one up."""
 
 from typing import Any
 
@@ -12,59 +12,59 @@ from zmesh._wire.constraints import is_constraint
 ONE, TWO = CPU | {"env:1": 1}, CPU | {"env:2": 1}
 
 
-def made(**limits: float) -> Host:
+def host_with_driver(**limits: float) -> Host:
     host = Host(2, **limits)
     host.driver()
     return host
 
 
-def victim_of(host: Host, worker: bytes) -> m.Attach:
+def attach_of(host: Host, worker: bytes) -> m.Attach:
     (attach,) = [message for message in host.said(worker) if isinstance(message, m.Attach)]
     return attach
 
 
 def set_free(host: Host, worker: bytes, epoch: int) -> None:
-    """Withdraw what a parked worker serves, and have it leave."""
+    """Let the surplus timeout detach a parked worker, and confirm the detachment."""
     host.pass_time(2.5)
     assert [type(message) for message in host.said(worker)] == [m.Detach]
     host.core.receive(worker, m.WorkerFree(epoch), host.now)
 
 
-def test_the_constraint_of_an_environment_is_no_resource() -> None:
+def test_environment_constraint_is_not_a_resource() -> None:
     assert is_constraint("env:1")
     assert environment_of(ONE) == "env:1"
     assert environment_of(CPU) == ""
     assert without_environment(ONE | {"GPU": 0}) == CPU
 
 
-def test_a_worker_is_told_its_environment_and_books_the_rest() -> None:
-    host = made()
+def test_environment_is_sent_to_the_worker_but_not_booked() -> None:
+    host = host_with_driver()
     host.demand(1, ONE)
     (worker,) = host.born()
-    assert victim_of(host, worker).shape == ONE
+    assert attach_of(host, worker).shape == ONE
     assert host.core.resources.available["CPU"] == m.UNIT
     assert not any("env:" in name for name in host.core.resources.available)
 
 
 def test_an_idle_worker_serves_no_other_environment_of_its_job() -> None:
-    host = made()
+    host = host_with_driver()
     host.demand(1, ONE)
     (first,) = host.born()
-    epoch = victim_of(host, first).epoch
+    epoch = attach_of(host, first).epoch
     host.demand(0, ONE)
     set_free(host, first, epoch)
     for shape in (TWO, CPU):
         host.demand(1, shape)
         (other,) = host.born()
         assert other != first
-        assert victim_of(host, other).shape == shape
+        assert attach_of(host, other).shape == shape
 
 
 def test_an_idle_worker_serves_its_environment_again() -> None:
-    host = made()
+    host = host_with_driver()
     host.demand(1, ONE)
     (first,) = host.born()
-    epoch = victim_of(host, first).epoch
+    epoch = attach_of(host, first).epoch
     host.demand(0, ONE)
     set_free(host, first, epoch)
     host.demand(1, ONE)
@@ -72,28 +72,28 @@ def test_an_idle_worker_serves_its_environment_again() -> None:
     assert host.core.matchmaking.workers[first].victim == DRIVER
 
 
-def test_a_parked_worker_of_another_environment_only_makes_room() -> None:
+def test_parked_worker_of_another_environment_is_preempted_but_not_reused() -> None:
     host = Host(1)
     host.driver()
     host.demand(1, ONE)
     (first,) = host.born()
-    epoch = victim_of(host, first).epoch
+    epoch = attach_of(host, first).epoch
     host.pass_time(0.1)
     host.demand(1, TWO)
     assert [type(message) for message in host.said(first)] == [m.Detach]
     host.core.receive(first, m.WorkerFree(epoch), host.now)
     (second,) = host.born()
-    assert victim_of(host, second).shape == TWO
+    assert attach_of(host, second).shape == TWO
 
 
 def test_tasks_without_resources_are_limited_in_an_environment_too() -> None:
-    host = made(zero_cpu_workers_max=1)
+    host = host_with_driver(zero_cpu_workers_max=1)
     host.demand(2, {"env:1": 1})
-    assert len(host.born()) == 2  # forked before anybody knew that one is enough
+    assert len(host.born()) == 2  # the limit applies to attaching, not to forking
     assert len([worker for worker in host.core.matchmaking.workers.values() if worker.victim]) == 1
 
 
-def test_a_client_asks_for_as_many_workers_as_the_rest_of_the_shape_allows() -> None:
+def test_environment_does_not_limit_the_workers_that_a_client_requests() -> None:
     effects: list[Any] = []
     client = ClientCore(DRIVER, effects, Timers(), lambda status: (0, None, ""))
     client.receive(client.node, m.Welcome(DRIVER[:8], 1, {"CPU": 3 * m.UNIT}), 0.0)

@@ -1,4 +1,4 @@
-"""Labels: which nodes fit is decided in one place."""
+"""Matching of node labels and label selectors."""
 
 import pytest
 
@@ -24,7 +24,7 @@ NONE = {"CPU": UNIT}
         ("labels:!zone", False, True),
     ],
 )
-def test_a_node_fits_if_its_labels_do(mark: str, in_a: bool, without: bool) -> None:
+def test_label_constraint_matches_only_nodes_with_suitable_labels(mark: str, in_a: bool, without: bool) -> None:
     assert bool(amount_of(mark, ZONE_A)) == in_a
     assert bool(amount_of(mark, NONE)) == without
     for total, fits in ((ZONE_A, in_a), (NONE, without)):
@@ -35,7 +35,7 @@ def test_a_node_fits_if_its_labels_do(mark: str, in_a: bool, without: bool) -> N
         assert resources.count(shape, total) == fits
 
 
-def test_a_label_with_an_at_sign_is_of_no_placement_group() -> None:
+def test_label_with_an_at_sign_is_not_mistaken_for_a_bundle_resource() -> None:
     mark = "label:mail=me@host"
     assert not in_group(mark)
     assert outside_group({"CPU": UNIT, mark: 1}) == {"CPU": UNIT, mark: 1}
@@ -43,7 +43,7 @@ def test_a_label_with_an_at_sign_is_of_no_placement_group() -> None:
     assert Victim.describe({"CPU": UNIT, mark: 1, "spread": 1}) == "CPU 1, label mail=me@host, spread"
 
 
-def test_what_a_selection_books_is_what_is_beside_it() -> None:
+def test_label_selector_is_not_booked_as_a_resource() -> None:
     resources = Resources(ZONE_A)
     booking = resources.book({"CPU": UNIT, "labels:zone!=b": 1})
     assert resources.available["CPU"] == 0
@@ -52,7 +52,7 @@ def test_what_a_selection_books_is_what_is_beside_it() -> None:
     resources.check()
 
 
-def test_a_missing_label_is_said_as_a_person_would() -> None:
+def test_missing_label_has_a_readable_description() -> None:
     assert "label zone=b" in Resources(ZONE_A).missing({"label:zone=b": 1})
     assert label_text("labels:zone=a,b") == "label zone in (a,b)"
     assert label_text("labels:zone!=a,b") == "label zone not in (a,b)"

@@ -1,4 +1,4 @@
-"""Memory runs short: who takes no more work, who is killed, and what he is told."""
+"""Memory pressure: when a node refuses work, which task it kills, and the error that the owner gets."""
 
 from typing import Any
 
@@ -65,7 +65,7 @@ def test_the_table_says_what_each_task_used_and_which_was_killed() -> None:
     assert lines[-2] == "and 4 others"
 
 
-def test_a_change_is_told_once() -> None:
+def test_sample_reports_only_the_start_and_end_of_a_shortage() -> None:
     memory_monitor = MemoryMonitor()
     assert [memory_monitor.sample(used) for used in (0.5, 0.79, 0.8, 0.99, 0.7)] == [False, False, True, False, True]
     assert memory_monitor.short == ""
@@ -75,7 +75,7 @@ def test_a_change_is_told_once() -> None:
 
 
 def running(host: Host, count: int, shape: dict[str, int] | None = None) -> list[bytes]:
-    """Have `count` workers run a task each of the driver's; worker n started at n."""
+    """Start a task of the driver on each of `count` workers. Worker n starts at time n."""
     host.driver()
     host.demand(count, shape)
     peers = host.born()
@@ -86,7 +86,7 @@ def running(host: Host, count: int, shape: dict[str, int] | None = None) -> list
     return peers
 
 
-def told(pid: int, slot: int) -> tuple[int, str, bool]:
+def inspect_worker(pid: int, slot: int) -> tuple[int, str, bool]:
     return 100 * MB, f"f{slot}", True
 
 
@@ -97,7 +97,7 @@ def killed(host: Host) -> list[bytes]:
 def test_the_newest_task_is_killed_and_its_owner_is_told_why() -> None:
     host = Host(cpus=4)
     peers = running(host, 3)
-    host.core.job_workers.memory(0.95, told, 10.0)
+    host.core.job_workers.memory(0.95, inspect_worker, 10.0)
     assert killed(host) == [peers[2]]
     host.core.worker_ended(peers[2], 9, 10.0, "", "")
     (died,) = [message for message in host.said(DRIVER) if isinstance(message, WorkerDied)]
@@ -106,44 +106,44 @@ def test_the_newest_task_is_killed_and_its_owner_is_told_why() -> None:
     assert "f2  <- this one" in died.detail
 
 
-def test_one_is_killed_at_a_time_and_none_twice() -> None:
+def test_workers_are_killed_one_at_a_time_and_only_once() -> None:
     host = Host(cpus=4)
     peers = running(host, 2)
     for now in (10.0, 10.0 + KILL_PAUSE_S / 2, 10.0 + KILL_PAUSE_S, 10.0 + 2 * KILL_PAUSE_S):
-        host.core.job_workers.memory(0.95, told, now)
+        host.core.job_workers.memory(0.95, inspect_worker, now)
     assert killed(host) == [peers[1], peers[0]]
 
 
-def test_what_a_task_asked_for_is_what_it_booked() -> None:
+def test_task_that_exceeds_its_memory_request_is_killed_first() -> None:
     host = Host(cpus=4)
     host.core.resources.total["memory"] = host.core.resources.available["memory"] = 1000 * MB * UNIT
     small = running(host, 1, {"CPU": UNIT, "memory": 50 * MB * UNIT})
     large = running(host, 1, {"CPU": UNIT, "memory": 500 * MB * UNIT})
-    host.core.job_workers.memory(0.95, told, 10.0)
+    host.core.job_workers.memory(0.95, inspect_worker, 10.0)
     assert killed(host) == small != large
 
 
 def test_while_memory_is_short_no_worker_but_the_first_is_started() -> None:
     host = Host(cpus=4)
     host.driver()
-    host.core.job_workers.memory(0.85, told, 0.0)
+    host.core.job_workers.memory(0.85, inspect_worker, 0.0)
     host.demand(3)
     assert len(host.born()) == 1
     (demand,) = host.core.status.all()["demands"]
     assert demand["waits_for"] == "memory is low: 85% of it is in use"
     host.effects.clear()
-    host.core.job_workers.memory(0.5, told, 1.0)
+    host.core.job_workers.memory(0.5, inspect_worker, 1.0)
     assert len(host.born()) == 2
     assert host.core.status.all()["memory_used"] == 0.5
 
 
-def test_while_memory_is_short_nothing_is_taken_from_other_nodes() -> None:
+def test_offers_are_withdrawn_under_memory_pressure() -> None:
     host = Host(cpus=4)
     there = b"t" * 8
     host.core.member_up(there, {"CPU": 4 * UNIT}, 0.0)
     host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
     assert [type(message).__name__ for message in host.said(node_peer(there))] == ["FreeResources"]
-    host.core.job_workers.memory(0.85, told, 0.0)
+    host.core.job_workers.memory(0.85, inspect_worker, 0.0)
     (withdrawn,) = host.said(node_peer(there))
     assert withdrawn == FreeResources({})
     host.core.foreign_work.load_changed(there, {"backlog": [({"CPU": UNIT}, 9, b"")]}, 0.0)
@@ -152,7 +152,7 @@ def test_while_memory_is_short_nothing_is_taken_from_other_nodes() -> None:
 
 def test_a_node_without_tasks_kills_nothing() -> None:
     host = Host()
-    host.core.job_workers.memory(0.99, told, 0.0)
+    host.core.job_workers.memory(0.99, inspect_worker, 0.0)
     assert host.effects == []
 
 
@@ -172,7 +172,7 @@ def kill_once(driver: Driver, task: Any) -> None:
 
 
 @pytest.mark.parametrize(("oom_retries", "kills"), [(0, 1), (1, 2), (3, 4)])
-def test_a_task_that_memory_killed_is_retried_so_often(oom_retries: int, kills: int) -> None:
+def test_oom_killed_task_is_retried_oom_retries_times(oom_retries: int, kills: int) -> None:
     driver = Driver()
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=1, oom_retries=oom_retries))
     for number in range(kills):
@@ -183,7 +183,7 @@ def test_a_task_that_memory_killed_is_retried_so_often(oom_retries: int, kills: 
     assert not driver.core.tasks._oom_kills
 
 
-def test_retries_for_memory_do_not_count_among_the_others() -> None:
+def test_oom_retries_do_not_count_towards_max_retries() -> None:
     driver = Driver()
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=1, oom_retries=-1))
     for _ in range(5):
@@ -198,7 +198,7 @@ def test_retries_for_memory_do_not_count_among_the_others() -> None:
     assert task.value[0] == "WorkerDiedError"
 
 
-def test_a_task_that_must_not_run_twice_does_not_for_memory_either() -> None:
+def test_task_with_zero_max_retries_is_not_retried_after_oom() -> None:
     driver = Driver()
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0, oom_retries=5))
     kill_once(driver, task)

@@ -1,4 +1,4 @@
-"""What a node offers to whom: few at once, but never so few that a bundle's tasks find nobody."""
+"""A node offers its resources to only a few nodes at once, but always to those that need its bundles."""
 
 from tests.core.roles.test_node import CPU, Host
 from zmesh._core.effects import Send
@@ -26,7 +26,7 @@ class Thief(Host):
         return {effect.to[:8]: effect.message.free for effect in sent if isinstance(effect.message, m.FreeResources)}
 
 
-def test_what_is_free_is_offered_to_few_and_to_others_when_those_have_nothing_to_do():
+def test_offers_are_limited_and_move_on_when_a_backlog_ends():
     thief = Thief()
     for victim in VICTIMS:
         thief.hears(victim, CPU)
@@ -38,7 +38,7 @@ def test_what_is_free_is_offered_to_few_and_to_others_when_those_have_nothing_to
     assert [free["CPU"] for free in changes.values()] == [2 * m.UNIT]
 
 
-def test_a_bundle_is_offered_in_any_case_and_only_to_nodes_with_tasks_for_groups():
+def test_bundle_is_offered_beyond_the_offer_limit_but_only_for_group_tasks():
     thief, name = Thief(), f"bundle@{GROUP.hex()}"
     thief.core.resources.hold(GROUP, {0: CPU})
     thief.core.resources.open(GROUP, 0)
@@ -49,7 +49,7 @@ def test_a_bundle_is_offered_in_any_case_and_only_to_nodes_with_tasks_for_groups
     assert name in thief.offers()[VICTIMS[5]]
 
 
-def test_an_offer_is_repeated_if_a_lease_on_it_came_to_nothing():
+def test_offer_is_resent_after_an_unused_lease():
     thief, client = Thief(), VICTIMS[0] + b"program."
     thief.hears(VICTIMS[0], CPU)
     offered = thief.offers()
@@ -59,11 +59,13 @@ def test_an_offer_is_repeated_if_a_lease_on_it_came_to_nothing():
     assert thief.offers() == offered
 
 
-def test_what_ends_with_a_node_is_told_by_name_but_not_without_end() -> None:
+def test_shutdown_warning_names_a_limited_number_of_detached_actors_and_groups() -> None:
     assert ending([], []) == []
     assert ending([{"name": "a"}, {"name": "b"}], []) == ["2 detached actor(s) will stop with this node: a, b"]
-    (told,) = ending([], ["g"] * (NAMES_MAX + 1))
-    assert told == f"{NAMES_MAX + 1} detached placement group(s) will stop with this node: " + "g, " * NAMES_MAX + "..."
+    (warning,) = ending([], ["g"] * (NAMES_MAX + 1))
+    assert (
+        warning == f"{NAMES_MAX + 1} detached placement group(s) will stop with this node: " + "g, " * NAMES_MAX + "..."
+    )
 
 
 def test_the_labels_of_a_node_are_read_from_its_constraints() -> None:

@@ -6,7 +6,7 @@ from zmesh._wire.constraints import NODE
 ME, OTHER, GONE = (bytes([number]) * 8 for number in (1, 2, 3))
 
 
-def test_only_a_node_that_is_gone_is_no_member() -> None:
+def test_only_an_unknown_node_is_reported_as_not_a_member() -> None:
     nodes = RemoteNodes(ME, [])
     nodes.up(OTHER, {f"{NODE}{OTHER.hex()}": 1})
     for node in (ME, OTHER):

@@ -1,4 +1,4 @@
-"""The books: nothing is booked twice, and everything comes back."""
+"""Resource accounting: nothing is allocated twice, and everything is released."""
 
 from typing import ClassVar
 
@@ -10,30 +10,30 @@ from zmesh._core.scheduling.resources import Booking, Resources
 from zmesh._wire.messages import UNIT
 
 
-def test_what_the_node_never_has_is_named() -> None:
+def test_infeasible_resource_is_named() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert "CPU 3" in resources.missing({"CPU": 3 * UNIT})
     assert "disk 1" in resources.missing({"disk": UNIT})
     assert resources.missing({"CPU": 2 * UNIT}) == ""
 
 
-def test_what_is_missing_comes_with_how_to_have_it() -> None:
+def test_infeasible_message_explains_how_to_add_the_resource() -> None:
     resources = Resources({"CPU": 2 * UNIT, "memory": UNIT})
     assert "zmesh.init(num_cpus=8), or zmesh up --num-cpus 8" in resources.missing({"CPU": 8 * UNIT})
     assert "zmesh.init(num_gpus=1), or zmesh up --num-gpus 1" in resources.missing({"GPU": UNIT // 2})
     assert "zmesh.init(memory=2)" in resources.missing({"memory": 2 * UNIT})
     wanted = '{"disk": 1}'
-    told = resources.missing({"disk": UNIT})
-    assert f"zmesh.init(resources={wanted}), or zmesh up --resources '{wanted}'" in told
+    message = resources.missing({"disk": UNIT})
+    assert f"zmesh.init(resources={wanted}), or zmesh up --resources '{wanted}'" in message
 
 
-def test_what_is_set_aside_for_others_does_not_fit() -> None:
+def test_reserved_resources_are_not_available() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert resources.fits({"CPU": 2 * UNIT})
     assert not resources.fits({"CPU": 2 * UNIT}, {"CPU": 1})
 
 
-def test_a_node_that_is_only_played_grows_by_what_is_missing() -> None:
+def test_local_mode_node_grows_by_the_missing_resources() -> None:
     resources = Resources({"CPU": UNIT})
     shape = {"CPU": 3 * UNIT, "GPU": 2 * UNIT, "disk": 1, "node:00": 1}
     resources.grow(shape)
@@ -73,7 +73,7 @@ def test_a_blocked_booking_keeps_its_gpu() -> None:
 
 
 class Booked(RuleBasedStateMachine):
-    """What is booked, and may be blocked and released, in any order."""
+    """Base state machine that blocks, unblocks and releases bookings in any order."""
 
     bookings = Bundle("bookings")
     total: dict[str, int]
@@ -144,7 +144,7 @@ def inside(index: int | None = None, group: bytes = GROUP, **amounts: int) -> di
     return {f"{name}@{place}": amount for name, amount in ({"bundle": 1} | amounts).items()}
 
 
-def made(total: dict[str, int], *bundles: dict[str, int]) -> Resources:
+def with_bundles(total: dict[str, int], *bundles: dict[str, int]) -> Resources:
     resources = Resources(total)
     assert resources.hold(GROUP, dict(enumerate(bundles)))
     for index in range(len(bundles)):
@@ -153,8 +153,8 @@ def made(total: dict[str, int], *bundles: dict[str, int]) -> Resources:
     return resources
 
 
-def test_a_bundle_takes_from_the_node_and_has_names_of_its_own() -> None:
-    resources = made({"CPU": 4 * UNIT}, {"CPU": UNIT}, {"CPU": 2 * UNIT})
+def test_bundle_reserves_node_resources_under_its_own_names() -> None:
+    resources = with_bundles({"CPU": 4 * UNIT}, {"CPU": UNIT}, {"CPU": 2 * UNIT})
     assert resources.available["CPU"] == UNIT
     assert resources.held == {"CPU": 3 * UNIT}
     assert resources.fits(inside(1, CPU=2 * UNIT))
@@ -171,14 +171,14 @@ def test_a_bundle_takes_from_the_node_and_has_names_of_its_own() -> None:
     assert resources.held == {}
 
 
-def test_bundles_are_held_together_or_not_at_all() -> None:
+def test_bundles_are_reserved_atomically() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert not resources.hold(GROUP, {0: {"CPU": UNIT}, 1: {"CPU": 2 * UNIT}})
     assert resources.available == resources.total
     assert not resources.bundles
 
 
-def test_what_a_booking_gives_back_is_free_in_its_bundle_and_in_the_group() -> None:
+def test_reducing_a_booking_frees_resources_in_both_bundle_and_group() -> None:
     resources = Resources({"CPU": 2 * UNIT})
     assert resources.hold(GROUP, {0: {"CPU": UNIT}, 1: {"CPU": UNIT}})
     for index in range(2):
@@ -211,8 +211,8 @@ def test_nothing_runs_in_a_bundle_that_is_not_open() -> None:
     assert resources.available == resources.total
 
 
-def test_what_any_bundle_gives_is_not_given_a_second_time_by_its_number() -> None:
-    resources = made({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
+def test_booking_from_any_bundle_is_also_charged_to_a_specific_bundle() -> None:
+    resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
     anywhere = resources.book(inside(CPU=UNIT))
     assert [resources.fits(inside(index, CPU=UNIT)) for index in range(2)] == [False, True]
     named = resources.book(inside(1, CPU=UNIT))
@@ -223,20 +223,20 @@ def test_what_any_bundle_gives_is_not_given_a_second_time_by_its_number() -> Non
     resources.check()
 
 
-def test_a_task_does_not_fit_into_what_two_bundles_have_together() -> None:
-    resources = made({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
+def test_task_cannot_span_two_bundles() -> None:
+    resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": UNIT}, {"CPU": UNIT})
     assert not resources.fits(inside(CPU=2 * UNIT))
 
 
-def test_the_fullest_bundle_with_room_is_taken_first() -> None:
-    resources = made({"CPU": 4 * UNIT}, {"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
+def test_fullest_bundle_that_fits_is_chosen() -> None:
+    resources = with_bundles({"CPU": 4 * UNIT}, {"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
     resources.book(inside(1, CPU=UNIT))
     assert resources.book(inside(CPU=UNIT)).bundle is resources.bundles[GROUP, 1]
     assert resources.fits(inside(0, CPU=2 * UNIT))
 
 
 def test_the_gpus_of_a_task_are_those_of_its_bundle() -> None:
-    resources = made({"CPU": UNIT, "GPU": 4 * UNIT}, {"GPU": UNIT}, {"GPU": 2 * UNIT}, {"GPU": UNIT // 2})
+    resources = with_bundles({"CPU": UNIT, "GPU": 4 * UNIT}, {"GPU": UNIT}, {"GPU": 2 * UNIT}, {"GPU": UNIT // 2})
     assert resources.book({"GPU": UNIT // 2}).gpus == [3], "the half a GPU that no bundle has"
     assert resources.book(inside(1, GPU=2 * UNIT)).gpus == [1, 2]
     assert resources.book(inside(2, GPU=UNIT // 2)).gpus == [3]
@@ -249,7 +249,7 @@ def test_the_gpus_of_a_task_are_those_of_its_bundle() -> None:
 
 
 def test_a_task_may_take_from_a_bundle_and_from_the_node() -> None:
-    resources = made({"CPU": 2 * UNIT, "label:a": 9}, {"CPU": UNIT})
+    resources = with_bundles({"CPU": 2 * UNIT, "label:a": 9}, {"CPU": UNIT})
     booking = resources.book(inside(0, CPU=UNIT) | {"label:a": 1})
     assert (resources.available["label:a"], resources.available["CPU"]) == (8, UNIT)
     resources.release(booking)
@@ -265,8 +265,8 @@ def test_a_shape_of_two_groups_fits_nowhere() -> None:
     assert not resources.fits(inside(0, CPU=UNIT) | inside(0, OTHER_GROUP, CPU=UNIT))
 
 
-def test_a_bundle_that_ends_is_free_when_its_last_task_is() -> None:
-    resources = made({"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
+def test_removed_bundle_is_released_after_its_last_task() -> None:
+    resources = with_bundles({"CPU": 2 * UNIT}, {"CPU": 2 * UNIT})
     running, waiting = resources.book(inside(0, CPU=UNIT)), resources.book(inside(CPU=UNIT))
     resources.block(waiting)
     resources.drop(GROUP, 0)

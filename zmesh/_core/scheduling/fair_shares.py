@@ -15,17 +15,17 @@ from zmesh._core.shapes import add_to
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 from zmesh._wire.messages import Shape
 
-RANKS_MAX = 1024  # cached
+RANKS_MAX = 1024  # size of the cache of ranks
 
 
 class FairShares:
     """The shares on one node.
 
     Args:
-        workers: all workers of the node, now and later.
-        demands: likewise, all demands.
-        executes: whether user code runs in a worker now.
-        match_at: has the demands matched again at a given time.
+        workers: A live view of the node's workers.
+        demands: A live view of the node's demands.
+        executes: Returns whether a worker is running user code.
+        match_at: Schedules a round of matching for a given time.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class FairShares:
         return self._ranks[job]
 
     def usage(self) -> dict[PeerID, Shape]:
-        """Return what each program will use once the workers on their way have arrived or left."""
+        """Return each program's resource usage, assuming that pending attachments and detachments complete."""
         usage: dict[PeerID, Shape] = {}
         for worker in self._workers:
             if _uses_resources(worker) and not _is_leaving(worker):
@@ -70,17 +70,21 @@ class FairShares:
         return [worker for worker in self._workers if _is_leaving(worker) and _uses_resources(worker)]
 
     def surplus(self) -> tuple[list[Worker], bool]:
-        """Return the attached workers that their clients have no work for, and whether more may be after their task."""
-        found: list[Worker] = []
+        """Return the attached workers that have no work, and whether more will be surplus once their tasks finish."""
+        surplus: list[Worker] = []
         more = False
         for demand in self._demands:
             if demand.serving > demand.workers:
-                staying = [one for one in demand.attached.values() if one.state == ATTACHED and _uses_resources(one)]
+                staying = [
+                    worker
+                    for worker in demand.attached.values()
+                    if worker.state == ATTACHED and _uses_resources(worker)
+                ]
                 excess = max(0, len(staying) - demand.workers)
-                parked = [one for one in staying if not self._executes(one)][:excess]
-                found += parked
+                parked = [worker for worker in staying if not self._executes(worker)][:excess]
+                surplus += parked
                 more = more or len(parked) < excess
-        return found, more
+        return surplus, more
 
     def claim(
         self, job: PeerID, needs: Shape, wanted: int, free: Shape, now: float, priority: int | None = None
@@ -116,7 +120,7 @@ class FairShares:
         self, job: PeerID, priority: int | None, surplus: list[Worker], now: float
     ) -> dict[PeerID, list[Worker]]:
         """Return the workers of each other program that may be detached, the cheapest to lose first."""
-        found: dict[PeerID, list[Worker]] = {}
+        candidates: dict[PeerID, list[Worker]] = {}
         taken = {worker.peer: True for worker in surplus}
         for worker in self._workers:
             if worker.state != ATTACHED or worker.job == job or worker.booking.blocked or worker.peer in taken:
@@ -126,20 +130,22 @@ class FairShares:
             if now < due:
                 self._match_at(due)
             elif priority is None or worker.demand.priority <= priority:
-                found.setdefault(worker.job, []).append(worker)
-        for workers in found.values():
-            workers.sort(key=lambda one: (bool(one.gpus), -one.attached_s))
-        return found
+                candidates.setdefault(worker.job, []).append(worker)
+        for workers in candidates.values():
+            workers.sort(key=lambda candidate: (bool(candidate.gpus), -candidate.attached_s))
+        return candidates
 
     def _donor(
         self, job: PeerID, name: str, usage: dict[PeerID, Shape], candidates: dict[PeerID, list[Worker]]
     ) -> Worker | None:
-        """Take a worker of the program that has most of a resource, unless that leaves it behind `job`."""
-        mine = (usage[job].get(name, 0), self.rank(job))
-        for other in sorted(candidates, key=lambda one: (usage[one].get(name, 0), self.rank(one)), reverse=True):
+        """Take a worker from the program that uses the most of a resource, unless it would fall behind `job`."""
+        own_share = (usage[job].get(name, 0), self.rank(job))
+        for other in sorted(
+            candidates, key=lambda program: (usage[program].get(name, 0), self.rank(program)), reverse=True
+        ):
             for worker in candidates[other]:
                 amount = worker.booking.shape.get(name, 0)
-                if amount and (usage[other][name] - amount, self.rank(other)) > mine:
+                if amount and (usage[other][name] - amount, self.rank(other)) > own_share:
                     candidates[other].remove(worker)
                     return worker
         return None

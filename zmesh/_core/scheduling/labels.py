@@ -1,7 +1,8 @@
 """Matches a node's labels. Tasks, offers and the totals of other nodes all use this one implementation.
 
-A node with the label zone=a has plenty of the constraints "label:zone" and "label:zone=a". What one of these can ask
-for needs no rule. A *label selector* asks for more. No node has it as a resource, so it is worked out from the labels.
+A node with the label zone=a has an ample supply of the pseudo-resources "label:zone" and "label:zone=a", so requests
+for these need no special rule. A *label selector* expresses other conditions. It is not a resource of any node, and is
+evaluated against the node's labels:
 
     labels:zone=a,b     the label has one of these values
     labels:zone!=a,b    it has none of these, or the node lacks the label
@@ -13,15 +14,15 @@ from zmesh._wire.messages import Shape
 
 
 def is_label_selector(name: str) -> bool:
-    """Whether the name in a shape asks for several labels, or for none."""
+    """Whether a name in a shape is a label selector."""
     return name.startswith(LABEL_SELECTOR)
 
 
 def amount_of(name: str, amounts: Shape) -> int:
-    """Return how much of a resource there is; of a label selector plenty if the labels there fit, else 0."""
+    """Return the amount of a resource. For a label selector, return CONSTRAINT_PLENTY if it matches, else 0."""
     if not name.startswith(LABEL_SELECTOR):
         return amounts.get(name, 0)
-    return CONSTRAINT_PLENTY if _fit(name.removeprefix(LABEL_SELECTOR), amounts) else 0
+    return CONSTRAINT_PLENTY if _selector_matches(name.removeprefix(LABEL_SELECTOR), amounts) else 0
 
 
 def provides(total: Shape, needs: Shape) -> bool:
@@ -29,8 +30,8 @@ def provides(total: Shape, needs: Shape) -> bool:
     return all(amount_of(name, total) >= amount for name, amount in needs.items())
 
 
-def _fit(selection: str, amounts: Shape) -> bool:
-    key, _, values = selection.partition("=")
+def _selector_matches(selector: str, amounts: Shape) -> bool:
+    key, _, values = selector.partition("=")
     if key.startswith("!"):
         return f"{LABEL}{key[1:]}" not in amounts
     label = key.removesuffix("!")
@@ -39,7 +40,7 @@ def _fit(selection: str, amounts: Shape) -> bool:
 
 
 def label_text(name: str) -> str:
-    """Return what a constraint on labels asks for, in words: `label zone=a`; "" if it is none."""
+    """Format a label constraint for users, as in `label zone=a`. Return "" for any other name."""
     if name.startswith(LABEL):
         return f"label {name.removeprefix(LABEL)}"
     if not name.startswith(LABEL_SELECTOR):

@@ -1,10 +1,11 @@
 """Which worker serves which client: gives workers to clients that can keep them busy, and takes them back.
 
-A demand says how many workers of one shape a client could use in all. Demands are served in this order: high priority,
-the job with fewer workers, the deepest task (otherwise parents would start ever more parents), the oldest demand. Small
-demands do not starve a large one: while workers are detached for it, it has a claim on the resources that they free.
+A demand is the total number of workers of one shape that a client could use. Demands are served in this order: a demand
+with a claim, higher priority, the job with fewer workers, the deepest task (otherwise parents would start ever more
+parents), the oldest demand. A demand gets a *claim* when workers are detached for it. It is then first in line for the
+resources that they free, so small demands cannot starve a large one.
 
-Knows bookings and black boxes; _core/roles/node.py knows what the death of a client means.
+This module books resources and reads the workers' black boxes. _core/roles/node.py handles the death of a client.
 """
 
 import random
@@ -43,22 +44,22 @@ from zmesh._wire.messages.waiting import Infeasible
 
 IN_USE = "resources are in use"
 SEE_LOG = "see the node's log"
-NEXT_ACTOR_S = 0.002  # so long after a worker became an actor its owner may say that it needs no other
-AHEAD_MAX = 8  # so many are then forked before there are resources for them
+NEXT_ACTOR_S = 0.002  # matching waits this long after a worker becomes an actor, so its owner can lower its demand
+AHEAD_MAX = 8  # workers forked in advance during a burst of actor creations, before resources are free
 
 
 class Matchmaking:
     """Workers and demands of one node.
 
     Args:
-        fits, book, release, missing: of the node's Resources.
-        executing: whether the worker in a slot runs user code now.
-        config_of: the settings of a job, for a worker that joins it.
-        elsewhere: whether another member could ever give a shape.
-        explain: says why none can, from what this node lacks.
-        pool_for: names the pool that could start a host for a shape that no member has; "" if there is none.
-        matched: called after each round of matching.
-        short: why only the first worker may be started, or "".
+        resources: The node's resource accounting.
+        executing: Returns the task that the worker in a slot is running, or None.
+        config_of: Returns a job's configuration, which is sent to each worker that joins the job.
+        elsewhere: Returns whether a shape is feasible on another member.
+        explain: Returns why a shape is infeasible everywhere, given what this node lacks.
+        pool_for: Returns the name of a pool that could start a host for a shape, or "".
+        matched: Called after each round of matching.
+        short: Describes a shortage of memory or file descriptors that limits new workers, or returns "".
     """
 
     def __init__(
@@ -78,12 +79,12 @@ class Matchmaking:
         matched: Callable[[float], None] = lambda now: None,
         short: Callable[[], str] = lambda: "",
     ) -> None:
-        self._elsewhere = elsewhere
+        self._is_feasible_elsewhere = elsewhere
         self._explain = explain
         self._pool_for = pool_for
         self._matched = matched
-        self._short = short
-        self._reserved: Shape = {}  # for workers on their way to a demand
+        self._shortage = short
+        self._reserved: Shape = {}  # set aside for workers that are starting or detaching for a demand
         self._node = node
         self._rng = rng
         self._effects = effects
@@ -100,7 +101,7 @@ class Matchmaking:
             works=lambda worker: worker.state == ATTACHED and self.executes(worker),
         )
         self.workers: dict[PeerID, Worker] = {}
-        self._takers: dict[PeerID, Worker] = {}  # those that take tasks: all but the actors, of which there may be many
+        self._takers: dict[PeerID, Worker] = {}  # all workers except actors, which may be numerous
         self._starting, self._idle = WorkerIndex(), WorkerIndex()
         self.demands: dict[tuple[PeerID, ShapeKey], ClientDemand] = {}
         self._preemption = Preemption(
@@ -137,35 +138,40 @@ class Matchmaking:
         stall: tuple[float, int] = (0.0, 0),
         avoid: Sequence[NodeID] = (),
     ) -> None:
-        """Take what a client could use; the latest demand counts.
+        """Record how many workers of a shape a client could use, replacing its previous demand.
 
         Args:
-            lease: the number of the lease of a far client.
-            work: (tasks, seconds) that are queued there.
+            lease: The number of the node lease if the client is remote, else 0.
+            work: The number of tasks queued at the client, and their estimated total seconds.
             stall: (`stalled_s`, `actors`) of the Demand message.
             avoid: nodes that must not serve it.
         """
         key = shape_key(shape)
-        found = self.demands.get((client, key))
-        if found is None:
+        demand = self.demands.get((client, key))
+        if demand is None:
             self._orders += 1
-            found = self.demands[client, key] = ClientDemand(client, job, dict(shape), key, self._orders, born_s=now)
-        if not found.workers:  # what was said of it before is of another time
-            found.refused = found.no_room_told = False
-        found.far, found.number = bool(lease), lease
-        found.workers, found.depth, found.priority, found.modules = workers, depth, priority, modules
-        found.tasks, found.seconds = work
-        found.stalled_s, found.actors = stall
-        found.avoid = avoid
-        for worker in list(found.attached.values()) if self._node in avoid else ():
+            demand = self.demands[client, key] = ClientDemand(client, job, dict(shape), key, self._orders, born_s=now)
+        if not demand.workers:  # a demand that starts from zero forgets earlier refusals
+            demand.refused = demand.no_room_told = False
+        demand.far, demand.number = bool(lease), lease
+        demand.workers, demand.depth, demand.priority, demand.modules = workers, depth, priority, modules
+        demand.tasks, demand.seconds = work
+        demand.stalled_s, demand.actors = stall
+        demand.avoid = avoid
+        for worker in list(demand.attached.values()) if self._node in avoid else ():
             self.recall(worker)
-        missing = self._resources.missing(found.needs)
-        if missing and workers and not lease and not (self._elsewhere(found.needs) or self._pool_for(found.needs)):
-            found.waits_for = self._explain(found.needs, missing)
-            found.workers = 0
-            self._effects.append(Send(client, Infeasible(dict(shape), found.waits_for)))
-        self._forget_empty(found)
-        self._watch_surplus(found, now)
+        missing = self._resources.missing(demand.needs)
+        if (
+            missing
+            and workers
+            and not lease
+            and not (self._is_feasible_elsewhere(demand.needs) or self._pool_for(demand.needs))
+        ):
+            demand.waits_for = self._explain(demand.needs, missing)
+            demand.workers = 0
+            self._effects.append(Send(client, Infeasible(dict(shape), demand.waits_for)))
+        self._forget_empty(demand)
+        self._watch_surplus(demand, now)
         self.match(now)
 
     def suspend(self, client: PeerID, now: float) -> None:
@@ -185,7 +191,7 @@ class Matchmaking:
         self.match(now)
 
     def reserve(self, group: bytes, shape: Shape, grant: Callable[[float], None], now: float) -> None:
-        """Call `grant` once when a shape is free, for which workers make way as for a demand of one worker."""
+        """Call `grant` once, when a shape is free. Workers are preempted for it as for a demand of one worker."""
         key = shape_key(shape)
         self._orders += 1
         self.demands[group, key] = ClientDemand(
@@ -201,13 +207,14 @@ class Matchmaking:
                 demand.surplus_timer = 0
 
     def _watch_surplus(self, demand: ClientDemand, now: float) -> None:
-        staying = sum(worker.state == ATTACHED for worker in demand.attached.values())  # blocked ones too: they go on
+        # Includes blocked workers, because they will resume.
+        staying = sum(worker.state == ATTACHED for worker in demand.attached.values())
         if staying > max(0, demand.workers - demand.lent) and not demand.surplus_timer:
             until = now + self._limits.surplus_s
-            demand.surplus_timer = self._timers.set(until, lambda then: self._take_surplus(demand, then))
+            demand.surplus_timer = self._timers.set(until, lambda then: self._detach_surplus(demand, then))
 
-    def _take_surplus(self, demand: ClientDemand, now: float) -> None:
-        """Detach parked workers a client has had no use for."""
+    def _detach_surplus(self, demand: ClientDemand, now: float) -> None:
+        """Detach the parked workers that exceed a client's demand."""
         demand.surplus_timer = 0
         for worker in list(demand.attached.values()):
             if demand.lacks >= 0:
@@ -219,19 +226,19 @@ class Matchmaking:
     # Workers.
 
     def said_hello(self, worker: Worker, now: float) -> None:
-        """A forked worker is ready."""
+        """Make a newly forked worker available, now that it has registered."""
         self._start_failures, self.start_problem = 0, ""
         self._make_idle(worker, now)
         self.match(now)
 
     def free(self, worker: Worker, epoch: int, now: float) -> None:
-        """A worker left its victim, or refuses to stop."""
+        """Handle WorkerFree: the worker has detached from its client, or refuses to stop."""
         detached = worker.state == DETACHING and epoch == worker.epoch
         if not detached and worker.state != STOPPING:
             return
         # A process holds GPU memory until it exits, so its GPUs stay booked until then.
         must_exit, successor = detached and bool(worker.gpus), worker.detached_for
-        if must_exit and not (successor is not None and successor.lacks > 0 and _alike(worker, successor)):
+        if must_exit and not (successor is not None and successor.lacks > 0 and _is_compatible(worker, successor)):
             self._leave_demand(worker)
             self.stop(worker)
         else:
@@ -256,7 +263,7 @@ class Matchmaking:
             self._idle_timer = self._timers.set(now + self._limits.worker_idle_s, self._reap)
 
     def _reap(self, now: float) -> None:
-        """Stop workers that were idle for long; look again when the next one will have been."""
+        """Stop workers whose idle timeout has expired, and set the timer for the next expiry."""
         self._idle_timer = 0
         waiting = []
         for worker in list(self._idle):
@@ -268,7 +275,10 @@ class Matchmaking:
             self._idle_timer = self._timers.set(min(waiting) + self._limits.worker_idle_s, self._reap)
 
     def stop(self, worker: Worker, *, over: bool = False) -> None:
-        """Ask an idle worker to end; one that owns something answers WorkerFree, unless its program is over."""
+        """Ask an idle worker to exit.
+
+        A worker that still owns something refuses with WorkerFree, unless `over` says that its program has exited.
+        """
         self._set_state(worker, STOPPING)
         self._effects.append(Send(worker.peer, Stop(over)))
 
@@ -288,12 +298,12 @@ class Matchmaking:
         worker.victim = b""
 
     def worker_gone(self, worker: Worker, now: float, error: str = "") -> None:
-        """A worker ended: its bookings and its slot are free. The caller matches again when all is told.
+        """Release the booking and slot of a dead worker. The caller reports the death and then calls `match`.
 
         Args:
             error: the last line of its stderr, or why it could not be forked.
         """
-        if worker.state == STARTING and not self._short():
+        if worker.state == STARTING and not self._shortage():
             self._start_failures += 1
             if self._start_failures >= self._limits.start_failures_max:
                 self._paused_until = now + self._limits.start_pause_s
@@ -302,7 +312,7 @@ class Matchmaking:
                     text = f"{self._start_failures} workers exited before they were ready: {error or 'see the log'}"
                     self._effects.append(Warn(text))
                 self.start_problem = f"workers fail to start: {error or SEE_LOG}"
-        if worker.state == STOPPING and self._short():
+        if worker.state == STOPPING and self._shortage():
             self.replacements += 1
         self._unbook(worker)
         _set_successor(worker, None)
@@ -321,7 +331,7 @@ class Matchmaking:
         return [worker for worker in self.workers.values() if worker.victim == client]
 
     def recall(self, worker: Worker) -> None:
-        """Detach a worker from its client, for any demand."""
+        """Detach a worker from its client, without reserving it for a particular demand."""
         if worker.state == ATTACHED:
             self._detach(worker, None)
 
@@ -331,7 +341,7 @@ class Matchmaking:
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch, dead=True)))
 
     def blocked(self, worker: Worker, now: float) -> None:
-        """The worker's task waits: what it has booked may be used meanwhile."""
+        """Lend out the resources of a worker whose task is blocked."""
         if worker.booking is not None:
             worker.is_waiting = True
             self._resources.block(worker.booking)
@@ -340,7 +350,7 @@ class Matchmaking:
             self.match(now)
 
     def unblocked(self, worker: Worker, now: float) -> None:
-        """The worker's task goes on. Its client may have too many workers now, as this one did not count."""
+        """Rebook a worker whose task resumes. It counts towards its demand again, which may create a surplus."""
         worker.is_waiting = False
         self._rebook(worker, now)
         if worker.demand is not None:
@@ -363,7 +373,7 @@ class Matchmaking:
             self._oversubscription.look(now)
 
     def became_actor(self, worker: Worker, shape: Shape, now: float) -> None:
-        """The worker's task is an actor: it never comes back, and does not need `shape` of what it has booked."""
+        """Dedicate a worker to its actor for life, and release the part `shape` of its booking."""
         if worker.booking is None:
             return
         self.set_stalled(worker, False, now)
@@ -376,15 +386,15 @@ class Matchmaking:
             demand.attached.pop(worker.peer)
             demand.blocked.pop(worker.peer, None)
             self._forget_empty(demand)
-            one_of_many, demand.actor_s = now - demand.actor_s < AHEAD_S, now
-            if one_of_many:
+            is_burst, demand.actor_s = now - demand.actor_s < AHEAD_S, now
+            if is_burst:
                 self._fork_ahead(demand, now)
                 self.match(now)
                 return
         self._timers.set(now + NEXT_ACTOR_S, self.match)
 
     def _fork_ahead(self, demand: ClientDemand, now: float) -> None:
-        """Have workers ready for the next actors while these are made; they book nothing before they are attached."""
+        """Fork workers for the next actors in advance. They book no resources until they are attached."""
         kinds = kinds_for(demand)
         ready = sum(len(self._starting.of_kind(kind)) for kind in kinds)
         ready += sum(not worker.epoch for kind in kinds for worker in self._idle.of_kind(kind).values())
@@ -394,7 +404,7 @@ class Matchmaking:
     # Matching.
 
     def match(self, now: float) -> None:
-        """Serve what can be served; called after every change."""
+        """Assign workers to all demands that fit. Called after every change."""
         while self._match_one(now):
             self._preemption.end_round()
         self._preemption.end_round()
@@ -413,7 +423,7 @@ class Matchmaking:
         self.match(now)
 
     def drain(self) -> None:
-        """Have every worker that serves another host come back as soon as its task is over."""
+        """Detach every worker that serves a remote client, as soon as its current task finishes."""
         for demand in [demand for demand in self.demands.values() if demand.far]:
             demand.overflow = demand.workers
             for worker in list(demand.attached.values()):
@@ -431,7 +441,7 @@ class Matchmaking:
         return self.fair_shares.claim(job, needs, self._limits.workers_max, self._unpromised(), now)[1]
 
     def spare(self, surplus: Sequence[Worker] = ()) -> Shape:
-        """Return what is free and not promised, or booked by `surplus`; {} if that is of no use to others."""
+        """Return the unreserved free resources plus those of `surplus`; {} if only memory and constraints remain."""
         free = self._unpromised()
         for worker in surplus:
             add_to(free, worker.booking.shape)
@@ -451,7 +461,7 @@ class Matchmaking:
         return self._executing(worker.slot) is not None
 
     def _match_one(self, now: float) -> bool:
-        """Attach one worker, if any demand allows it; else start or detach workers so that it may, soon."""
+        """Serve one demand and return True. If none can be served yet, start or detach workers and return False."""
         reserved = self._reserved = {}
         unmet = []
         for demand in self.demands.values():
@@ -471,10 +481,10 @@ class Matchmaking:
                 demand.waits_for = f"the node runs {self._limits.zero_cpu_workers_max} tasks without resources already"
                 continue
             # A guest has no workers, not even for a task that needs no resources.
-            is_unfit = self._resources.missing(demand.needs) or not self._limits.workers_max
-            elsewhere = demand.lacks if is_unfit or self._node in demand.avoid else 0
+            is_infeasible = self._resources.missing(demand.needs) or not self._limits.workers_max
+            elsewhere = demand.lacks if is_infeasible or self._node in demand.avoid else 0
             lacks = demand.lacks - elsewhere
-            if room := self._resources.room_for(demand.needs, reserved, lacks):
+            if capacity := self._resources.room_for(demand.needs, reserved, lacks):
                 if demand.grant is not None:
                     demand.workers, demand.claiming = 0, False
                     demand.grant(now)
@@ -483,27 +493,27 @@ class Matchmaking:
                 if worker is not None:
                     self._attach(worker, demand, now)
                     return True
-                coming = self._provide(demand, room, expected, now)
-                add_to(reserved, demand.needs, coming)
+                incoming = self._provide(demand, capacity, expected, now)
+                add_to(reserved, demand.needs, incoming)
                 # Other nodes are asked for a worker that cannot start here, unless none of them may provide it.
-                lacks -= coming + (coming < room and bool(demand.host))
+                lacks -= incoming + (incoming < capacity and bool(demand.host))
             demand.overflow = lacks + elsewhere
             demand.promised = demand.lacks - demand.overflow
-            if is_unfit and not demand.far and (pool := self._pool_for(demand.needs)):
+            if is_infeasible and not demand.far and (pool := self._pool_for(demand.needs)):
                 demand.waits_for = f"no node has these resources: pool {pool} can start a host for it"
             if lacks > 0 and not demand.waits_for:
                 demand.waits_for = IN_USE
-                if (not demand.far or demand.host == self._node) and self._make_room(demand, now):
+                if (not demand.far or demand.host == self._node) and self._preempt_for(demand, now):
                     add_to(reserved, demand.needs)
                     demand.promised += 1
                     if demand.far:
-                        demand.overflow = 0  # it is for this node alone: no use in handing it back
+                        demand.overflow = 0  # only this node can serve it, so keep the whole lease
                 elif demand.far:
                     self._claim(demand, lacks, now)
         return False
 
     def _provide(self, demand: ClientDemand, wanted: int, expected: dict[Kind, int], now: float) -> int:
-        """Have workers on their way for a demand with free resources, and return how many are."""
+        """Start or detach up to `wanted` workers for a demand that fits, and return how many it can expect."""
         coming = 0
         while True:
             for kind in kinds_for(demand):
@@ -521,7 +531,7 @@ class Matchmaking:
                 return coming
 
     def _enough_starting(self, demand: ClientDemand) -> bool:
-        """Whether as many workers that could serve a demand are starting as may start at once."""
+        """Whether the limit on concurrently starting workers has been reached for a demand."""
         starting = sum(len(self._starting.of_kind(kind)) for kind in kinds_for(demand))
         return starting >= self._resources.total.get("CPU", 0) // UNIT + self._limits.starting_extra
 
@@ -538,7 +548,7 @@ class Matchmaking:
         demand.claiming = count > 0 or (demand.claiming and demand.promised > 0)
 
     def _shares(self) -> dict[PeerID, int]:
-        """Workers by job that use resources now."""
+        """Count the workers of each job that currently use resources."""
         shares: dict[PeerID, int] = {}
         for worker in self._takers.values():
             if worker.booking is not None and not worker.booking.blocked:
@@ -550,7 +560,7 @@ class Matchmaking:
         return sum(not worker.booking.blocked for worker in chain.from_iterable(attached))
 
     def _idle_for(self, demand: ClientDemand) -> Worker | None:
-        """Return an idle worker that may serve a demand: one of its job first, the last to become idle."""
+        """Return an idle worker for a demand, preferring those of its job, and then the most recently used."""
         own, *others = (reversed(self._idle.of_kind(kind).values()) for kind in kinds_for(demand))
         if demand.hardware[1]:  # CUDA reads the list of devices only once in a process
             gpus = self._resources.gpus_for(demand.needs)
@@ -580,7 +590,7 @@ class Matchmaking:
         )
 
     def _more_workers(self, demand: ClientDemand, now: float) -> bool:
-        """Get one more worker on its way for a demand with free resources; False if none can be had."""
+        """Detach a parked worker for a demand, or fork a new one. Return False if neither is possible."""
         parked = self._parked(demand, now)
         if parked is not None:
             self._detach(parked, demand)
@@ -591,14 +601,14 @@ class Matchmaking:
         if self.is_paused(now):
             demand.waits_for = self.start_problem
             return False
-        if self.workers and (why := self._short()):
+        if self.workers and (why := self._shortage()):
             if not self.replacements:
                 demand.waits_for = why
                 return False
             self.replacements -= 1
         if not self._slots:
             demand.waits_for = f"the node has {self._limits.workers_max} workers already, which is its limit"
-            if (idle := next(iter(self._idle), None)) is not None:  # of another job: its place is worth more
+            if (idle := next(iter(self._idle), None)) is not None:  # free the slot of an incompatible idle worker
                 self.stop(idle)
             return False
         peer = local_peer(self._node, self._rng.randbytes(TOKEN_BYTES))
@@ -612,11 +622,16 @@ class Matchmaking:
         return True
 
     def _parked(self, demand: ClientDemand, now: float) -> Worker | None:
-        """Return a worker of the same job that waits for work somewhere else, where it is not needed."""
+        """Return a compatible worker that is parked at another demand of the same job and is not needed there."""
         for other in self.demands.values():
             for worker in other.attached.values() if other is not demand and other.job == demand.job else ():
                 needless = other.lacks < 0 or now - worker.attached_s >= self._limits.fresh_s
-                if worker.state == ATTACHED and _alike(worker, demand) and needless and not self.executes(worker):
+                if (
+                    worker.state == ATTACHED
+                    and _is_compatible(worker, demand)
+                    and needless
+                    and not self.executes(worker)
+                ):
                     return worker
         return None
 
@@ -625,8 +640,8 @@ class Matchmaking:
         _set_successor(worker, demand)
         self._effects.append(Send(worker.peer, Detach(worker.victim, worker.epoch)))
 
-    def _make_room(self, demand: ClientDemand, now: float) -> bool:
-        """Detach workers so that the demand will fit; returns whether some are on their way for it."""
+    def _preempt_for(self, demand: ClientDemand, now: float) -> bool:
+        """Detach workers so that a demand will fit. Return whether any are now detaching for it."""
         if self._preemption.coming(demand):
             return True
         chosen = self._preemption.choose(demand, now)
@@ -643,7 +658,7 @@ class Matchmaking:
             assert (worker.peer in self._takers) == (worker.state != SERVING)
             if worker.demand is not None:
                 assert worker.demand.attached[worker.peer] is worker
-                assert _alike(worker, worker.demand), worker
+                assert _is_compatible(worker, worker.demand), worker
         for demand in self.demands.values():
             assert all(worker.demand is demand for worker in demand.attached.values())
             assert demand.blocked == {peer: True for peer, one in demand.attached.items() if one.is_waiting}
@@ -668,6 +683,6 @@ def _dedicate(worker: Worker, demand: ClientDemand) -> None:
     worker.job, worker.environment, worker.hardware = demand.job, demand.environment, demand.hardware
 
 
-def _alike(worker: Worker, demand: ClientDemand) -> bool:
+def _is_compatible(worker: Worker, demand: ClientDemand) -> bool:
     """Whether a used worker may serve a demand: it has the same job, environment and hardware."""
     return worker.job == demand.job and worker.environment == demand.environment and worker.hardware == demand.hardware

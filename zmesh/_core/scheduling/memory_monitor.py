@@ -1,14 +1,15 @@
 """Handles memory pressure: the node stops taking new work, and then kills a task before the kernel's OOM killer.
 
-The kernel may kill the node or the user's program, and gives no reason. Above one share of the memory the node starts
-no worker and takes no work of other nodes. Above a second share it kills one task at a time: the newest that may be
-retried, first of those that use more than they asked for, then of the program that uses most. The newest has lost
-least. Only memory that a process has alone is counted (anonymous pages), not arrays in the store.
+The kernel may kill the node or the user's program, and gives no reason. So the node acts first, at two thresholds.
+Above STEADY_AT, it starts no more workers and accepts no remote work. Above KILL_AT, it kills one task at a time. It
+prefers retryable tasks; among these, tasks that use more than they requested; otherwise tasks of the program that uses
+the most. Of these it kills the newest, which loses the least work. Only a process's private memory (anonymous pages) is
+counted, not arrays in the object store.
 
-Workers without a task go first. Above the first share the node asks them to exit. Above the second it kills one that is
-still there, if that frees more than killing the chosen task.
+Idle workers go first. Above STEADY_AT, the node asks them to exit. Above KILL_AT, it kills one that remains, if that
+frees more than killing the chosen task.
 
-Source: Ray's memory monitor kills retriable tasks of the largest group first, the newest of them.
+Source: Ray's memory monitor, which kills the newest retriable task of the largest group.
 """
 
 from collections.abc import Callable
@@ -18,16 +19,16 @@ from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import UNIT
 
-STEADY_AT = 0.8  # of the memory
+STEADY_AT = 0.8  # fraction of the total memory
 KILL_AT = 0.92
-KILL_PAUSE_S = 1.0  # the memory of a killed task must be seen to be free before another is killed
-IDLE_BYTES_MIN = 64 << 20  # a worker without a task is not worth stopping for less
-ROWS_MAX = 10  # in the table of an error
+KILL_PAUSE_S = 1.0  # between kills, so that the freed memory shows in a sample before the next one
+IDLE_BYTES_MIN = 64 << 20  # an idle worker that uses less is not worth stopping
+ROWS_MAX = 10  # tasks listed in an OutOfMemoryError
 
 
 @dataclass(slots=True)
 class Usage:
-    """One worker that runs a task. Bytes; `asked` is its memory= option, 0 without one."""
+    """The memory use of a running task, in bytes. `asked` is its memory= option, or 0."""
 
     worker: PeerID
     pid: int
@@ -40,14 +41,15 @@ class Usage:
 
 
 class MemoryMonitor:
-    """The memory of one node.
+    """Tracks the memory pressure of one node.
 
     Args:
-        steady_at, kill_at: shares of the memory above which it takes no new work, and above which it kills.
+        steady_at: The fraction of memory in use above which the node accepts no new work.
+        kill_at: The fraction above which it kills tasks.
 
     Attributes:
-        used: share of the memory in use, as of the last sample.
-        files: why the node should not open more files, or "": then it takes no new work either.
+        used: The fraction of memory in use at the last sample.
+        files: Describes a shortage of file descriptors, which also stops new work; "" if there is none.
     """
 
     def __init__(self, steady_at: float = STEADY_AT, kill_at: float = KILL_AT) -> None:
@@ -63,12 +65,12 @@ class MemoryMonitor:
         return f"memory is low: {self.used:.0%} of it is in use" if self.used >= self.steady_at else self.files
 
     def limit_files(self, why: str) -> str:
-        """Take no new work, for this reason, or "" if it is over; returns the reason before."""
+        """Record a shortage of file descriptors, or its end if `why` is "". Return the previous reason."""
         before, self.files = self.files, why
         return before
 
     def sample(self, used: float) -> bool:
-        """Take in how much is in use; returns whether `short` is another than before."""
+        """Record the fraction of memory in use. Return whether a shortage has begun or ended."""
         before, self.used = self.short, used
         return bool(before) != bool(self.short)
 
@@ -76,31 +78,31 @@ class MemoryMonitor:
         self,
         workers: list[Any],
         executing: Callable[[int], Any],
-        told: Callable[[int, int], tuple[int, str, bool]],
+        inspect: Callable[[int, int], tuple[int, str, bool]],
         now: float,
     ) -> PeerID | None:
-        """Return the worker to kill now, if one has to go; it is marked with the reason.
+        """Return the worker to kill now, if any, and store the reason in its record.
 
         Args:
-            workers: of the matchmaking.
-            executing: what runs in a slot.
-            told: (bytes only it has, function, whether that may be retried) of (pid, slot).
+            workers: The node's workers.
+            executing: Returns the task that is running in a slot, or None.
+            inspect: Given a pid and a slot, returns (private bytes, function name, whether the task is retryable).
         """
         if self.used < self.kill_at or now - self._killed_s < KILL_PAUSE_S:
             return None
-        found: dict[PeerID, Any] = {}
+        running: dict[PeerID, Any] = {}
         usages = []
         idle: list[tuple[int, Any]] = []  # (bytes, worker)
         for worker in workers:
             box = executing(worker.slot)
-            outlives = worker.job == worker.peer  # and takes others along
-            if box is not None and not worker.reason and worker.booking is not None and not outlives:
-                nbytes, function, retryable = told(worker.pid, worker.slot)
+            is_own_job = worker.job == worker.peer  # killing it would kill the other workers of its job too
+            if box is not None and not worker.reason and worker.booking is not None and not is_own_job:
+                nbytes, function, retryable = inspect(worker.pid, worker.slot)
                 asked = worker.booking.shape.get("memory", 0) // UNIT
                 usages.append(Usage(worker.peer, worker.pid, box.job, function, nbytes, asked, box.start_s, retryable))
-                found[worker.peer] = worker
-            elif box is None and worker.pid and worker.epoch and not worker.reason and not outlives:
-                idle.append((told(worker.pid, worker.slot)[0], worker))
+                running[worker.peer] = worker
+            elif box is None and worker.pid and worker.epoch and not worker.reason and not is_own_job:
+                idle.append((inspect(worker.pid, worker.slot)[0], worker))
         chosen = self.choose(usages) if usages else None
         idle_bytes, worker = max(idle, key=lambda pair: pair[0], default=(0, None))
         if worker is not None and idle_bytes > max(IDLE_BYTES_MIN, chosen.nbytes if chosen else 0):
@@ -111,20 +113,22 @@ class MemoryMonitor:
         if chosen is None:
             return None
         self._killed_s = now
-        worker = found[chosen.worker]
+        worker = running[chosen.worker]
         worker.reason, worker.detail = "oom", self.describe(chosen, usages)
         return chosen.worker
 
     @staticmethod
     def choose(usages: list[Usage]) -> Usage:
-        """Return the task to be killed. One that may not be retried goes last."""
+        """Return the task to kill. A task that is not retryable is chosen only if there is no other."""
         by_job: dict[PeerID, int] = {}
         for usage in usages:
             by_job[usage.job] = by_job.get(usage.job, 0) + usage.nbytes
-        may_go = [usage for usage in usages if usage.retryable] or usages
-        over = [usage for usage in may_go if 0 < usage.asked < usage.nbytes]
-        largest = max((usage.job for usage in may_go), key=lambda job: by_job[job])
-        return max(over or [usage for usage in may_go if usage.job == largest], key=lambda usage: usage.start_s)
+        candidates = [usage for usage in usages if usage.retryable] or usages
+        over_request = [usage for usage in candidates if 0 < usage.asked < usage.nbytes]
+        largest = max((usage.job for usage in candidates), key=lambda job: by_job[job])
+        return max(
+            over_request or [usage for usage in candidates if usage.job == largest], key=lambda usage: usage.start_s
+        )
 
     def describe(self, victim: Usage, usages: list[Usage]) -> str:
         """Return the text of an OutOfMemoryError: what each task used when the victim was chosen."""

@@ -1,9 +1,9 @@
 """Work stealing on the victim's node: which nodes may serve its clients, and with how many workers.
 
-The thief's node parks an offer here (_core/scheduling/offers.py). This node answers with a NodeLease: that many of your
-workers may serve this client. From then on the workers steal from the client as its own do, and the two nodes forward
-their messages. A node books only its own resources, so no two nodes can overbook a third. It hands back what it cannot
-use.
+The thief's node sends an offer (_core/scheduling/offers.py), which stays pending here. This node replies with a
+NodeLease, which allows a number of the thief's workers to serve one client. These then steal from the client like local
+workers, and the two nodes forward their messages. A node books only its own resources, so two nodes cannot overbook a
+third: the thief's node returns the part of a lease that it cannot serve.
 
 Source: steal-half, Hendler and Shavit, PODC 2002.
 """
@@ -22,12 +22,12 @@ from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, NodeLease, Shape
 from zmesh._wire.messages.waiting import NoRoom
 
-Key = tuple[PeerID, ShapeKey]  # of a demand: (client, shape)
+Key = tuple[PeerID, ShapeKey]  # identifies a demand: (client, shape)
 
 
 @dataclass(slots=True)
 class Offer:
-    """What a node has offered, without what was leased since."""
+    """A node's latest offer, minus what has been leased since."""
 
     free: Shape
     claimable: dict[tuple[PeerID, ShapeKey], int]  # {(program, resources of one task): workers}
@@ -35,21 +35,21 @@ class Offer:
 
 @dataclass(slots=True)
 class Lease:
-    """What one node may do for one demand."""
+    """The number of workers with which one remote node may serve one demand."""
 
     workers: int = 0
-    pending: int = 0  # those of them that wait for a task of another program to end
+    pending: int = 0  # how many of `workers` are waiting for another program's task to finish
     number: int = 0
 
 
 class NodeLeases:
-    """The leases that one node has given.
+    """The leases that one node has granted.
 
     Args:
-        demands: returns those of our own clients.
-        congested: whether the link to a node has too much waiting already.
-        config_of: the settings of a job.
-        members: those other than this one.
+        demands: Returns the demands of local clients.
+        congested: Returns whether the link to a node is congested.
+        config_of: Returns a job's configuration.
+        members: The other members of the mesh.
     """
 
     def __init__(
@@ -69,11 +69,11 @@ class NodeLeases:
         self._config_of = config_of
         self._members = members
         self._offers: dict[NodeID, Offer] = {}
-        self._leases: dict[Key, dict[NodeID, Lease]] = {}  # none is for 0 workers; the youngest last
+        self._leases: dict[Key, dict[NodeID, Lease]] = {}  # oldest first; a lease of 0 workers is removed
         self._number = 0
 
     def offered(self, thief: NodeID, message: FreeResources) -> None:
-        """Take the offer of a node, which replaces its last one."""
+        """Record a node's offer, which replaces its previous one, and use it for unmet demands."""
         self._offers.pop(thief, None)
         if message.free or message.claimable:
             claimable = {(job, shape_key(shape)): workers for job, shape, workers in message.claimable}
@@ -82,14 +82,17 @@ class NodeLeases:
                 self._use_offers(demand, [thief])
 
     def lend(self) -> None:
-        """Lease what our clients lack to nodes that offered, half of it to each; take back what is not lacking."""
+        """Grant leases for unmet local demands, and reduce leases that are no longer needed.
+
+        If there are several offers, each lease on free resources covers at most half of the remaining overflow.
+        """
         for demand in self._by_need():
             if demand.pending > max(0, demand.lacks):
                 self._reduce(demand, demand.pending - max(0, demand.lacks), pending=True)
             if demand.lent and demand.lacks < 0:
                 self._reduce(demand, -demand.lacks, pending=False)
             if demand.overflow > 0 and demand.host:
-                self._ask_one(demand)
+                self._lease_to_required_node(demand)
             if demand.overflow > 0 and self._offers:
                 self._use_offers(demand, self._rng.sample(list(self._offers), len(self._offers)))
 
@@ -99,7 +102,7 @@ class NodeLeases:
             lease = self._leases.get((demand.client, demand.key), {}).get(thief)
             if lease is not None:
                 self._resize(demand, thief, lease, 0, 0)
-                self._tell(demand, thief, lease)
+                self._send_lease(demand, thief, lease)
 
     def _by_need(self) -> list[ClientDemand]:
         demands = [demand for demand in self._demands() if demand.lent or demand.overflow > 0]
@@ -124,13 +127,13 @@ class NodeLeases:
                 claimable[claim] -= workers
                 self._lease(demand, thief, workers)
 
-    def _ask_one(self, demand: ClientDemand) -> None:
-        """One node alone can serve this: lease it all, whatever is known of what is free there. It may refuse."""
+    def _lease_to_required_node(self, demand: ClientDemand) -> None:
+        """Lease the whole overflow to the only node that can serve it, without an offer. That node may refuse."""
         if demand.host in self._members and not (demand.refused or self._congested(demand.host)):
             self._lease(demand, demand.host, demand.overflow)
         elif SPREAD in demand.shape and not (demand.attached or demand.lent > demand.pending or demand.no_room_told):
             if demand.claiming or demand.overflow < demand.lacks:
-                return  # room is being made, or a worker is on its way
+                return  # workers are already detaching or starting for it
             demand.no_room_told = True
             self._effects.append(Send(demand.client, NoRoom(dict(demand.shape))))
 
@@ -141,7 +144,7 @@ class NodeLeases:
         demand.overflow -= workers
         if thief in self._offers:
             add_to(self._offers[thief].free, demand.needs, -workers)
-        self._tell(demand, thief, lease)
+        self._send_lease(demand, thief, lease)
 
     def _resize(self, demand: ClientDemand, thief: NodeID, lease: Lease, workers: int, pending: int) -> None:
         """Change a lease together with the sums in its demand."""
@@ -157,7 +160,7 @@ class NodeLeases:
         if not self._leases[key]:
             del self._leases[key]
 
-    def _tell(self, demand: ClientDemand, thief: NodeID, lease: Lease) -> None:
+    def _send_lease(self, demand: ClientDemand, thief: NodeID, lease: Lease) -> None:
         self._number += 1
         lease.number = self._number
         config = self._config_of(demand.job) if lease.workers else {}
@@ -177,7 +180,7 @@ class NodeLeases:
         self._effects.append(Send(node_peer(thief), message))
 
     def _reduce(self, demand: ClientDemand, workers: int, *, pending: bool) -> None:
-        """Take back workers, of the youngest leases first. `pending`: only workers that are pending."""
+        """Reduce a demand's leases by `workers`, newest first. With `pending`, withdraw only pending workers."""
         cuts = []
         for thief, lease in reversed(self._leases.get((demand.client, demand.key), {}).items()):
             less = min(workers, lease.pending if pending else lease.workers)
@@ -188,29 +191,29 @@ class NodeLeases:
                 break
         for thief, lease, less in cuts:
             self._resize(demand, thief, lease, lease.workers - less, max(0, lease.pending - less))
-            self._tell(demand, thief, lease)
+            self._send_lease(demand, thief, lease)
 
     def came_back(self, thief: NodeID, demand: ClientDemand, keeps: int, number: int) -> None:
-        """A thief keeps so many only of the workers it was leased. An answer to an older lease is ignored."""
+        """Handle ReduceNodeLease: the thief provides only `keeps` workers. A reply to an older lease is ignored."""
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None and number == lease.number and keeps < lease.workers:
             demand.refused = thief == demand.host
             self._resize(demand, thief, lease, keeps, lease.pending)
 
     def delayed(self, thief: NodeID, demand: ClientDemand, workers: int) -> None:
-        """So many workers of a lease wait for tasks that may be long. Other nodes may serve in their place."""
+        """Handle LeasePending: these workers wait for tasks that may be long, so other nodes may replace them."""
         lease = self._leases.get((demand.client, demand.key), {}).get(thief)
         if lease is not None:
             demand.refused = demand.refused or (thief == demand.host and workers > 0)
             self._resize(demand, thief, lease, lease.workers, workers)
 
     def client_gone(self, client: PeerID) -> None:
-        """A client of this node is gone; the thieves are told, as they watch it."""
+        """Drop the leases of a dead local client. The thieves watch the client, so they need no message from here."""
         for key in [key for key in self._leases if key[0] == client]:
             del self._leases[key]
 
     def node_gone(self, node: NodeID, demand_of: Callable[[Key], ClientDemand | None]) -> None:
-        """A member is gone: what it was leased others may have."""
+        """Drop the offer and leases of a dead member, so that other nodes can serve those demands."""
         self._offers.pop(node, None)
         for key in [key for key, leases in self._leases.items() if node in leases]:
             demand = demand_of(key)

@@ -1,7 +1,7 @@
 """Work stealing on the thief's node: the resources that it offers to nodes with a backlog, and what it returns.
 
-An offer has what is free here, and the workers that a program could claim as its fair share. It stays parked at the
-victim's node, which answers with leases (_core/scheduling/node_leases.py).
+An offer lists this node's free resources, and the workers that a program could claim as its fair share. It stays
+pending ("parked") at the victim's node, which replies with leases (_core/scheduling/node_leases.py).
 
 Sources: lifelines, Saraswat et al., PPoPP 2011; random victims are hard to beat, Beranek et al. 2020 (arXiv
 2010.11105).
@@ -21,22 +21,22 @@ from zmesh._core.shapes import in_group, shape_key
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID, node_peer
 from zmesh._wire.messages import FreeResources, LeasePending, ReduceNodeLease, Shape
 
-PARKED_AT_MAX = 3  # nodes that have an offer of this node at once
+PARKED_AT_MAX = 3  # nodes at which this node has a pending offer at the same time
 BACKLOG_EXPIRY_S = 10.0  # a node repeats its backlog every 3 s; the message that ends one may be lost
 REVIEW_S = 1.0  # a backlog that is merely repeated leads to new offers at most this often
-SURPLUS_POLL_S = 0.1  # a node is not told when a task ends, so it looks this often for workers that have become idle
+SURPLUS_POLL_S = 0.1  # workers do not report finished tasks to the node, so it polls for idle ones
 
 NOTHING = FreeResources({}, [])
 
 
 @dataclass(slots=True)
 class Backlog:
-    """What another node lacks."""
+    """The unmet demand that another node has announced."""
 
     entries: list[tuple[PeerID, Shape]]  # (program, resources of one task)
     needs_bundles: bool
     expiry_s: float
-    order: float  # random, among the nodes of one program
+    order: float  # random tie-breaker between the nodes of one program
 
 
 class Offers:
@@ -46,15 +46,16 @@ class Offers:
         self._rng = rng
         self._effects = effects
         self._matchmaking = matchmaking
-        self._backlogs: dict[NodeID, Backlog] = {}  # the first to expire first
+        self._backlogs: dict[NodeID, Backlog] = {}  # in order of expiry
         self._parked: dict[NodeID, FreeResources | None] = {}  # {victim: its offer; None if it must be sent again}
         self._used: dict[NodeID, bool] = {}  # {victim that has sent a lease since its last offer: True}
         self._updated_s = 0.0
 
     def backlog(self, victim: NodeID, entries: Sequence[Any], now: float) -> bool:
-        """Take from gossip what a node lacks, [(shape, workers, program), ...]. Return whether offers may change.
+        """Record a node's gossiped backlog, [(shape, workers, program), ...]. Return whether offers may change.
 
-        Expired backlogs are dropped here. That needs no timer, as any node that they keep waiting repeats its own.
+        Expired backlogs are dropped here. No timer is needed: an expired backlog matters only if it keeps an offer from
+        another node, and that node repeats its own backlog, which calls this method.
         """
         before = self._backlogs.pop(victim, None)
         expired = list(takewhile(lambda node: self._backlogs[node].expiry_s <= now, self._backlogs))
@@ -69,7 +70,8 @@ class Offers:
                 now + BACKLOG_EXPIRY_S,
                 before.order if before is not None else self._rng.random(),
             )
-            if self._used.pop(victim, False):  # its lease came to nothing here, but it has deducted it from the offer
+            # The victim has deducted a lease from our offer, but our free resources are unchanged: resend the offer.
+            if self._used.pop(victim, False):
                 self._parked[victim], changed = None, True
         return changed or (bool(entries) and now - self._updated_s >= REVIEW_S)
 
@@ -79,7 +81,10 @@ class Offers:
             self._used[victim] = True
 
     def update(self, now: float) -> None:
-        """Park offers at the nodes whose programs have least here. Offers at idle nodes stay while there is room."""
+        """Send offers to the backlogged nodes whose programs use the fewest CPUs here.
+
+        An offer at a node without a backlog stays pending as long as PARKED_AT_MAX allows.
+        """
         if not self._backlogs and not self._parked:
             return
         self._updated_s = now
@@ -160,6 +165,6 @@ class Offers:
             self._effects.append(Send(victim, LeasePending(demand.client, dict(demand.shape), demand.delayed)))
 
     def node_gone(self, node: NodeID) -> None:
-        """A member is gone."""
+        """Forget the backlog of a dead member, and our offer to it."""
         self._backlogs.pop(node, None)
         self._unpark(node)

@@ -1,8 +1,9 @@
 """Picks the workers to detach when blocked tasks resume and oversubscribe the node.
 
-More is booked then than the node has, and attached workers take one task after another. A worker without a task is no
-burden, and may be what the next wait needs. If the workers that run tasks use more than there is for OVERBOOKED_S, the
-last that were attached leave their clients when their task is over. Otherwise all would stay until the queue is empty.
+A blocked task resumes even if its resources were lent out, so bookings can exceed the node's total. Attached workers
+take one task after another, so this would last until their queues are empty. If running tasks exceed the total after
+OVERBOOKED_S, the most recently attached workers are therefore detached when their current task finishes. Workers
+without a task stay: they cause no load, and may be needed when a task next blocks.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,13 +16,13 @@ OVERBOOKED_S = 0.1
 
 
 class Oversubscription:
-    """Watches the books of one node.
+    """Detects and ends oversubscription on one node.
 
     Args:
-        available: what is free, by name; below zero if more is booked than there is.
-        takers: the workers that take tasks.
-        works: whether one is attached and runs user code now.
-        detach: asks one to come back.
+        available: The free amount of each resource; negative if it is oversubscribed.
+        takers: Returns all workers except actors.
+        works: Returns whether a worker is attached and running user code.
+        detach: Detaches a worker.
     """
 
     def __init__(
@@ -41,25 +42,25 @@ class Oversubscription:
         self._timer = 0
 
     def look(self, now: float) -> None:
-        """A task that waited goes on."""
+        """Start the timer if the node is oversubscribed. Called when a blocked task resumes."""
         if not self._timer and any(amount < 0 for amount in self._available.values()):
             self._timer = self._timers.set(now + OVERBOOKED_S, self._shed)
 
     def _shed(self, now: float) -> None:
         self._timer = 0
-        short = {name: -amount for name, amount in self._available.items() if amount < 0}
+        excess = {name: -amount for name, amount in self._available.items() if amount < 0}
         booked = [worker for worker in self._takers() if worker.booking is not None and not worker.booking.blocked]
         working = [worker for worker in booked if self._works(worker)]
         for worker in booked:
-            if worker not in working:  # it is no burden, or on its way back
-                _take(short, worker.booking.shape)
+            if worker not in working:  # it is idle, or already detaching
+                _subtract(excess, worker.booking.shape)
         for worker in sorted(working, key=lambda worker: worker.epoch, reverse=True):
-            if any(short.get(name, 0) > 0 for name in worker.booking.shape):
+            if any(excess.get(name, 0) > 0 for name in worker.booking.shape):
                 self._detach(worker)
-                _take(short, worker.booking.shape)
+                _subtract(excess, worker.booking.shape)
         self.look(now)
 
 
-def _take(short: Shape, shape: Shape) -> None:
-    for name in short:
-        short[name] -= shape.get(name, 0)
+def _subtract(excess: Shape, shape: Shape) -> None:
+    for name in excess:
+        excess[name] -= shape.get(name, 0)

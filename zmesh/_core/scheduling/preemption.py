@@ -1,6 +1,6 @@
 """Picks the workers to detach for a demand that does not fit: those without work, then those of a larger job.
 
-A worker stays with a client for a while in any case. When that time is over, the demands are looked at again.
+A newly attached worker stays with its client for a minimum time. Matching runs again when that time has passed.
 """
 
 from collections.abc import Callable, Collection
@@ -21,17 +21,17 @@ class Survey:
 
     groups: dict[tuple[PeerID, ShapeKey], list[Worker]]  # by job and shape
     parked: list[Worker]  # attached and waiting for work
-    fresh: dict[PeerID, float]  # {job with a worker that was attached just now: until when it stays}
+    fresh: dict[PeerID, float]  # {job with a newly attached worker: when that worker may be detached}
     usage: dict[PeerID, Shape]  # by job
 
 
 class Preemption:
-    """The choice on one node.
+    """Chooses the workers to preempt on one node.
 
     Args:
-        takers: the workers that take tasks, now and later.
-        executes: whether user code runs in a worker now.
-        match_at: has the demands matched again at a given time.
+        takers: A live view of all workers except actors.
+        executes: Returns whether a worker is running user code.
+        match_at: Schedules a round of matching for a given time.
     """
 
     def __init__(
@@ -51,16 +51,16 @@ class Preemption:
         self._survey: Survey | None = None
 
     def end_round(self) -> None:
-        """Forget what is known of the workers. During a round, workers may only be detached."""
+        """Invalidate the cached survey. It stays valid during a round, in which workers may only be detached."""
         self._survey = None
 
     def _surveyed(self, now: float) -> Survey:
-        """Go over the workers once for all demands of a round."""
+        """Return the survey of the workers, which is computed once per round."""
         if self._survey is None:
             self._survey = survey = Survey({}, [], {}, {})
             for worker in self._takers:
                 if worker.demand is None or worker.booking.blocked:
-                    continue  # to take it would give a demand nothing
+                    continue  # detaching it would free nothing
                 survey.groups.setdefault((worker.job, worker.demand.key), []).append(worker)
                 add_to(survey.usage.setdefault(worker.job, {}), worker.booking.shape)
                 if worker.state == ATTACHED:
@@ -72,18 +72,21 @@ class Preemption:
         return self._survey
 
     def coming(self, demand: ClientDemand) -> bool:
-        """Whether workers are on their way back for a demand already."""
+        """Whether workers that will free resources are already detaching for a demand."""
         bookings = [worker.booking for worker in demand.incoming.values()]
-        return any(one is not None and not one.blocked and one.shape for one in bookings)
+        return any(booking is not None and not booking.blocked and booking.shape for booking in bookings)
 
     def choose(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Return the workers to detach so that a demand will fit; none if it would not fit then either."""
+        """Return the workers to detach so that a demand fits, or [] if detaching cannot free enough."""
         coming: Shape = {}
         chosen: list[Worker] = []
-        for worker in [*self._needless(demand, now), *(() if demand.far else self._unfair(demand, now))]:
+        for worker in [
+            *self._parked_candidates(demand, now),
+            *(() if demand.far else self._over_share_candidates(demand, now)),
+        ]:
             if self._fits_with(demand.needs, coming):
                 break
-            if worker not in chosen and self._gives(worker, demand.needs, coming):
+            if worker not in chosen and self._frees_needed(worker, demand.needs, coming):
                 chosen.append(worker)
                 add_to(coming, worker.booking.shape)
         return chosen if self._fits_with(demand.needs, coming) else []
@@ -92,26 +95,27 @@ class Preemption:
         free = self._resources.free
         return all(amount <= free(name) + coming.get(name, 0) for name, amount in shape.items())
 
-    def _gives(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
-        """Whether a worker has booked something of what a shape still lacks."""
+    def _frees_needed(self, worker: Worker, shape: Shape, coming: Shape) -> bool:
+        """Whether a worker has booked a resource that a shape still lacks."""
         free, booked = self._resources.free, worker.booking.shape
         return any(booked.get(name) and amount > free(name) + coming.get(name, 0) for name, amount in shape.items())
 
-    def _needless(self, demand: ClientDemand, now: float) -> list[Worker]:
+    def _parked_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
         """Attached workers that wait for work: surplus ones of any client, and parked ones of the same job."""
-        found, survey = [], self._surveyed(now)
-        if demand.job in survey.fresh:  # nothing else may ever happen: what it waits for may wait for this demand
+        candidates, survey = [], self._surveyed(now)
+        # No other event may trigger matching, because the new worker's next task may depend on this demand.
+        if demand.job in survey.fresh:
             self._match_at(survey.fresh[demand.job])
         for worker in survey.parked:
             if worker.state != ATTACHED or worker.demand is None or worker.demand is demand:
                 continue
             surplus = worker.demand.lacks < 0
             if surplus or (worker.job == demand.job and now >= worker.attached_s + self._limits.fresh_s):
-                found.append((not surplus, worker))
-        return [worker for _, worker in sorted(found, key=lambda pair: pair[0])]
+                candidates.append((not surplus, worker))
+        return [worker for _, worker in sorted(candidates, key=lambda pair: pair[0])]
 
-    def _unfair(self, demand: ClientDemand, now: float) -> list[Worker]:
-        """Workers of the group that has too many, compared with this demand's: by job and shape."""
+    def _over_share_candidates(self, demand: ClientDemand, now: float) -> list[Worker]:
+        """Return the workers that may be preempted because their (job, shape) has more than this demand's."""
         survey, own = self._surveyed(now), (demand.job, demand.key)
         mine = len(survey.groups.get(own, ()))
         groups = [group for key, group in survey.groups.items() if key != own]
@@ -122,7 +126,7 @@ class Preemption:
             largest = max(groups, key=len, default=[])
         else:
             largest = max(groups, key=len, default=[])
-        found = []
+        candidates = []
         for worker in largest:
             assert worker.demand is not None
             if worker.state != ATTACHED or worker.demand.priority > demand.priority:
@@ -132,12 +136,12 @@ class Preemption:
                 self._match_at(due)
                 continue
             busy = self._executes(worker)
-            found.append(((busy, worker.demand.priority, worker.demand.depth, worker.attached_s), worker))
-        return [worker for _, worker in sorted(found, key=lambda pair: pair[0])]
+            candidates.append(((busy, worker.demand.priority, worker.demand.depth, worker.attached_s), worker))
+        return [worker for _, worker in sorted(candidates, key=lambda pair: pair[0])]
 
 
 def _can_spare(worker: Worker, demand: ClientDemand, survey: Survey) -> bool:
-    """Whether the job of a worker keeps its fair share if it makes way. Otherwise it would claim that back."""
+    """Whether a job keeps its fair share without this worker. Otherwise it would claim the worker back."""
     theirs, mine = survey.usage[worker.job], survey.usage[demand.job]
     return worker.job == demand.job or any(
         not is_constraint(name) and theirs.get(name, 0) - amount > mine.get(name, 0)

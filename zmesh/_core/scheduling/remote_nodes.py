@@ -1,8 +1,8 @@
 """The other nodes, as this one sees them: their resources, the clients there, and the nodes that watch our clients.
 
-A node that keeps something about a client of another node *watches* it: it asks that node, once, to report its end. So
-nothing is kept for dead clients, and a death is reported only where it matters. _core/members/membership.py knows the
-members.
+A node that keeps state about a remote client *watches* it: it asks the client's node, once, to report its death. So no
+state is left behind for dead clients, and a death is reported only to the nodes that it affects. Membership itself is
+tracked in _core/members/membership.py.
 """
 
 from typing import Any
@@ -15,19 +15,20 @@ from zmesh._wire.messages import PeersGone, Shape, WatchPeers
 
 
 class RemoteNodes:
-    """The other members, their clients that concern this node, and the members that its own clients concern."""
+    """The other members, the remote clients that this node watches, and the watchers of local clients."""
 
     def __init__(self, node: NodeID, effects: list[Effect]) -> None:
         self._node = node
         self._effects = effects
-        self.totals: dict[NodeID, Shape] = {}  # {living member: its resources in all}
-        self.hosts: dict[NodeID, Shape] = {}  # those that have any, and so may keep something for others; no guests
-        self.foreign: dict[NodeID, str] = {}  # {member on another minor version of Python: which}: no code crosses
+        self.totals: dict[NodeID, Shape] = {}  # {live member: its total resources}
+        self.hosts: dict[NodeID, Shape] = {}  # members with resources, which can keep state for others; excludes guests
+        # {member with another minor version of Python: that version}; it cannot load our functions.
+        self.foreign: dict[NodeID, str] = {}
         self._watched: dict[NodeID, dict[PeerID, bool]] = {}  # {member: {its client that is watched: True}}
         self._watchers: dict[PeerID, dict[NodeID, bool]] = {}  # {own client: {member that watches it: True}}
 
     def up(self, node: NodeID, total: Shape, *, foreign: str = "") -> bool:
-        """A member is there, or has other resources than before; returns whether that is news."""
+        """Record a live member and its total resources. Return whether anything has changed."""
         news = self.totals.get(node) != total
         self.totals[node] = dict(total)
         if total:
@@ -37,16 +38,16 @@ class RemoteNodes:
         return news
 
     def hears(self, link: bytes) -> bool:
-        """Whether messages of a link make sense here: its other end is a member, or no node at all."""
+        """Whether to accept messages from a link: it leads to a known member, or is a driver's direct link."""
         return len(link) != NODE_ID_BYTES or link in self.totals
 
     @property
     def usable(self) -> list[Shape]:
-        """What the members have in all that can load our functions."""
+        """The total resources of each member that can load our functions."""
         return [total for node, total in self.totals.items() if node not in self.foreign]
 
     def down(self, node: NodeID) -> list[PeerID]:
-        """A member is gone; returns its clients that were watched."""
+        """Forget a dead member, and return its clients that this node was watching."""
         self.totals.pop(node, None)
         self.hosts.pop(node, None)
         self.foreign.pop(node, None)
@@ -55,7 +56,7 @@ class RemoteNodes:
         return list(self._watched.pop(node, {}))
 
     def alive(self, peer: PeerID) -> bool:
-        """Whether a client of another node lives, as far as is known; it is watched from now on."""
+        """Whether a remote client is presumed alive. If it is, start watching it."""
         node = peer[:NODE_ID_BYTES]
         if node not in self.totals:
             return False
@@ -70,11 +71,11 @@ class RemoteNodes:
         return peer in self._watched.get(peer[:NODE_ID_BYTES], ())
 
     def forget(self, peers: list[PeerID]) -> list[PeerID]:
-        """Their node says that these are gone; returns those that were watched."""
+        """Stop watching clients that their node has reported dead. Return those that were being watched."""
         return [peer for peer in peers if self._watched.get(peer[:NODE_ID_BYTES], {}).pop(peer, False)]
 
     def watch(self, node: NodeID, peers: list[PeerID], living: Any) -> None:
-        """A member wants to hear of the end of own clients; of those that are not `living` it does at once."""
+        """Register a member as a watcher of local clients. Those that are already dead are reported at once."""
         gone = [peer for peer in peers if not living(peer)]
         for peer in peers:
             if peer not in gone:
@@ -83,20 +84,20 @@ class RemoteNodes:
             self._effects.append(Send(node_peer(node), PeersGone(gone)))
 
     def watchers(self, peer: PeerID) -> list[NodeID]:
-        """Return the members that watch an own client."""
+        """Return the members that watch a local client."""
         return list(self._watchers.get(peer, ()))
 
     def client_ended(self, peer: PeerID) -> None:
-        """An own client is dead, and every process that may have borrowed from it has handled that."""
+        """Report a local client's death to its watchers, after all of its possible borrowers have handled it."""
         for node in self._watchers.pop(peer, {}):
             self._effects.append(Send(node_peer(node), PeersGone([peer])))
 
     def elsewhere(self, shape: Shape) -> bool:
-        """Whether some other member could ever give a shape."""
+        """Whether a shape is feasible on some other member."""
         return any(provides(total, shape) and node not in self.foreign for node, total in self.totals.items())
 
     def explain(self, shape: Shape, missing: str) -> str:
-        """Say why no member can give a shape; `missing` is what this node lacks."""
+        """Return why a shape is infeasible on every member. `missing` describes what this node lacks."""
         for node, python in self.foreign.items():
             if provides(self.totals[node], shape):
                 return (

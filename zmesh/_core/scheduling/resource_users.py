@@ -17,9 +17,9 @@ from zmesh._wire.ids import PeerID
 from zmesh._wire.messages import UNIT, Shape
 
 ACTOR, TASK, PARENT, GROUP = "actor", "task", "parent", "group"  # a parent is a task that waits for others
-LONG_S = 5.0  # a task that has run for longer holds up others
-ROWS_MAX = 32  # told by one node
-NAMES_MAX = 4  # named to the user
+LONG_S = 5.0  # a task that has run for longer is not expected to finish soon
+ROWS_MAX = 32  # rows in one node's reply
+NAMES_MAX = 4  # resource users named in the message
 
 Row = list[Any]
 
@@ -33,8 +33,8 @@ def rows(
     clients: Any,
     now: float,
 ) -> list[Row]:
-    """Return which programs have booked these resources on this node. Idle workers are left out: they make way."""
-    found: dict[Any, Row] = {}
+    """Return the users of these resources on this node. Idle workers are omitted, because they can be preempted."""
+    merged: dict[Any, Row] = {}
 
     def add(kind: str, name: str, job: PeerID, shape: Shape, seconds: float) -> None:
         amounts = {
@@ -42,7 +42,7 @@ def rows(
         }
         if not amounts:
             return
-        _add(found, [kind, name, job, _pid(clients, job), 1, amounts, seconds])
+        _add(merged, [kind, name, job, _pid(clients, job), 1, amounts, seconds])
 
     for worker in workers:
         if worker.booking is None:
@@ -56,13 +56,13 @@ def rows(
             add(PARENT if waits else TASK, label(worker.slot), worker.job, shape, now - box.start_s)
     for bundle in bundles:
         add(GROUP, bundle.group.hex(), b"", bundle.held.shape, 0.0)
-    return sorted(found.values(), key=lambda row: -row[4])[:ROWS_MAX]
+    return sorted(merged.values(), key=lambda row: -row[4])[:ROWS_MAX]
 
 
-def _add(found: dict[Any, Row], row: Row) -> None:
+def _add(merged: dict[Any, Row], row: Row) -> None:
     """Add a row to those of the same function and program."""
     kind, name, job, pid, count, amounts, seconds = row
-    so_far = found.setdefault((kind, name, job), [kind, name, job, pid, 0, {}, seconds])
+    so_far = merged.setdefault((kind, name, job), [kind, name, job, pid, 0, {}, seconds])
     so_far[4] += count
     add_to(so_far[5], amounts)
     so_far[6] = min(so_far[6], seconds)
@@ -72,54 +72,54 @@ def _pid(clients: Any, job: PeerID) -> int:
     return int(clients[job].pid) if job in clients else 0
 
 
-def scarce(needs: Shape, totals: Iterable[Shape], answers: list[Row]) -> str:
-    """Return the resource of which most is taken, "" if nothing of what is needed is taken."""
-    taken = {name: sum(row[5].get(name, 0) for row in answers) for name in needs if not is_constraint(name)}
-    total = {name: sum(amount_of(name, one) for one in totals) for name in taken}
+def scarce(needs: Shape, totals: Iterable[Shape], replies: list[Row]) -> str:
+    """Return the needed resource with the highest utilization, or "" if none of them is in use."""
+    taken = {name: sum(row[5].get(name, 0) for row in replies) for name in needs if not is_constraint(name)}
+    total = {name: sum(amount_of(name, node_total) for node_total in totals) for name in taken}
     return max((name for name in taken if taken[name]), key=lambda name: taken[name] / max(1, total[name]), default="")
 
 
-def describe(needs: Shape, totals: list[Shape], answers: list[Row], job: PeerID) -> str:
-    """Say what has the needed resources, and the way out, from the answers of all nodes; "" if nothing has any."""
-    name = scarce(needs, totals, answers)
+def describe(needs: Shape, totals: list[Shape], replies: list[Row], job: PeerID) -> str:
+    """Return a message that names the users of the scarcest resource and suggests a remedy; "" if it has none."""
+    name = scarce(needs, totals, replies)
     if not name:
         return ""
-    found: dict[Any, Row] = {}
-    for row in answers:
+    merged: dict[Any, Row] = {}
+    for row in replies:
         if row[5].get(name):
-            _add(found, row)
-    holding = sorted(found.values(), key=lambda row: -row[5][name])
+            _add(merged, row)
+    holding = sorted(merged.values(), key=lambda row: -row[5][name])
     taken = sum(row[5][name] for row in holding)
-    total = sum(amount_of(name, one) for one in totals)
+    total = sum(amount_of(name, node_total) for node_total in totals)
     base = name.partition("@")[0] if in_group(name) else name
     scale, what = UNIT, f"{base} is"
     if base == "memory":
         scale, what = UNIT * 10**9, "GB of memory are"
     elif base in ("CPU", "GPU"):
         what = f"{base}s are"
-    names = ", ".join(_named(row, job) for row in holding[:NAMES_MAX])
+    names = ", ".join(_format_user(row, job) for row in holding[:NAMES_MAX])
     if len(holding) > NAMES_MAX:
         names += f" and {len(holding) - NAMES_MAX} others"
-    return f"{taken / scale:.4g} of {total / scale:.4g} {what} held by {names}. {_way_out(holding[0], job, base)}"
+    return f"{taken / scale:.4g} of {total / scale:.4g} {what} held by {names}. {_advice(holding[0], job, base)}"
 
 
-def moves(needs: Shape, totals: list[Shape], answers: list[Row]) -> bool:
-    """Whether tasks that began a moment ago have what is needed: then others get it soon, too."""
-    name = scarce(needs, totals, answers)
-    return any(row[0] == TASK and row[6] < LONG_S and row[5].get(name) for row in answers)
+def moves(needs: Shape, totals: list[Shape], replies: list[Row]) -> bool:
+    """Whether recently started tasks hold the scarcest resource, so that it is likely to be released soon."""
+    name = scarce(needs, totals, replies)
+    return any(row[0] == TASK and row[6] < LONG_S and row[5].get(name) for row in replies)
 
 
-def _named(row: Row, job: PeerID) -> str:
-    kind, name, of, pid, count, _, seconds = row
+def _format_user(row: Row, job: PeerID) -> str:
+    kind, name, user_job, pid, count, _, seconds = row
     if kind == GROUP:
         return f"placement group {name}"
-    whose = "" if of == job else f" of another program (pid {pid})" if pid else " of another program"
+    whose = "" if user_job == job else f" of another program (pid {pid})" if pid else " of another program"
     if kind == ACTOR:
         return f"actors {name} ({count}){whose}"
     return f"tasks {name} ({count}, for {seconds:.0f} s{', which wait themselves' if kind == PARENT else ''}){whose}"
 
 
-def _way_out(row: Row, job: PeerID, base: str) -> str:
+def _advice(row: Row, job: PeerID, base: str) -> str:
     option = {"CPU": "num_cpus=0", "GPU": "a smaller num_gpus=", "memory": "a smaller memory="}.get(
         base, "less in resources="
     )

@@ -1,11 +1,12 @@
 """A node's resources, and each worker's booking. Amounts are integers, in units of 1/10,000.
 
-A booking may be blocked: its task waits, so all but its GPUs may be used meanwhile. The task may always go on, so more
-may be booked for a while than there is; nothing new is booked until that is over.
+While a task is blocked, all of its booking except GPUs is lent out. The task can resume at any time, so a resource may
+be oversubscribed for a while. No new booking of that resource is made until enough of it is free again.
 
-A *bundle* of a placement group is a booking that is itself booked from, under names of its own (_core/records.py). What
-is asked of any bundle of a group is taken from one of them, and charged under both names. So nothing is spent twice,
-and what is free of a group is always the sum of what is free of its bundles.
+A *bundle* of a placement group is a booking from which tasks book in turn. Each of its resources has two names
+(_core/records.py): one for this bundle, and a wildcard for any bundle of the group. A task that requests either is
+assigned to one bundle and charged under both names. So nothing is allocated twice, and the group's free amount is
+always the sum of the free amounts of its bundles.
 """
 
 from dataclasses import field
@@ -17,7 +18,7 @@ from zmesh._core.shapes import BUNDLE, bundle_names, group_of, in_group
 from zmesh._wire.constraints import is_constraint
 from zmesh._wire.messages import UNIT, Shape
 
-SHARES_MAX = 12  # fractions of GPUs for which every assignment is tried
+SHARES_MAX = 12  # at most this many fractional GPU requests are assigned by exhaustive search
 
 
 class Gpus:
@@ -31,14 +32,14 @@ class Gpus:
         if not amount:
             return []
         if amount < UNIT:
-            # The fullest that still has room: whole ones stay whole for tasks that need them.
+            # Best fit, which leaves unused GPUs for tasks that need a whole one.
             room = [index for index, free in self.free.items() if free >= amount]
             return [min(room, key=lambda index: self.free[index])] if room else None
         whole = [index for index, free in self.free.items() if free == UNIT][: amount // UNIT]
         return whole if len(whole) == amount // UNIT else None
 
     def move(self, gpus: list[int], amount: int) -> None:
-        """Give back `amount` over these GPUs, or take it if it is negative."""
+        """Release `amount` across these GPUs, or allocate it if it is negative."""
         for index in gpus:
             self.free[index] += max(-UNIT, min(UNIT, amount))
 
@@ -51,7 +52,8 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
         if at == len(fractions):
             return ()
         for gpu, room in enumerate(free):
-            if room >= fractions[at] and free.index(room) == gpu:  # of equally full GPUs only the first
+            # Equally full GPUs are equivalent: try only the first.
+            if room >= fractions[at] and free.index(room) == gpu:
                 free[gpu] -= fractions[at]
                 rest = assign(at + 1)
                 free[gpu] = room
@@ -66,10 +68,10 @@ def assign_gpus(fractions: tuple[int, ...], count: int) -> tuple[int, ...] | Non
 class Booking:
     """What one worker, or one bundle, has booked. `gpus` are indices; a fraction of a GPU names one index."""
 
-    shape: Shape  # as it is charged: in a group by two names each
+    shape: Shape  # the amounts charged; a bundle's resources appear under both of their names
     gpus: list[int] = field(default_factory=list)
     blocked: bool = False
-    bundle: "Bundle | None" = None  # it was booked from
+    bundle: "Bundle | None" = None  # the bundle that it was booked from, if any
 
 
 @dataclass(slots=True, eq=False)
@@ -78,34 +80,34 @@ class Bundle:
 
     group: bytes
     index: int
-    held: Booking  # of the node's own resources
+    held: Booking  # the bundle's own booking of the node's resources
     gpus: Gpus
     open: bool = False  # tasks may run in it
-    users: int = 0  # bookings from it that are not released
+    users: int = 0  # number of active bookings from this bundle
 
     def names(self, base: str) -> tuple[str, str]:
-        """Return the names of a resource in this bundle, and in any of the group."""
+        """Return a resource's name in this bundle, and its wildcard name for any bundle of the group."""
         return bundle_names(self.group, self.index, base)
 
     @property
     def amounts(self) -> Shape:
-        """What it has in all."""
+        """The bundle's total resources."""
         return self.held.shape | {BUNDLE: BUNDLE_TASKS_MAX}
 
 
 class Resources:
-    """The books of one node."""
+    """The resource accounting of one node."""
 
     def __init__(self, total: Shape) -> None:
-        self.total = dict(total)  # without what bundles are called
+        self.total = dict(total)  # excludes the resource names of bundles
         self.available = dict(total)
-        self.held: Shape = {}  # what bundles hold of the total
+        self.held: Shape = {}  # the part of the total that is reserved for bundles
         self.bundles: dict[tuple[bytes, int], Bundle] = {}
-        self._groups: dict[bytes, dict[int, Bundle]] = {}  # the same by group
+        self._groups: dict[bytes, dict[int, Bundle]] = {}  # `bundles`, indexed by group
         self._gpus = Gpus(dict.fromkeys(range(total.get("GPU", 0) // UNIT), UNIT))
 
     def missing(self, shape: Shape) -> str:
-        """Say which resource this node can never give, or return "". The coordinator of a group says what that has."""
+        """Return why a shape is infeasible on this node, or "". A group's coordinator checks bundle resources."""
         for name, amount in shape.items():
             if amount > amount_of(name, self.total) and not in_group(name):
                 if label := label_text(name):
@@ -113,7 +115,7 @@ class Resources:
                         f"it needs a node with {label}, and the node does not match: use `zmesh up --label KEY=VALUE`"
                     )
                 needs, has = amount_text(name, amount), amount_text(name, self.total.get(name, 0))
-                return f"it needs {needs}, and the node has {has} in total: {_more(name, amount)}"
+                return f"it needs {needs}, and the node has {has} in total: {_advice_for_more(name, amount)}"
         return ""
 
     @staticmethod
@@ -153,12 +155,12 @@ class Resources:
             return None if gpus is None else (None, gpus)
         best = None
         for bundle in self._groups.get(group_of(inside), {}).values():
-            found = self._gpus_in(bundle, inside) if bundle.open else None
-            if found is not None:
-                # The fullest that still has room: others stay free for tasks that need more.
+            bundle_gpus = self._gpus_in(bundle, inside) if bundle.open else None
+            if bundle_gpus is not None:
+                # Best fit, which leaves emptier bundles for larger tasks.
                 left = sum(self.available[bundle.names(base)[0]] for base in bundle.amounts)
                 if best is None or left < best[0]:
-                    best = (left, bundle, found)
+                    best = (left, bundle, bundle_gpus)
         return None if best is None else best[1:]
 
     def _gpus_in(self, bundle: Bundle, inside: Shape) -> list[int] | None:
@@ -166,8 +168,8 @@ class Resources:
         gpus: list[int] | None = []
         for name, amount in inside.items():
             base = name.partition("@")[0]
-            one, every = bundle.names(base)
-            if name not in (one, every) or amount > self.available.get(one, 0):
+            bundle_name, wildcard_name = bundle.names(base)
+            if name not in (bundle_name, wildcard_name) or amount > self.available.get(bundle_name, 0):
                 return None
             if base == "GPU":
                 gpus = bundle.gpus.choose(amount)
@@ -191,7 +193,7 @@ class Resources:
         return booking
 
     def _move(self, booking: Booking, sign: int, *, gpu: bool) -> None:
-        """Charge a booking's GPUs or all else of it, or give it back."""
+        """Charge (`sign` -1) or release (`sign` 1) either a booking's GPUs or its other resources."""
         bundle = booking.bundle
         gone = bundle is not None and not bundle.open
         for name, amount in booking.shape.items():
@@ -208,23 +210,23 @@ class Resources:
             self._move(booking, 1, gpu=False)
 
     def unblock(self, booking: Booking) -> None:
-        """The task goes on, whatever others have booked meanwhile."""
+        """Charge a resuming task's booking again, even if that oversubscribes the node."""
         if booking.blocked:
             booking.blocked = False
             self._move(booking, -1, gpu=False)
 
     def reduce(self, booking: Booking, shape: Shape) -> None:
-        """Give back part of a booking for good; GPUs stay booked."""
+        """Permanently release part of a booking. GPUs stay booked."""
         bundle = booking.bundle
         for name, amount in shape.items():
             part = min(amount, booking.shape.get(name, 0)) if not _is_gpu(name) else 0
             if not part:
                 continue
             charged = bundle.names(name.partition("@")[0]) if bundle is not None and in_group(name) else (name,)
-            for one in charged:
-                booking.shape[one] -= part
-                if not booking.blocked and not (in_group(one) and bundle is not None and not bundle.open):
-                    self.available[one] += part
+            for bundle_name in charged:
+                booking.shape[bundle_name] -= part
+                if not booking.blocked and not (in_group(bundle_name) and bundle is not None and not bundle.open):
+                    self.available[bundle_name] += part
 
     def release(self, booking: Booking) -> None:
         """Undo a booking."""
@@ -235,10 +237,10 @@ class Resources:
         booking.gpus = []
         if bundle is not None:
             bundle.users -= 1
-            self._give_up(bundle)
+            self._release_if_unused(bundle)
 
     def grow(self, shape: Shape) -> None:
-        """Add what one more booking of a shape lacks: for the node of local mode. Constraints stay as they are."""
+        """Increase the node's resources until a shape fits. Used in local mode; constraints are not added."""
         for name, amount in shape.items():
             lack = amount - self.free(name)
             if lack > 0 and not (in_group(name) or is_constraint(name)):
@@ -250,11 +252,11 @@ class Resources:
     # Bundles.
 
     def room(self, shape: Shape) -> bool:
-        """Whether a shape would fit, if every task made way and every bundle stayed."""
+        """Whether a shape fits in the resources that bundles have not reserved, ignoring running tasks."""
         return all(amount <= self.total.get(name, 0) - self.held.get(name, 0) for name, amount in shape.items())
 
     def hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
-        """Set aside what these bundles need, {index: shape}: all of them, or, if one does not fit, none."""
+        """Reserve all of these bundles, {index: shape}, or none. Return whether they were reserved."""
         if self._hold(group, shapes):
             return True
         shared = any(0 < shape.get("GPU", 0) < UNIT for shape in shapes.values())
@@ -266,36 +268,38 @@ class Resources:
         order = sorted(amounts, key=lambda index: -amounts[index])
         shared = [index for index in order if 0 < amounts[index] < UNIT]
         count = len(self._gpus.free) - sum(amount // UNIT for amount in amounts.values())
-        found = assign_gpus(tuple(amounts[index] for index in shared), count) if len(shared) <= SHARES_MAX else None
-        gpus = dict(zip(shared, found or (), strict=False))
+        assignment = (
+            assign_gpus(tuple(amounts[index] for index in shared), count) if len(shared) <= SHARES_MAX else None
+        )
+        gpus = dict(zip(shared, assignment or (), strict=False))
         return sorted(order, key=lambda index: gpus.get(index, -1))
 
     def _hold(self, group: bytes, shapes: dict[int, Shape]) -> bool:
-        made: list[Bundle] = []
+        created: list[Bundle] = []
         for index, shape in shapes.items():
             if (group, index) in self.bundles or not self.fits(shape):
-                for bundle in made:
+                for bundle in created:
                     self.drop(group, bundle.index)
                 return False
             held = self.book(shape)
             gpus = Gpus({gpu: min(UNIT, shape["GPU"]) for gpu in held.gpus})
-            made.append(Bundle(group, index, held, gpus))
-            self.bundles[group, index] = self._groups.setdefault(group, {})[index] = made[-1]
+            created.append(Bundle(group, index, held, gpus))
+            self.bundles[group, index] = self._groups.setdefault(group, {})[index] = created[-1]
             for name, amount in held.shape.items():
                 self.held[name] = self.held.get(name, 0) + amount
         return True
 
     def open(self, group: bytes, index: int) -> None:
-        """Let tasks run in a bundle that is held."""
+        """Let tasks run in a reserved bundle."""
         bundle = self.bundles[group, index]
         bundle.open = True
         for base, amount in bundle.amounts.items():
-            one, every = bundle.names(base)
-            self.available[one] = amount
-            self.available[every] = self.available.get(every, 0) + amount
+            bundle_name, wildcard_name = bundle.names(base)
+            self.available[bundle_name] = amount
+            self.available[wildcard_name] = self.available.get(wildcard_name, 0) + amount
 
     def drop(self, group: bytes, index: int) -> Bundle:
-        """End a bundle: nothing new is booked from it, and what it holds is free once its tasks have ended."""
+        """Remove a bundle. It accepts no new bookings, and its resources are released when its tasks finish."""
         bundle = self.bundles.pop((group, index))
         others = self._groups[group]
         del others[index]
@@ -304,14 +308,14 @@ class Resources:
         if bundle.open:
             bundle.open = False
             for base in bundle.amounts:
-                one, every = bundle.names(base)
-                self.available[every] -= self.available.pop(one)
+                bundle_name, wildcard_name = bundle.names(base)
+                self.available[wildcard_name] -= self.available.pop(bundle_name)
                 if not any(other.open and base in other.amounts for other in others.values()):
-                    del self.available[every]
-        self._give_up(bundle)
+                    del self.available[wildcard_name]
+        self._release_if_unused(bundle)
         return bundle
 
-    def _give_up(self, bundle: Bundle) -> None:
+    def _release_if_unused(self, bundle: Bundle) -> None:
         """Release what a dropped bundle holds, if no task uses it."""
         if bundle.users or self.bundles.get((bundle.group, bundle.index)) is bundle:
             return
@@ -326,9 +330,9 @@ class Resources:
         sums: Shape = {}
         for bundle in self._open():
             for base, amount in bundle.amounts.items():
-                one, every = bundle.names(base)
-                assert self.available[one] <= amount, (one, self.available[one])
-                sums[every] = sums.get(every, 0) + self.available[one]
+                bundle_name, wildcard_name = bundle.names(base)
+                assert self.available[bundle_name] <= amount, (bundle_name, self.available[bundle_name])
+                sums[wildcard_name] = sums.get(wildcard_name, 0) + self.available[bundle_name]
         for name, amount in self.available.items():
             if not in_group(name):
                 assert amount <= self.total[name] - self.held.get(name, 0), (name, amount)
@@ -342,12 +346,12 @@ class Resources:
 
 
 def amount_text(name: str, amount: int) -> str:
-    """Return how much of a resource that is, as users write it: `CPU 0.5`."""
+    """Format an amount of a resource in the user's units, as in `CPU 0.5`."""
     return f"memory {amount / UNIT / 1e9:.4g} GB" if name == "memory" else f"{name} {amount / UNIT:g}"
 
 
-def _more(name: str, amount: int) -> str:
-    """Say how to start a node with so much of a resource."""
+def _advice_for_more(name: str, amount: int) -> str:
+    """Return advice on how to start a node with this amount of a resource."""
     number = -(-amount // UNIT)
     if name == "memory":
         return f"request less, or declare more: zmesh.init(memory={number})"

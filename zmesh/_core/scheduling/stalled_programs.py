@@ -41,7 +41,7 @@ class StalledPrograms:
         self._timers = timers
         self._matchmaking = matchmaking
         self._timer = 0
-        self._silent_checks: dict[PeerID, int] = {}  # of the clients that want workers
+        self._silent_checks: dict[PeerID, int] = {}  # {client that wants workers: checks since its last message}
         self._workers: dict[PeerID, WatchedWorker] = {}
 
     def watch(self, now: float) -> None:

@@ -12,8 +12,8 @@ from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.messages import UNIT, Shape
 
 STARTING, IDLE, ATTACHED, DETACHING, STOPPING = "starting", "idle", "attached", "detaching", "stopping"
-SERVING = "serving"  # an actor, until it ends
-AHEAD_S = 0.5  # one that becomes an actor so soon after the last of its demand is one of many
+SERVING = "serving"  # the worker runs an actor, until it exits
+AHEAD_S = 0.5  # actors of one demand that are created within this interval count as a burst
 
 # (whole CPUs, at least 1; whether it has GPUs). Libraries read OMP_NUM_THREADS and CUDA_VISIBLE_DEVICES only once, so a
 # worker cannot change between these.
@@ -29,26 +29,26 @@ class Worker:
     pid: int = 0
     state: str = STARTING
     job: PeerID = b""  # fixed by its first Attach: its modules are those of one program
-    environment: str = ""  # fixed with it: what it has set up for one runtime environment is never undone
-    hardware: Hardware = (1, False)  # fixed with it
+    environment: str = ""  # fixed together with `job`, because the setup of a runtime environment is never undone
+    hardware: Hardware = (1, False)  # fixed together with `job`
     gpus: Sequence[int] = ()  # fixed by its first Attach
     victim: PeerID = b""
     epoch: int = 0
     booking: Any = None
     attached_s: float = 0.0
-    idle_s: float = 0.0  # since when
+    idle_s: float = 0.0  # when it became idle
     demand: "ClientDemand | None" = None
     detached_for: "ClientDemand | None" = None
-    victims: dict[PeerID, bool] = field(default_factory=dict)  # {client: True} it ever served
+    victims: dict[PeerID, bool] = field(default_factory=dict)  # the set of all clients that it has served
     is_waiting: bool = False  # its task is blocked in `get` or `wait`
     is_stalled: bool = False  # see stalled_programs.py
     reason: str = ""  # why it was killed
-    detail: str = ""  # the same at length
+    detail: str = ""  # a longer explanation of `reason`
 
 
 @dataclass(slots=True)
 class ClientDemand:
-    """What one client told of one shape."""
+    """One client's demand for workers of one shape."""
 
     client: PeerID
     job: PeerID
@@ -64,30 +64,31 @@ class ClientDemand:
     blocked: dict[PeerID, bool] = field(default_factory=dict)  # {attached worker whose task waits: True}
     incoming: dict[PeerID, Worker] = field(default_factory=dict)  # detached for it, and not yet free
     waits_for: str = ""
-    claiming: bool = False  # workers were detached for it: what they free is its own, before any other's
+    claiming: bool = False  # workers were detached for it, so it is first in line for the resources that they free
     surplus_timer: int = 0
     born_s: float = 0.0
-    far: bool = False  # the client is on another host, whose node leased this
-    number: int = 0  # of that lease
-    lent: int = 0  # workers of other nodes that may serve it, by our leave
-    pending: int = 0  # those of them that wait for tasks of other programs to end
+    far: bool = False  # the client is remote, and the demand comes from a node lease
+    number: int = 0  # the number of that lease
+    lent: int = 0  # remote workers for which this node has granted leases
+    pending: int = 0  # how many of `lent` are waiting for other programs' tasks to finish
     promised: int = 0  # workers it lacks for which this node has set resources aside
-    delayed: int = 0  # of a far demand: those of them that wait for tasks of other programs to end
-    delayed_told: int = 0  # what its node knows of that
+    delayed: int = 0  # for a remote client: how many of `promised` are waiting for other programs' tasks to finish
+    delayed_told: int = 0  # the value of `delayed` last reported to the client's node
     overflow: int = 0  # workers it lacks and this node cannot give now
-    actor_s: float = -AHEAD_S  # when a worker of it became an actor
-    modules: Sequence[str] = ()  # that its functions refer to
-    tasks: int = 0  # queued there, besides those that run
-    seconds: float = 0.0  # of work in all of them
-    stalled_s: float = 0.0  # none of them has started for so much longer than expected
-    actors: int = 0  # those of them that will keep their resources for life; known only while stalled
-    grant: Callable[[float], None] | None = None  # of bundles to be reserved: called when they fit, instead of workers
-    environment: str = field(init=False)  # its workers serve this one only
-    hardware: Hardware = field(init=False)  # likewise
-    needs: Shape = field(init=False)  # of the node's resources
-    host: NodeID = field(init=False)  # the one node that it is for, if it is
-    refused: bool = False  # that node had no room when it was asked
-    no_room_told: bool = False  # the client knows
+    actor_s: float = -AHEAD_S  # when one of its workers last became an actor
+    modules: Sequence[str] = ()  # the modules that its functions refer to
+    tasks: int = 0  # tasks queued at the client, excluding running ones
+    seconds: float = 0.0  # estimated total run time of the queued tasks
+    stalled_s: float = 0.0  # how long the start of the next queued task is overdue
+    actors: int = 0  # queued actors, which will keep their resources for life; reported only while stalled
+    # Set if the demand reserves bundles instead of workers; called when they fit.
+    grant: Callable[[float], None] | None = None
+    environment: str = field(init=False)  # the runtime environment that its workers are dedicated to
+    hardware: Hardware = field(init=False)  # the hardware that its workers are dedicated to
+    needs: Shape = field(init=False)  # `shape` without the runtime environment
+    host: NodeID = field(init=False)  # the node that it is pinned to, if any
+    refused: bool = False  # that node had no capacity for the last lease
+    no_room_told: bool = False  # NoRoom has been sent to the client
 
     def __post_init__(self) -> None:
         self.environment = environment_of(self.shape)
@@ -98,7 +99,7 @@ class ClientDemand:
 
     @property
     def lacks(self) -> int:
-        """Workers it could use and does not have. A blocked one is of no use: what it waits for may be queued here."""
+        """How many more workers it could use. Blocked ones do not count: they may await tasks in this same queue."""
         return self.workers - self.lent + self.pending - len(self.attached) + len(self.blocked)
 
     @property
@@ -152,13 +153,14 @@ def needs_own_start(demand: ClientDemand) -> bool:
 def template_of(
     job: PeerID, config: dict[str, Any], preload: Sequence[str], demand: ClientDemand | None = None
 ) -> Template | None:
-    """Return what workers have from their start, for a demand or for a program that asks ahead; None: nothing.
+    """Return the template of modules to preload in new workers, or None if there are none.
 
     Args:
-        config: of the job; its "preload" are the modules that the program named.
-        preload: modules that all workers of the node have.
+        config: The job's configuration. Its "preload" lists the modules that the program named.
+        preload: The modules that all workers of the node preload.
+        demand: None if the program requests workers in advance.
     """
-    if demand is not None and demand.hardware[1]:  # it has GPUs, and an import may read which ones
+    if demand is not None and demand.hardware[1]:  # an import could read the GPU list before it is set
         return None
     named = config.get("preload")
     wanted = [*preload, *(named if isinstance(named, list | tuple) else ()), *(demand.modules if demand else ())]
