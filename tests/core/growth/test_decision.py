@@ -1,4 +1,4 @@
-"""How many hosts a pool gets, for what is queued. tests/sim/test_pools.py has what happens over time."""
+"""The scaling policy's decisions for queued work. tests/sim/test_pools.py covers behaviour over time."""
 
 import dataclasses
 
@@ -21,13 +21,13 @@ def states(pool: Pool) -> list[str]:
 @pytest.mark.parametrize(
     ("tasks", "each_s", "ordered"),
     [
-        (20_000, 0.01, 0),  # over before a host is there
+        (20_000, 0.01, 0),  # finished before a host could boot
         (200, 1.0, 0),
-        (2_000, 1.0, 1),  # as many as there are, at most
-        (3, 600.0, 1),  # one has room for all of them
+        (2_000, 1.0, 1),  # the pool at most doubles, starting with one host
+        (3, 600.0, 1),  # all tasks fit on one host
     ],
 )
-def test_a_host_is_ordered_only_for_work_that_will_still_be_there(tasks: int, each_s: float, ordered: int) -> None:
+def test_host_is_started_only_for_work_that_outlasts_its_boot_time(tasks: int, each_s: float, ordered: int) -> None:
     work = [Work(CPU, tasks, tasks * each_s)]
     assert states(review(POOL, [SEED], work, 100)) == [ORDERED] * ordered
 
@@ -41,7 +41,7 @@ def test_slots_that_actors_hold_do_not_serve_the_queue() -> None:
 @pytest.mark.parametrize(
     ("stalls", "ordered"),
     [
-        ([Stall(CPU, 59, 9)], 0),  # what holds the resources may end soon
+        ([Stall(CPU, 59, 9)], 0),  # the resources may be released soon
         ([Stall(CPU, 61, 0)], 1),
         ([Stall(CPU, 61, 9)], 3),
         ([Stall(CPU, 61, 2), Stall({"CPU": 2 * UNIT}, 61, 1)], 1),
@@ -57,7 +57,7 @@ def test_a_stalled_queue_gets_hosts_once(stalls: list[Stall], ordered: int) -> N
     assert states(review(pool, [SEED, *came], [], 160, stalls=stalls)) == [UP] * ordered, "the report is out of date"
 
 
-def test_what_no_member_can_run_gets_a_host_though_its_time_is_unknown() -> None:
+def test_infeasible_work_gets_a_host_without_a_run_time_estimate() -> None:
     lamp = {"lamp": UNIT}
     pool = dataclasses.replace(POOL, resources=lamp)
     after = review(pool, [SEED], [Work(lamp, 9, 0.0)], 100)
@@ -72,7 +72,7 @@ def test_what_no_member_can_run_gets_a_host_though_its_time_is_unknown() -> None
         ("PACK", [3] * 4, 0.0, 3),  # the seed has room for one
         ("STRICT_SPREAD", [1] * 3, 0.0, 2),
         ("STRICT_PACK", [2, 3], 0.0, 0),  # no host of the pool is large enough
-        ("PACK", [4], 59.0, 0),  # others use what it needs, and may end soon
+        ("PACK", [4], 59.0, 0),  # the resources are in use, but may be released soon
         ("PACK", [4], 61.0, 1),
     ],
 )
@@ -86,7 +86,7 @@ def test_a_placement_group_gets_the_hosts_that_it_lacks(
     assert review(after, [SEED], [], 101, groups=[group]) == after, "they are on their way"
 
 
-def test_hosts_leave_when_they_idle_the_one_with_the_least_to_move_first() -> None:
+def test_idle_host_with_the_least_stored_data_leaves_first() -> None:
     members = [
         SEED,
         *(Member(b"%08d" % index, f"p-{index}", True, CPU, 400.0, store_bytes=9 - index) for index in (1, 2, 3)),
@@ -98,7 +98,7 @@ def test_hosts_leave_when_they_idle_the_one_with_the_least_to_move_first() -> No
     assert states(review(pool, members[:3], [], 501)) == [UP, LEAVING, STOPPING], "it has left"
 
 
-def test_a_host_that_does_not_come_is_given_up_and_taken_back_if_it_comes_late() -> None:
+def test_host_that_misses_its_join_timeout_is_stopped_but_readmitted_if_it_joins() -> None:
     pool = dataclasses.replace(POOL, least=1, hosts=[Host(7, ORDERED, 1000)], number=8)
     assert states(review(pool, [SEED], [], 1180)) == [ORDERED]
     late = review(pool, [SEED], [], 1181)
@@ -116,13 +116,13 @@ def test_a_dead_host_is_replaced_at_once_and_stopped_when_it_stays_dead() -> Non
     assert states(review(pool, [SEED, dead._replace(dead_s=601.0)], [], 2000)) == [STOPPING, ORDERED]
 
 
-def test_each_place_has_one_host_at_a_time() -> None:
+def test_each_listed_machine_is_assigned_to_one_host_at_a_time() -> None:
     pool = dataclasses.replace(POOL, least=3, most=3, places=["a", "b"])
     after = review(pool, [SEED], [], 100)
     assert [row[4] for row in after.hosts] == ["a", "b"]
     assert after.stuck
 
 
-def test_slots_count_what_a_task_needs() -> None:
+def test_slots_are_limited_by_the_scarcest_requested_resource() -> None:
     assert slots({"CPU": 4 * UNIT, "GPU": UNIT}, {"CPU": UNIT, "GPU": UNIT, SPREAD: 1}) == 1
     assert slots({"CPU": 4 * UNIT}, {}) == 0

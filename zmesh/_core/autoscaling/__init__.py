@@ -1,1 +1,1 @@
-"""Pools of hosts that come and go with the work. See docs/internals/autoscaling.md."""
+"""Autoscaling of pools of hosts. See docs/internals/autoscaling.md."""

@@ -1,13 +1,14 @@
-"""The pools that a node knows, and those that it decides for: what it ordered is known elsewhere before it happens.
+"""Chooses each pool's leader, and replicates the leader's decisions before they take effect.
 
-A pool has three *keepers*, nodes that know all of it. The first of them that lives decides. It changes the record, and
-carries out what that says once the other keepers have it. So a keeper that takes over waits for a host that was
-ordered, and orders no other in its place. A node that sees fewer than half of the members of ten minutes ago may be cut
-off, and decides nothing: else both halves would order hosts, or stop each other's.
+Up to three nodes, listed in `Pool.keepers`, hold a pool's full record. The first live one is the *leader*, and the
+others are *followers*. The leader updates the record, and runs start and stop commands only after all live followers
+have acknowledged it. A follower that takes over therefore knows every host that was ordered, and waits for it instead
+of ordering another. A node that sees fewer than half of the members of the last ten minutes may be partitioned, and
+makes no decisions. Otherwise both sides would order hosts, or stop each other's.
 
-If all keepers die at once, another node that may decide takes over, also one that has just come: the others tell it the
-settings, and the hosts that are still to be stopped. Without any such node the hosts leave by themselves. The last one
-that leaves in good order has them leave.
+If the leader and all followers die at once, another eligible node takes over, even one that has just joined. The other
+members send it the settings, and the hosts that still have to be stopped. If there is no eligible node, the pool's
+hosts leave on their own. The last eligible node asks them to leave when it shuts down gracefully.
 """
 
 import dataclasses
@@ -33,32 +34,32 @@ from zmesh._wire.ids import NodeID, PeerID, node_peer
 from zmesh._wire.messages import UNIT, Shape
 from zmesh._wire.messages.pools import LEAVING, ORDERED, STOPPING, UP, LeaveMesh, Pool, PoolKept, PoolReply, PoolRequest
 
-LOOK_S = 1.0  # between two looks of a keeper
-FAR_LOOK_S = 10.0  # and of others
+REVIEW_INTERVAL_S = 1.0  # on leaders and followers
+BYSTANDER_INTERVAL_S = 10.0  # on all other nodes
 KEEPERS = 3
-STOP_AGAIN_S = 60  # a stop command that fails is retried until it succeeds, this much later for each failure
-STOP_FAILURES_MAX = 10  # counted for that delay
+STOP_AGAIN_S = 60  # a failed stop command is retried until it succeeds; each failure adds this to the delay
+STOP_FAILURES_MAX = 10  # the delay stops growing after this many failures
 SEEDS = 3  # members that a new host is told to join
-TERM = 1 << 20  # added to the version when another node takes over: higher than all that the one before it may say
+TERM = 1 << 20  # a new leader advances the version to the next multiple, so its predecessor's messages are stale
 CUT_OFF = "waiting: most members of the last 10 minutes are gone, so this part of the mesh may be partitioned"
 UNSTOPPED = "the stop command fails, so hosts may still cost money. It is retried until it succeeds"
-_SAID_MAX = 200
-_THERE = ("alive", "suspect")  # states of members that are not about to leave
+_OUTPUT_CHARS_MAX = 200
+_ACTIVE_STATES = ("alive", "suspect")  # states of members that are not about to leave
 _SETTINGS = [one.name for one in dataclasses.fields(PoolRequest)][1:]
 
 
 class Autoscaler:
-    """One node's part.
+    """The autoscaler of one node.
 
     Args:
-        node: its ID.
-        members: rows about all members as `zmesh status` shows them, this node first.
-        others: all other members that live, also guests.
-        guest: this node is one: it learns which work need not fail, and decides nothing.
-        clock: what must be added to `now` to have seconds since 1970.
+        node: This node's ID.
+        members: Returns a row per member, as shown by `zmesh status`, with this node first.
+        others: Returns the other live members, including guests.
+        guest: Whether this node is a guest. A guest never leads; it only learns which work a pool could run.
+        clock: Returns the offset from `now` to Unix time.
 
     Attributes:
-        known: {name: pool}, also those that were removed, so that an old record does not bring them back.
+        known: All pools by name. Removed pools stay as tombstones, so that a stale record cannot restore them.
     """
 
     def __init__(
@@ -80,91 +81,96 @@ class Autoscaler:
         self._guest = guest
         self._clock = clock
         self.known: dict[str, Pool] = {}
-        self._kept: dict[tuple[str, NodeID], int] = {}  # {(pool, member): the version that it has}
-        self._settings: dict[str, tuple[Pool, int]] = {}  # {pool: (its `_brief`, as of which version)}: for all
+        self._acked_versions: dict[tuple[str, NodeID], int] = {}  # {(pool, member): the version that it has}
+        # {pool: (the summary sent to all members, the version at which it last changed)}
+        self._settings: dict[str, tuple[Pool, int]] = {}
         self._begun: dict[tuple[str, int], str] = {}  # {(pool, host): state for which this node has run a command}
         self._busy_s: dict[NodeID, float] = {}  # {member: when it was last seen to run something}
-        self._seen_s: dict[NodeID, float] = {}  # {member that died: when it was last seen alive}
+        self._seen_s: dict[NodeID, float] = {}  # {member: when it was last seen alive}
         self._waits_s: dict[str, float] = {}  # {placement group: since when it lacks bundles}
-        self._leaves = False
+        self._is_leaving = False
         self._unstopped: dict[str, bool] = {}  # hosts whose stop command has failed since this node began to leave
         self._timer = 0
         self._stoppable_s = 0.0  # when there was last a node that could stop this host, if a pool has started it
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
-            Pool: self._keep,
-            PoolKept: self._was_kept,
+            Pool: self._on_pool,
+            PoolKept: self._on_pool_ack,
             LeaveMesh: lambda node, m, now: effects.append(LeaveNow()),
         }
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {PoolRequest: self._request}
 
     def could_serve(self, needs: Shape) -> str:
-        """Return the name of a pool whose hosts could run what needs this; "" if there is none."""
-        fit = (one.name for one in self.known.values() if one.most and not one.removed and slots(one.resources, needs))
+        """Return the name of a pool whose hosts could run a task with these needs, or ""."""
+        fit = (
+            pool.name for pool in self.known.values() if pool.most and not pool.removed and slots(pool.resources, needs)
+        )
         return next(fit, "")
 
     def could_hold(self, strategy: str, bundles: list[Shape]) -> str:
-        """Return the name of a pool with whose hosts a placement group could be made; "" if there is none."""
+        """Return the name of a pool whose hosts would make a placement group feasible, or ""."""
         group = Group(strategy, dict(enumerate(bundles)), 0.0)
-        members = [_member(row) for row in self._members() if row["state"] in _THERE]
-        able = (one.name for one in self.known.values() if not one.removed and hosts_for(group, one, members, 0, 0.0))
-        return next(able, "")
+        members = [_member(row) for row in self._members() if row["state"] in _ACTIVE_STATES]
+        names = (
+            pool.name for pool in self.known.values() if not pool.removed and hosts_for(group, pool, members, 0, 0.0)
+        )
+        return next(names, "")
 
-    # What users ask for.
+    # Client requests.
 
     def _request(self, peer: PeerID, m: PoolRequest, now: float) -> None:
         if not m.name:
-            why = CUT_OFF if self._cut_off(now) else ""
+            why = CUT_OFF if self._may_be_partitioned(now) else ""
             pools = [
-                dataclasses.replace(one, why=why or one.why or self._rests(one, now))
-                for one in self.known.values()
-                if not one.removed or one.why
+                dataclasses.replace(pool, why=why or pool.why or self._backoff_reason(pool, now))
+                for pool in self.known.values()
+                if not pool.removed or pool.why
             ]
-            self._effects.append(Send(peer, PoolReply(m.request, [_packed(one) for one in pools])))
+            self._effects.append(Send(peer, PoolReply(m.request, [_packed(pool) for pool in pools])))
             return
-        asked = Pool(**{name: getattr(m, name) for name in _SETTINGS})
-        known = self.known.get(asked.name)
+        requested = Pool(**{name: getattr(m, name) for name in _SETTINGS})
+        known = self.known.get(requested.name)
         rows = self._members()
-        ask = next((node for node in known.keepers if self._lives(node)), b"") if known is not None else b""
-        allowed = self._allowed(asked, rows)
-        if not ask and allowed:
-            ask = self._node if self._node in allowed else allowed[0]
-        if not ask:
+        leader = next((node for node in known.keepers if self._lives(node)), b"") if known is not None else b""
+        eligible = self._eligible_leaders(requested, rows)
+        if not leader and eligible:
+            leader = self._node if self._node in eligible else eligible[0]
+        if not leader:
             text = "no live member can lead this pool: none has the labels in `where`"
             self._effects.append(Send(peer, PoolReply(m.request, [], b"", text)))
-        elif ask != self._node:
-            self._effects.append(Send(peer, PoolReply(m.request, [], ask)))
+        elif leader != self._node:
+            self._effects.append(Send(peer, PoolReply(m.request, [], leader)))
         else:
-            old = known or dataclasses.replace(asked, keepers=[], hosts=[])
+            old = known or dataclasses.replace(requested, keepers=[], hosts=[])
             kept = {name: getattr(old, name) for name in ("keepers", "number", "came_s", "hosts", "version")}
-            self._change(dataclasses.replace(asked, failed_s=0, stuck=False, **kept), rows, now)
+            self._change(dataclasses.replace(requested, failed_s=0, stuck=False, **kept), rows, now)
             self._wake(now)
-            self._effects.append(Send(peer, PoolReply(m.request, [_packed(self.known[asked.name])])))
+            self._effects.append(Send(peer, PoolReply(m.request, [_packed(self.known[requested.name])])))
 
-    def _rests(self, pool: Pool, now: float) -> str:
-        """Return why no host is ordered just now, after one that did not come; else ""."""
+    def _backoff_reason(self, pool: Pool, now: float) -> str:
+        """Describe the backoff after a host failed to join in time, or return "" if there is none."""
         left_s = pool.failed_s + LATE_FACTOR * pool.boot_s - now - self._clock() if pool.failed_s else 0.0
         return f"a host did not join in time, so no host is started for {left_s:.0f} s" if left_s > 0 else ""
 
-    # Keeping.
+    # Replication.
 
-    def _keep(self, node: NodeID, m: Pool, now: float) -> None:
-        """Another node decides for a pool, or believes so."""
+    def _on_pool(self, node: NodeID, m: Pool, now: float) -> None:
+        """Store and acknowledge a pool record from another node. If it is stale, reply with ours instead."""
         known = self.known.get(m.name)
         if known is not None and _rank(known) > _rank(m):
             self._effects.append(Send(node_peer(node), known))
             return
         if self._node in m.keepers and not (known is not None and self._node in known.keepers):
-            self._timers.cancel(self._timer)  # which may be far away
+            self._timers.cancel(self._timer)  # a new follower switches to the shorter interval
             self._timer = 0
         self.known[m.name] = m
         self._settings.pop(m.name, None)
         self._effects.append(Send(node_peer(node), PoolKept(m.name, m.version)))
         self._wake(now)
 
-    def _was_kept(self, node: NodeID, m: PoolKept, now: float) -> None:
-        self._kept[m.name, node] = max(m.version, self._kept.get((m.name, node), 0))
+    def _on_pool_ack(self, node: NodeID, m: PoolKept, now: float) -> None:
+        self._acked_versions[m.name, node] = max(m.version, self._acked_versions.get((m.name, node), 0))
         pool = self.known.get(m.name)
-        if pool is not None and self._decides(pool):
+        if pool is not None and self._is_leader(pool):
             self._carry_out(pool, now)
 
     def _alive(self, node: NodeID) -> bool:
@@ -173,105 +179,122 @@ class Autoscaler:
     def _lives(self, node: NodeID) -> bool:
         return node == self._node or self._alive(node)
 
-    def _decides(self, pool: Pool) -> bool:
+    def _is_leader(self, pool: Pool) -> bool:
         return next((node for node in pool.keepers if self._lives(node)), b"") == self._node
 
-    def _allowed(self, pool: Pool, rows: list[dict[str, Any]]) -> list[NodeID]:
-        """Return the living members that may decide for a pool: started by no pool, with the labels that it names."""
+    def _eligible_leaders(self, pool: Pool, rows: list[dict[str, Any]]) -> list[NodeID]:
+        """Return the live members that may lead a pool: they have the labels in `where`, and no pool started them."""
         return [
             bytes.fromhex(row["node"])
             for row in rows
-            if row["state"] in _THERE
+            if row["state"] in _ACTIVE_STATES
             and row["name"].rpartition("-")[0] not in self.known
             and all(row["labels"].get(label) == value for label, value in pool.where)
         ]
 
     def _change(self, pool: Pool, rows: list[dict[str, Any]], now: float) -> None:
-        """Take a new record, and tell the other keepers. Nothing of it is carried out before they have it."""
+        """Store a new version of a pool's record, with this node as leader, and send it to the followers."""
         took_over = pool.keepers[:1] != [self._node]
         others = [
-            node for node in (*pool.keepers, *self._allowed(pool, rows)) if node != self._node and self._alive(node)
+            node
+            for node in (*pool.keepers, *self._eligible_leaders(pool, rows))
+            if node != self._node and self._alive(node)
         ]
         keepers = [self._node, *list(dict.fromkeys(others))[: KEEPERS - 1]]
         version = (pool.version // TERM + 1) * TERM if took_over else pool.version + 1
-        if not pool.number:  # of those that knew the last number none is left, if there was one
+        if not pool.number:  # the host counter is new or was lost with its replicas, so seed it from the clock
             pool = dataclasses.replace(pool, number=int(self._clock() + now) % 10**9)
         why = UNSTOPPED if any(Host(*row).failures for row in pool.hosts) else ""
         pool = self.known[pool.name] = dataclasses.replace(pool, keepers=keepers, version=version, why=why)
         self._effects += [Send(node_peer(node), pool) for node in keepers[1:]]
-        if self._settings.get(pool.name, (None, 0))[0] != _brief(pool):
-            self._settings[pool.name] = _brief(pool), version
+        if self._settings.get(pool.name, (None, 0))[0] != _summary(pool):
+            self._settings[pool.name] = _summary(pool), version
 
     # Deciding.
 
     def _wake(self, now: float) -> None:
         if not (self._timer or self._guest):
-            self._timer = self._timers.set(now + LOOK_S, self._look)
+            self._timer = self._timers.set(now + REVIEW_INTERVAL_S, self._review_pools)
 
-    def _look(self, now: float) -> None:
-        """Every second: see to the pools that this node decides for."""
+    def _review_pools(self, now: float) -> None:
+        """Periodically track the members, and scale the pools that this node leads."""
         keeps = any(self._node in pool.keepers for pool in self.known.values())
-        self._timer = self._timers.set(now + (LOOK_S if keeps else FAR_LOOK_S), self._look)
+        self._timer = self._timers.set(now + (REVIEW_INTERVAL_S if keeps else BYSTANDER_INTERVAL_S), self._review_pools)
         rows = self._members()
-        members = self._note(rows, now)  # by all, as any of them may have to decide next
+        members = self._track_members(rows, now)  # on every node, because any of them may become the leader
         self._leave_if_forgotten(rows, now)
         self.tell_others()
-        if not rows or rows[0]["state"] not in _THERE or self._cut_off(now):
+        if not rows or rows[0]["state"] not in _ACTIVE_STATES or self._may_be_partitioned(now):
             return
-        if not self._leaves:
+        if not self._is_leaving:
             self._take_over(rows, now)
-        mine = [pool for pool in self.known.values() if self._decides(pool)]
-        work = [Work(*one) for row in rows if row["state"] in _THERE for one in row["work"]]
-        stalls = [Stall(*one) for row in rows if row["state"] in _THERE for one in row["stalled"]]
+        led_pools = [pool for pool in self.known.values() if self._is_leader(pool)]
+        work = [Work(*item) for row in rows if row["state"] in _ACTIVE_STATES for item in row["work"]]
+        stalls = [Stall(*item) for row in rows if row["state"] in _ACTIVE_STATES for item in row["stalled"]]
         groups = self._note_groups(rows, now)
-        for pool in mine:
-            if pool.keepers[0] != self._node:  # what it ordered may be under way
+        for pool in led_pools:
+            if pool.keepers[0] != self._node:  # the previous leader may already have run the start commands
                 self._begun |= {(pool.name, row[0]): ORDERED for row in pool.hosts if row[1] == ORDERED}
-            ahead = [one for one in self.known.values() if one.name < pool.name and not one.stuck and not one.removed]
-            left = [one for one in work if not any(slots(other.resources, one.needs) for other in ahead)]
-            stalled = [one for one in stalls if not any(slots(other.resources, one.needs) for other in ahead)]
-            alone = [one for one in groups if not any(hosts_for(one, other, members, 0, 0.0) for other in ahead)]
-            closing = self._leaves and self._only_here(pool, rows)
+            preferred = [
+                item for item in self.known.values() if item.name < pool.name and not item.stuck and not item.removed
+            ]
+            unserved_work = [
+                item for item in work if not any(slots(other.resources, item.needs) for other in preferred)
+            ]
+            stalled = [item for item in stalls if not any(slots(other.resources, item.needs) for other in preferred)]
+            unserved_groups = [
+                item for item in groups if not any(hosts_for(item, other, members, 0, 0.0) for other in preferred)
+            ]
+            closing = self._is_leaving and self._is_last_eligible(pool, rows)
             changed = review(
-                pool, members, left, int(now + self._clock()), stalls=stalled, groups=alone, closing=closing
+                pool,
+                members,
+                unserved_work,
+                int(now + self._clock()),
+                stalls=stalled,
+                groups=unserved_groups,
+                closing=closing,
             )
             living = sum(map(self._lives, pool.keepers))
-            few = living < min(KEEPERS, len(self._allowed(pool, rows)))
-            if changed != pool or pool.keepers[0] != self._node or few:
+            lacks_followers = living < min(KEEPERS, len(self._eligible_leaders(pool, rows)))
+            if changed != pool or pool.keepers[0] != self._node or lacks_followers:
                 self._change(changed, rows, now)
             self._carry_out(self.known[pool.name], now)
 
     def _note_groups(self, rows: list[dict[str, Any]], now: float) -> list[Group]:
-        """Return the placement groups that wait anywhere, and note since when."""
-        told = [one for row in rows if row["state"] in _THERE for one in row["groups"]]
-        self._waits_s = {group: self._waits_s.get(group, now) for group, _, _ in told}
-        shapes = {group: [shape for shape, count in bundles for _ in range(count)] for group, _, bundles in told}
-        return [Group(how, dict(enumerate(shapes[group])), now - self._waits_s[group]) for group, how, _ in told]
+        """Return the pending placement groups of the whole mesh, and track how long each has waited."""
+        reported = [pending for row in rows if row["state"] in _ACTIVE_STATES for pending in row["groups"]]
+        self._waits_s = {group: self._waits_s.get(group, now) for group, _, _ in reported}
+        shapes = {group: [shape for shape, count in bundles for _ in range(count)] for group, _, bundles in reported}
+        return [
+            Group(strategy, dict(enumerate(shapes[group])), now - self._waits_s[group])
+            for group, strategy, _ in reported
+        ]
 
     def _leave_if_forgotten(self, rows: list[dict[str, Any]], now: float) -> None:
-        """Have a host of a pool leave when it idles, and no node has been there for DEAD_S that could stop it."""
+        """Leave the mesh if this is an idle pool host, and its pool has had no eligible leader for DEAD_S."""
         pool = self.known.get(rows[0]["name"].rpartition("-")[0]) if rows else None
-        if pool is None or self._allowed(pool, rows):
+        if pool is None or self._eligible_leaders(pool, rows):
             self._stoppable_s = now
         elif now - self._stoppable_s > DEAD_S and now - self._busy_s[self._node] > pool.idle_s:
             self._effects.append(LeaveNow())
 
     def _take_over(self, rows: list[dict[str, Any]], now: float) -> None:
-        """Decide for pools whose keepers are all dead, or tell them to the node that has to."""
-        orphaned = [one for one in self.known.values() if not any(map(self._lives, one.keepers))]
-        for pool in [one for one in orphaned if one.hosts or not one.removed]:
-            first = min(self._allowed(pool, rows), default=b"")
-            if first == self._node:  # hosts that were ordered may still come: none is ordered for a while
+        """Take over pools whose leader and followers are all dead, or send them to the node that must."""
+        orphaned = [known for known in self.known.values() if not any(map(self._lives, known.keepers))]
+        for pool in [known for known in orphaned if known.hosts or not known.removed]:
+            first = min(self._eligible_leaders(pool, rows), default=b"")
+            if first == self._node:  # back off, because hosts ordered by the previous leader may still join
                 self._change(dataclasses.replace(pool, failed_s=int(now + self._clock())), rows, now)
-            elif first and self._kept.get((pool.name, first), -1) < pool.version:
+            elif first and self._acked_versions.get((pool.name, first), -1) < pool.version:
                 self._effects.append(Send(node_peer(first), pool))
 
-    def _only_here(self, pool: Pool, rows: list[dict[str, Any]]) -> bool:
+    def _is_last_eligible(self, pool: Pool, rows: list[dict[str, Any]]) -> bool:
         """Return whether no other node could stop the hosts of a pool."""
-        return not any(node != self._node for node in self._allowed(pool, rows))
+        return not any(node != self._node for node in self._eligible_leaders(pool, rows))
 
-    def _note(self, rows: list[dict[str, Any]], now: float) -> list[Member]:
-        """Note which members live and work, as only a longer look shows which idle, or are cut off."""
+    def _track_members(self, rows: list[dict[str, Any]], now: float) -> list[Member]:
+        """Return the members, and record when each was last alive and busy, to detect idleness and partitions."""
         members = []
         for row in rows:
             node, alive = bytes.fromhex(row["node"]), row["state"] in ("alive", "suspect", "leaving")
@@ -291,40 +314,43 @@ class Autoscaler:
                 del table[node]
         return members
 
-    def _cut_off(self, now: float) -> bool:
-        """Whether most members of the last ten minutes are gone. Of two halves that with the least ID goes on."""
+    def _may_be_partitioned(self, now: float) -> bool:
+        """Whether most members of the last ten minutes are gone.
+
+        In an even split, the side with the lowest node ID stays active.
+        """
         recent = [node for node, seen_s in self._seen_s.items() if now - seen_s < DEAD_S]
         living = [node for node in recent if self._lives(node)]
         half = 2 * len(living) == len(recent) and min(recent, default=b"") not in living
         return bool(recent) and (half or 2 * len(living) < len(recent))
 
     def tell_others(self) -> None:
-        """Tell all members the settings of each pool of ours: which work need not fail, and which node decides."""
+        """Send a summary of each pool that this node leads to all members, so they know its resources and leader."""
         others = self._others()
-        for key in [key for key in self._kept if key[1] not in others]:
-            del self._kept[key]
-        for pool in [one for one in self.known.values() if self._decides(one)]:
-            brief, version = self._settings.setdefault(pool.name, (_brief(pool), pool.version))
+        for key in [key for key in self._acked_versions if key[1] not in others]:
+            del self._acked_versions[key]
+        for pool in [known for known in self.known.values() if self._is_leader(known)]:
+            summary, version = self._settings.setdefault(pool.name, (_summary(pool), pool.version))
             for node in others:
-                if node not in pool.keepers and self._kept.get((pool.name, node), -1) < version:
-                    self._kept[pool.name, node] = pool.version
-                    self._effects.append(Send(node_peer(node), dataclasses.replace(brief, version=pool.version)))
+                if node not in pool.keepers and self._acked_versions.get((pool.name, node), -1) < version:
+                    self._acked_versions[pool.name, node] = pool.version
+                    self._effects.append(Send(node_peer(node), dataclasses.replace(summary, version=pool.version)))
 
-    # Doing.
+    # Running commands.
 
     def _carry_out(self, pool: Pool, now: float) -> None:
-        """Run the commands for what the record says, once the other keepers have it."""
-        late = [
+        """Start and stop hosts according to the record, once all live followers have acknowledged it."""
+        unacked = [
             node
             for node in pool.keepers[1:]
-            if self._alive(node) and self._kept.get((pool.name, node), 0) < pool.version
+            if self._alive(node) and self._acked_versions.get((pool.name, node), 0) < pool.version
         ]
-        if late:
+        if unacked:
             return
         for host in (Host(*row) for row in pool.hosts):
             key, waited_s = (pool.name, host.number), now + self._clock() - host.since_s
-            untried = self._leaves and f"{pool.name}-{host.number}" not in self._unstopped
-            last_chance = untried and self._only_here(pool, self._members())
+            untried = self._is_leaving and f"{pool.name}-{host.number}" not in self._unstopped
+            last_chance = untried and self._is_last_eligible(pool, self._members())
             if host.state == LEAVING:
                 self._effects.append(Send(node_peer(host.node), LeaveMesh()))
             elif host.state == UP or self._begun.get(key) == host.state:
@@ -338,29 +364,29 @@ class Autoscaler:
         """Return a command with its placeholders replaced; other braces stay."""
         name = f"{pool.name}-{host.number}"
         rows = self._members()
-        allowed = [node.hex() for node in self._allowed(pool, rows)]
+        allowed = [node.hex() for node in self._eligible_leaders(pool, rows)]
         seeds = [row["address"] for row in rows if row["node"] in allowed][:SEEDS] or [rows[0]["address"]]
         up = f"zmesh up --name {name} --host auto {' '.join(f'--join {seed}' for seed in seeds)}"
         return text.replace("{up}", up).replace("{id}", name).replace("{host}", host.place)
 
     def ran(self, name: str, number: int, state: str, code: int, output: str, now: float) -> None:
-        """A command has ended, with that exit code and last output."""
+        """Record the exit code and final output of a start or stop command."""
         pool = self.known.get(name)
-        if pool is None or not self._decides(pool):
+        if pool is None or not self._is_leader(pool):
             return
-        said = (output[-_SAID_MAX:] or f"exit code {code}") if code else ""
+        error = (output[-_OUTPUT_CHARS_MAX:] or f"exit code {code}") if code else ""
         hosts: list[Host] = []
         for host in (Host(*row) for row in pool.hosts):
             if host.number != number or host.state != state:
                 hosts.append(host)
-            elif state == ORDERED:  # it may come all the same
-                hosts.append(host._replace(said=said))
+            elif state == ORDERED:  # the host may join even if the command failed
+                hosts.append(host._replace(said=error))
             elif code:
                 self._begun.pop((name, number), None)
-                if self._leaves:
+                if self._is_leaving:
                     self._unstopped[f"{name}-{number}"] = True
                 failures = min(host.failures + 1, STOP_FAILURES_MAX)
-                hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), said=said))
+                hosts.append(host._replace(failures=failures, since_s=int(now + self._clock()), said=error))
             else:
                 self._begun.pop((name, number), None)
         if hosts != list(pool.hosts):
@@ -369,7 +395,7 @@ class Autoscaler:
     def abandoned(self) -> list[str]:
         """Return the hosts that no node can stop once this one has gone."""
         rows = self._members()
-        mine = [pool for pool in self.known.values() if self._decides(pool) and self._only_here(pool, rows)]
+        mine = [pool for pool in self.known.values() if self._is_leader(pool) and self._is_last_eligible(pool, rows)]
         return [f"{pool.name}-{row[0]}" for pool in mine for row in pool.hosts]
 
     def stopping(self) -> bool:
@@ -377,13 +403,13 @@ class Autoscaler:
         return any(host not in self._unstopped for host in self.abandoned())
 
     def leave(self) -> None:
-        """This node is about to leave: have the hosts leave that no other node can stop."""
-        self._leaves = True
+        """Begin a graceful shutdown. The next review asks hosts to leave if no other node could stop them."""
+        self._is_leaving = True
 
     def hurry(self, now: float) -> None:
-        """This node leaves soon: stop those that have not left by themselves."""
+        """Shortly before this node exits, stop the remaining hosts that no other node could stop."""
         rows, wall_s = self._members(), int(now + self._clock())
-        for pool in [one for one in self.known.values() if self._decides(one) and self._only_here(one, rows)]:
+        for pool in [one for one in self.known.values() if self._is_leader(one) and self._is_last_eligible(one, rows)]:
             hosts = [Host(*row) for row in pool.hosts]
             if any(host.state != STOPPING for host in hosts):
                 hosts = [
@@ -399,23 +425,26 @@ class Autoscaler:
             assert len(dict.fromkeys(numbers)) == len(numbers), "a host is there once"
 
 
-def _brief(pool: Pool) -> Pool:
-    """Return what all members are told of a pool. Of its hosts, those that have no living node to be found by."""
+def _summary(pool: Pool) -> Pool:
+    """Return the pool record for ordinary members. It lists only hosts that are leaving, stopping or dead."""
     hosts = [Host(*row) for row in pool.hosts]
     going = [host for host in hosts if host.state in (LEAVING, STOPPING) or (host.state == UP and host.said)]
     return dataclasses.replace(pool, hosts=[*going], number=0, came_s=0.0, failed_s=0, version=0)
 
 
 def _packed(pool: Pool) -> tuple[Any, ...]:
-    return tuple(getattr(pool, one.name) for one in dataclasses.fields(Pool))
+    return tuple(getattr(pool, field.name) for field in dataclasses.fields(Pool))
 
 
 def _member(row: dict[str, Any]) -> Member:
-    """Return a living member with what it has, as _core/scheduling/labels.py wants it."""
-    marks = [mark for label, value in row["labels"].items() for mark in (f"{LABEL}{label}", f"{LABEL}{label}={value}")]
-    told = row["total"], row["available"] or row["total"], row["kept"]  # a new one has not said yet what is free
-    total, free, kept = ({name: round(amount * UNIT) for name, amount in one.items()} for one in told)
-    total |= dict.fromkeys(marks, CONSTRAINT_PLENTY)
+    """Convert a status row to a live Member, with labels encoded as in _core/scheduling/labels.py."""
+    constraints = [
+        mark for label, value in row["labels"].items() for mark in (f"{LABEL}{label}", f"{LABEL}{label}={value}")
+    ]
+    # A new member has not yet reported its free resources.
+    reported = row["total"], row["available"] or row["total"], row["kept"]
+    total, free, kept = ({name: round(amount * UNIT) for name, amount in amounts.items()} for amounts in reported)
+    total |= dict.fromkeys(constraints, CONSTRAINT_PLENTY)
     store = row["store"][0] if row["store"] else 0
     return Member(bytes.fromhex(row["node"]), row["name"], True, total, store_bytes=store, free=free, kept=kept)
 
