@@ -1,4 +1,4 @@
-"""Both halves of a direct link: who switches when, and what is held back meanwhile."""
+"""Both sides of a direct link: when each switches routes, and what it buffers until then."""
 
 import random
 from typing import Any
@@ -14,9 +14,9 @@ from zmesh._wire.codec import decode
 from zmesh._wire.ids import node_peer
 from zmesh._wire.messages.links import Carry, OfferDirectLink, Switch
 
-HERE, THERE = b"driverAA", b"farnodeB"
-DRIVER = HERE + b"driver.."
-WORKER = THERE + b"worker.."
+LOCAL, REMOTE = b"driverAA", b"farnodeB"
+DRIVER = LOCAL + b"driver.."
+WORKER = REMOTE + b"worker.."
 ADDRESS = ("10.0.0.2", 27700)
 
 
@@ -34,7 +34,7 @@ class Node:
     def __init__(self, address: Any = ADDRESS) -> None:
         self.effects: list[Any] = []
         self.links = Links(self.effects, Timers())
-        self.half = OfferedLinks(THERE, random.Random(1), self.effects, self.links, address=lambda: address)
+        self.half = OfferedLinks(REMOTE, random.Random(1), self.effects, self.links, address=lambda: address)
 
     take = Driver.take
 
@@ -47,31 +47,31 @@ class Node:
 
 
 def opened() -> tuple[Driver, Node, OfferDirectLink]:
-    """A driver that dialled and switched, and a node that heard so and answered."""
+    """Return a driver and a node that have exchanged Switch messages, and the node's offer."""
     driver, node = Driver(), Node()
-    word = node.offer()
-    driver.half.offered(node_peer(THERE), word, 0.0)
-    driver.half.connected(THERE, word.token, 0.0)
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
-    driver.half.switch(node_peer(THERE), Switch(word.token), 0.0)
+    offer = node.offer()
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
+    driver.half.connected(REMOTE, offer.token, 0.0)
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
+    driver.half.switch(node_peer(REMOTE), Switch(offer.token), 0.0)
     driver.take()
     node.take()
-    return driver, node, word
+    return driver, node, offer
 
 
 def parcel(effect: fx.Post) -> Any:
     return (effect.epoch, effect.seq, effect.ack, effect.more, effect.source, effect.to, effect.frame)
 
 
-def test_a_driver_dials_what_it_is_offered_and_switches_once_it_is_connected() -> None:
-    driver, word = Driver(), Node().offer()
-    driver.half.offered(node_peer(THERE), word, 0.0)
-    assert driver.take() == [fx.DialNode(THERE, ADDRESS, word.token)]
+def test_driver_connects_to_the_offered_address_and_then_switches_routes() -> None:
+    driver, offer = Driver(), Node().offer()
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
+    assert driver.take() == [fx.DialNode(REMOTE, ADDRESS, offer.token)]
     assert not driver.half.open
-    driver.half.connected(THERE, word.token, 0.0)
-    assert driver.take() == [fx.SendByNode(node_peer(THERE), Switch(word.token))]
-    assert driver.half.open == {THERE: True}
-    driver.half.connected(THERE, word.token, 1.0)
+    driver.half.connected(REMOTE, offer.token, 0.0)
+    assert driver.take() == [fx.SendByNode(node_peer(REMOTE), Switch(offer.token))]
+    assert driver.half.open == {REMOTE: True}
+    driver.half.connected(REMOTE, offer.token, 1.0)
     assert driver.take() == [], "a connection made anew is no second switch"
     driver.half.check()
 
@@ -86,69 +86,69 @@ def test_a_node_offers_each_driver_one_direct_link_and_none_if_it_cannot_be_dial
     assert nowhere.take() == []
 
 
-def test_a_node_answers_a_switch_by_the_old_way_and_takes_the_new_one_from_then_on() -> None:
+def test_node_replies_to_switch_on_the_old_route_and_then_sends_directly() -> None:
     node = Node()
-    word = node.offer()
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
+    offer = node.offer()
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
     (post,) = node.take()
-    assert (post.node, post.to, decode(post.frame)) == (HERE, DRIVER, Switch(word.token))
-    assert node.half.names == {DRIVER: LINK_NAME + word.token}
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
+    assert (post.node, post.to, decode(post.frame)) == (LOCAL, DRIVER, Switch(offer.token))
+    assert node.half.names == {DRIVER: LINK_NAME + offer.token}
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
     assert node.take() == []
     node.half.check()
 
 
-def test_messages_of_a_driver_by_the_new_way_wait_for_its_last_one_by_the_old_way() -> None:
+def test_node_buffers_direct_messages_until_the_drivers_switch_arrives() -> None:
     driver, node = Driver(), Node()
-    word = node.offer()
-    driver.half.offered(node_peer(THERE), word, 0.0)
-    driver.half.connected(THERE, word.token, 0.0)
+    offer = node.offer()
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
+    driver.half.connected(REMOTE, offer.token, 0.0)
     driver.take()
     driver.half.send(WORKER, b"work", 0.0)
     (post,) = driver.take()
-    node.half.parcel(LINK_NAME + word.token, parcel(post), 0.0)
+    node.half.parcel(LINK_NAME + offer.token, parcel(post), 0.0)
     assert node.take() == []
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
     assert fx.Relay(DRIVER, WORKER, b"work") in node.take()
 
 
-def test_messages_of_a_node_by_the_new_way_wait_for_its_last_one_by_the_old_way() -> None:
+def test_driver_buffers_direct_messages_until_the_nodes_switch_arrives() -> None:
     driver, node = Driver(), Node()
-    word = node.offer()
-    driver.half.offered(node_peer(THERE), word, 0.0)
-    driver.half.connected(THERE, word.token, 0.0)
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
+    offer = node.offer()
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
+    driver.half.connected(REMOTE, offer.token, 0.0)
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
     node.take()
     driver.take()
     node.links.send(node.half.names[DRIVER], WORKER, DRIVER, b"done", 0.0)
     (post,) = node.take()
-    driver.half.parcel(THERE, word.token, parcel(post), 0.0)
+    driver.half.parcel(REMOTE, offer.token, parcel(post), 0.0)
     assert driver.take() == []
-    driver.half.switch(node_peer(THERE), Switch(word.token), 0.0)
+    driver.half.switch(node_peer(REMOTE), Switch(offer.token), 0.0)
     assert driver.take() == [fx.Relay(WORKER, DRIVER, b"done")]
 
 
-def test_without_a_connection_both_sides_take_the_old_way() -> None:
-    driver, node, word = opened()
+def test_both_sides_fall_back_to_the_old_route_while_disconnected() -> None:
+    driver, node, offer = opened()
     driver.half.send(WORKER, b"work", 0.0)
     (post,) = driver.take()
     driver.half.unsent(post)
     (detour,) = driver.take()
-    assert detour.to == node_peer(THERE)
+    assert detour.to == node_peer(REMOTE)
     node.half.carried(DRIVER, detour.message, 0.0)
     assert node.take() == [fx.Relay(DRIVER, WORKER, b"work")]
     node.links.send(node.half.names[DRIVER], WORKER, DRIVER, b"done", 0.0)
     (post,) = node.take()
     node.half.unsent(post, 0.0)
     (by_node,) = node.take()
-    assert by_node.node == HERE
-    driver.half.carried(node_peer(THERE), decode(by_node.frame), 0.0)
+    assert by_node.node == LOCAL
+    driver.half.carried(node_peer(REMOTE), decode(by_node.frame), 0.0)
     assert driver.take() == [fx.Relay(WORKER, DRIVER, b"done")]
-    driver.half.unsent(fx.PostAck(THERE, 0, 1, False))
+    driver.half.unsent(fx.PostAck(REMOTE, 0, 1, False))
     (detour,) = driver.take()
     node.half.carried(DRIVER, detour.message, 0.0)
-    node.half.acknowledged(LINK_NAME + word.token, 0, 1, False, 0.0)
-    driver.half.acknowledged(THERE, word.token, 0, 1, False, 0.0)
+    node.half.acknowledged(LINK_NAME + offer.token, 0, 1, False, 0.0)
+    driver.half.acknowledged(REMOTE, offer.token, 0, 1, False, 0.0)
     driver.half.check()
     node.half.check()
 
@@ -156,15 +156,15 @@ def test_without_a_connection_both_sides_take_the_old_way() -> None:
 @pytest.mark.parametrize("token", [b"", b"another.", b"x" * 8])
 def test_messages_of_another_direct_link_are_ignored(token: bytes) -> None:
     driver, node, _ = opened()
-    word = Carry(token, 0, 1, 0, False, DRIVER, WORKER, b"work")
-    node.half.carried(DRIVER, word, 0.0)
+    carry = Carry(token, 0, 1, 0, False, DRIVER, WORKER, b"work")
+    node.half.carried(DRIVER, carry, 0.0)
     node.half.switch(DRIVER, Switch(token), 0.0)
     node.half.parcel(LINK_NAME + token, (0, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
     node.half.acknowledged(LINK_NAME + token, 0, 1, False, 0.0)
     node.half.unsent(fx.PostAck(LINK_NAME + token, 0, 1, False), 0.0)
-    driver.half.carried(node_peer(THERE), word, 0.0)
-    driver.half.switch(node_peer(THERE), Switch(token), 0.0)
-    for there in (THERE, b"stranger"):
+    driver.half.carried(node_peer(REMOTE), carry, 0.0)
+    driver.half.switch(node_peer(REMOTE), Switch(token), 0.0)
+    for there in (REMOTE, b"stranger"):
         driver.half.parcel(there, token, (0, 1, 0, False, WORKER, DRIVER, b"done"), 0.0)
         driver.half.acknowledged(there, token, 0, 1, False, 0.0)
         driver.half.connected(there, token, 0.0)
@@ -173,82 +173,82 @@ def test_messages_of_another_direct_link_are_ignored(token: bytes) -> None:
     assert driver.take() == node.take() == []
 
 
-def test_no_driver_speaks_for_another_over_a_direct_link() -> None:
-    _, node, word = opened()
-    forged = HERE + b"another."
-    node.half.parcel(LINK_NAME + word.token, (0, 1, 0, False, forged, WORKER, b"work"), 0.0)
-    node.half.carried(DRIVER, Carry(word.token, 0, 1, 0, False, forged, WORKER, b"work"), 0.0)
+def test_node_ignores_direct_messages_with_another_driver_as_source() -> None:
+    _, node, offer = opened()
+    forged = LOCAL + b"another."
+    node.half.parcel(LINK_NAME + offer.token, (0, 1, 0, False, forged, WORKER, b"work"), 0.0)
+    node.half.carried(DRIVER, Carry(offer.token, 0, 1, 0, False, forged, WORKER, b"work"), 0.0)
     assert node.take() == []
 
 
 def test_a_direct_link_ends_on_both_sides() -> None:
-    driver, node, word = opened()
-    driver.half.node_gone(THERE)
-    assert driver.take() == [fx.HangUp(THERE)]
+    driver, node, offer = opened()
+    driver.half.node_gone(REMOTE)
+    assert driver.take() == [fx.HangUp(REMOTE)]
     assert not driver.half.open
     node.half.client_gone(DRIVER)
     node.half.client_gone(DRIVER)
     assert not node.half.names
-    node.half.parcel(LINK_NAME + word.token, (0, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
+    node.half.parcel(LINK_NAME + offer.token, (0, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
     assert node.take() == []
-    assert node.offer().token != word.token, "a new life of that client has a new one"
+    assert node.offer().token != offer.token, "a new life of that client has a new one"
 
 
-def test_what_is_still_on_the_connection_of_a_direct_link_that_ended_is_not_for_the_next_one() -> None:
-    """Both ends and offers may be heard before the socket is closed that the old one had."""
+def test_traffic_of_an_ended_direct_link_does_not_reach_its_successor() -> None:
+    """NodeGone and a new offer can both arrive before the old link's socket is closed."""
     driver, _, old = opened()
-    driver.half.node_gone(THERE)
-    word = Node().offer()
-    word.token = b"newtoken"
-    driver.half.offered(node_peer(THERE), word, 0.0)
+    driver.half.node_gone(REMOTE)
+    offer = Node().offer()
+    offer.token = b"newtoken"
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
     driver.take()
-    driver.half.connected(THERE, old.token, 0.0)
-    driver.half.parcel(THERE, old.token, (0, 1, 0, False, WORKER, DRIVER, b"stale"), 0.0)
-    driver.half.acknowledged(THERE, old.token, 0, 1, False, 0.0)
+    driver.half.connected(REMOTE, old.token, 0.0)
+    driver.half.parcel(REMOTE, old.token, (0, 1, 0, False, WORKER, DRIVER, b"stale"), 0.0)
+    driver.half.acknowledged(REMOTE, old.token, 0, 1, False, 0.0)
     assert not driver.half.open
-    driver.half.switch(node_peer(THERE), Switch(word.token), 0.0)
-    driver.half.parcel(THERE, word.token, (0, 1, 0, False, WORKER, DRIVER, b"fresh"), 0.0)
+    driver.half.switch(node_peer(REMOTE), Switch(offer.token), 0.0)
+    driver.half.parcel(REMOTE, offer.token, (0, 1, 0, False, WORKER, DRIVER, b"fresh"), 0.0)
     assert driver.take() == [fx.Relay(WORKER, DRIVER, b"fresh")]
 
 
-def test_a_node_speaks_over_a_direct_link_for_its_own_host_only() -> None:
-    driver, _, word = opened()
+def test_driver_ignores_direct_messages_with_a_source_on_another_host() -> None:
+    driver, _, offer = opened()
     forged = b"anothern" + b"worker.."
-    driver.half.parcel(THERE, word.token, (0, 1, 0, False, forged, DRIVER, b"done"), 0.0)
-    driver.half.carried(node_peer(THERE), Carry(word.token, 0, 1, 0, False, forged, DRIVER, b"done"), 0.0)
+    driver.half.parcel(REMOTE, offer.token, (0, 1, 0, False, forged, DRIVER, b"done"), 0.0)
+    driver.half.carried(node_peer(REMOTE), Carry(offer.token, 0, 1, 0, False, forged, DRIVER, b"done"), 0.0)
     assert driver.take() == []
 
 
 def test_a_direct_link_has_one_epoch() -> None:
-    """Another would end the link under it, of which nobody else hears."""
-    driver, node, word = opened()
-    name = LINK_NAME + word.token
-    driver.half.parcel(THERE, word.token, (1, 1, 0, False, WORKER, DRIVER, b"done"), 0.0)
-    driver.half.acknowledged(THERE, word.token, 1, 1, False, 0.0)
-    driver.half.carried(node_peer(THERE), Carry(word.token, 1, 1, 0, False, WORKER, DRIVER, b"done"), 0.0)
+    """A higher epoch would reset the underlying reliable link without notifying anyone."""
+    driver, node, offer = opened()
+    name = LINK_NAME + offer.token
+    driver.half.parcel(REMOTE, offer.token, (1, 1, 0, False, WORKER, DRIVER, b"done"), 0.0)
+    driver.half.acknowledged(REMOTE, offer.token, 1, 1, False, 0.0)
+    driver.half.carried(node_peer(REMOTE), Carry(offer.token, 1, 1, 0, False, WORKER, DRIVER, b"done"), 0.0)
     node.half.parcel(name, (1, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
     node.half.acknowledged(name, 1, 1, False, 0.0)
-    node.half.carried(DRIVER, Carry(word.token, 1, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
+    node.half.carried(DRIVER, Carry(offer.token, 1, 1, 0, False, DRIVER, WORKER, b"work"), 0.0)
     assert driver.take() == node.take() == []
 
 
 @pytest.mark.parametrize(("size", "kept"), [(0, direct_links.HELD_MAX), (1024 * 1024, 9)])
-def test_only_so_much_is_held_back_and_each_parcel_once(size: int, kept: int) -> None:
+def test_buffer_before_the_switch_is_bounded_and_drops_duplicates(size: int, kept: int) -> None:
     driver, node = Driver(), Node()
-    word = node.offer()
-    driver.half.offered(node_peer(THERE), word, 0.0)
+    offer = node.offer()
+    driver.half.offered(node_peer(REMOTE), offer, 0.0)
     driver.take()
-    name = LINK_NAME + word.token
+    name = LINK_NAME + offer.token
     for number in [1, *range(1, kept + 10)]:
-        driver.half.parcel(THERE, word.token, (0, number, 0, False, WORKER, DRIVER, bytes(size)), 0.0)
+        driver.half.parcel(REMOTE, offer.token, (0, number, 0, False, WORKER, DRIVER, bytes(size)), 0.0)
         node.half.parcel(name, (0, number, 0, False, DRIVER, WORKER, bytes(size)), 0.0)
-    driver.half.switch(node_peer(THERE), Switch(word.token), 0.0)
-    node.half.switch(DRIVER, Switch(word.token), 0.0)
+    driver.half.switch(node_peer(REMOTE), Switch(offer.token), 0.0)
+    node.half.switch(DRIVER, Switch(offer.token), 0.0)
     for half in (driver, node):
         assert sum(isinstance(effect, fx.Relay) for effect in half.take()) == kept
 
 
-def test_a_driver_dials_only_so_many_nodes_until_one_is_gone() -> None:
+def test_driver_has_a_limited_number_of_direct_links_at_a_time() -> None:
     driver = Driver()
     nodes = [b"node%04d" % number for number in range(direct_links.DIRECT_LINKS_MAX + 1)]
     for node in nodes:

@@ -1,4 +1,4 @@
-"""Two nodes' links over a network that loses, cuts and repeats: in order, once, or dead."""
+"""Reliable links deliver frames once and in order, despite loss, disconnections and duplicates."""
 
 import random
 from typing import Any
@@ -26,7 +26,7 @@ class Side:
 
 
 class Pair:
-    """Two sides and the wire between them; `lose` decides about each parcel on the wire."""
+    """Two nodes and the network between them, which drops each message with probability `loss`."""
 
     def __init__(self, seed: int = 0, loss: float = 0.0) -> None:
         self.rng = random.Random(seed)
@@ -94,8 +94,8 @@ def frames(count: int) -> list[bytes]:
     return [b"%d" % index for index in range(count)]
 
 
-def test_parcels_of_an_unknown_node_are_taken_once_it_is_known() -> None:
-    """A node that joins may speak, and be spoken to, before the other side has heard of it."""
+def test_frames_from_an_unknown_node_are_delivered_once_it_is_known() -> None:
+    """A joining node may send before the receiver has learned of it."""
     pair = Pair()
     known: list[bytes] = []
     pair.sides[B].links = Links(pair.sides[B].effects, pair.sides[B].timers, known=known.__contains__)
@@ -118,7 +118,7 @@ def test_frames_arrive_once_in_order_and_one_acknowledgement_is_enough() -> None
     assert pair.posted == 50
 
 
-def test_an_answer_carries_the_acknowledgement() -> None:
+def test_acknowledgement_is_piggybacked_on_a_reply() -> None:
     pair = Pair()
     pair.send(b"question")
     (question,) = pair.sides[A].effects
@@ -133,7 +133,7 @@ def test_an_answer_carries_the_acknowledgement() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_half_of_everything_may_be_lost(seed: int) -> None:
+def test_all_frames_arrive_despite_50_percent_loss(seed: int) -> None:
     pair = Pair(seed, loss=0.5)
     for frame in frames(40):
         pair.send(frame)
@@ -143,7 +143,7 @@ def test_half_of_everything_may_be_lost(seed: int) -> None:
 
 
 @given(st.lists(st.sampled_from(["send", "back", "cut", "settle", "pass"]), max_size=60), st.integers(0, 1000))
-def test_cuts_at_any_moment_lose_and_double_nothing(steps: list[str], seed: int) -> None:
+def test_disconnections_neither_lose_nor_duplicate_frames(steps: list[str], seed: int) -> None:
     pair = Pair(seed)
     there: list[bytes] = []
     back: list[bytes] = []
@@ -165,7 +165,7 @@ def test_cuts_at_any_moment_lose_and_double_nothing(steps: list[str], seed: int)
     assert (pair.sides[B].got, pair.sides[A].got) == (there, back)
 
 
-def test_the_last_frame_lost_is_sent_again_though_nothing_follows_it() -> None:
+def test_lost_final_frame_is_retransmitted() -> None:
     pair = Pair()
     pair.send(b"alone")
     pair.sides[A].effects.clear()
@@ -173,7 +173,7 @@ def test_the_last_frame_lost_is_sent_again_though_nothing_follows_it() -> None:
     assert pair.sides[B].got == [b"alone"]
 
 
-def test_a_connection_through_which_nothing_comes_is_made_anew_ever_more_rarely() -> None:
+def test_silent_connection_is_reopened_with_exponential_backoff() -> None:
     pair = Pair(loss=1.0)
     pair.send(b"into the void")
     side, redials = pair.sides[A], []
@@ -219,7 +219,7 @@ def test_a_large_frame_travels_in_fragments() -> None:
     assert pair.sides[B].got == [b"before", large, b"", b"after"]
 
 
-def test_what_is_under_way_never_exceeds_the_window() -> None:
+def test_bytes_in_flight_are_limited_by_the_window() -> None:
     pair = Pair()
     piece = bytes(links.FRAGMENT_BYTES)
     for _ in range(60):
@@ -232,7 +232,7 @@ def test_what_is_under_way_never_exceeds_the_window() -> None:
     assert not pair.sides[A].links.congested(B)
 
 
-def test_one_side_that_took_the_other_for_dead_begins_anew_on_both() -> None:
+def test_declaring_the_peer_dead_resets_the_link_on_both_sides() -> None:
     pair = Pair()
     pair.send(b"old")
     pair.settle()
@@ -253,7 +253,7 @@ def test_one_side_that_took_the_other_for_dead_begins_anew_on_both() -> None:
     assert pair.sides[A].got == [b"new back"]
 
 
-def test_both_may_take_each_other_for_dead() -> None:
+def test_link_recovers_after_both_sides_declare_each_other_dead() -> None:
     pair = Pair()
     pair.send(b"old")
     pair.settle()
@@ -282,8 +282,8 @@ def test_messages_of_an_old_link_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 100, 5000])
-def test_what_is_lost_at_the_end_of_a_burst_is_made_good_without_waiting_for_each_few_of_it(lost: int) -> None:
-    """Nothing follows that would show the gap: only the timer of the sender knows."""
+def test_tail_loss_is_repaired_without_a_timeout_per_batch(lost: int) -> None:
+    """No later parcel reveals the gap, so only the sender's timeout can detect it."""
     pair = Pair()
     frames = [b"%d" % number for number in range(lost + 50)]
     for frame in frames:
@@ -296,7 +296,7 @@ def test_what_is_lost_at_the_end_of_a_burst_is_made_good_without_waiting_for_eac
     assert pair.posted < 3 * len(frames)
 
 
-def test_links_of_the_dead_are_forgotten_in_time_and_one_that_comes_back_after_that_begins_anew() -> None:
+def test_node_that_returns_after_its_link_was_forgotten_gets_a_new_epoch() -> None:
     pair = Pair()
     pair.send(b"old")
     pair.send(b"old back", back=True)

@@ -1,4 +1,4 @@
-"""Words for peers of nodes that are not known: kept until they are, or given up."""
+"""Messages for unknown nodes are buffered until the node is announced or a timeout expires."""
 
 from typing import Any
 
@@ -27,13 +27,13 @@ class Desk:
         self.unknown_nodes.check()
 
     def told(self) -> list[tuple[bytes, bytes]]:
-        """Return who was told of the end of which node."""
+        """Return and clear the NodeGone messages, as (recipient, node)."""
         taken, self.effects[:] = self.effects[:], []
         assert all(isinstance(effect, Send) for effect in taken)
         return [(effect.to, effect.message.node) for effect in taken]
 
 
-def test_what_is_said_to_a_node_not_heard_of_waits_for_it() -> None:
+def test_frames_for_an_unknown_node_are_forwarded_in_order_once_it_is_known() -> None:
     desk = Desk()
     desk.say(b"first")
     desk.say(b"other", R)
@@ -45,7 +45,7 @@ def test_what_is_said_to_a_node_not_heard_of_waits_for_it() -> None:
     desk.unknown_nodes.check()
 
 
-def test_no_client_waits_for_long_and_each_is_told_once() -> None:
+def test_each_sender_gets_one_node_gone_after_the_timeout() -> None:
     desk = Desk()
     for source in (D, R, D):
         desk.say(b"frame", source)
@@ -55,7 +55,7 @@ def test_no_client_waits_for_long_and_each_is_told_once() -> None:
     assert desk.sent == []
 
 
-def test_a_node_known_to_be_dead_is_not_waited_for_nor_is_too_much_kept(monkeypatch: Any) -> None:
+def test_dead_node_or_full_buffer_is_reported_immediately(monkeypatch: Any) -> None:
     desk = Desk()
     monkeypatch.setattr(unknown_nodes, "FRAMES_MAX", 2)
     desk.say(b"late", node=DEAD)

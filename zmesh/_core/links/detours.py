@@ -13,7 +13,7 @@ from zmesh._base.dataclass import dataclass
 from zmesh._wire.ids import NodeID
 from zmesh._wire.messages import Shape
 
-DETOUR_AFTER_S = 3.0  # without a connection; a new one normally takes milliseconds
+DETOUR_AFTER_S = 3.0  # time without a connection before a relay is used; connecting normally takes milliseconds
 NEXT_RELAY_S = 5.0  # three retransmissions: the first two may only open the connections to and from the relay
 GIVE_UP_S = 20.0  # without a connection, and without any progress through relays
 
@@ -49,7 +49,7 @@ class Detours:
         self._give_up = give_up
         self._stalled = stalled
         self._outages: dict[NodeID, Outage] = {}
-        self._complaints: dict[NodeID, float] = {}  # when each member was last heard to give up on this node
+        self._complaints: dict[NodeID, float] = {}  # when each member last reported that it cannot reach this node
 
     def relay_for(self, node: NodeID, now: float) -> NodeID:
         """A frame has found no connection. Return the member that should forward it, or b"" to drop it."""

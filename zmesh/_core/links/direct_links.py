@@ -1,17 +1,20 @@
 """Direct links from a driver to remote nodes whose workers serve it, which bypass the driver's own node.
 
-A frame wakes some ten threads on its way through two nodes and back; a direct link saves half of them. It is a reliable
-link like that between nodes (_core/links/reliable_link.py), so its connection may be cut at any time.
+A round trip through two nodes wakes about ten threads, and a direct link saves half of them. It uses the same reliable
+link as nodes do (_core/links/reliable_link.py), so it survives the loss of its connection. The *old route* below is the
+one through the driver's node.
 
-    far node --OfferDirectLink(token, address)--> driver     by way of the driver's node, with the first lease
-    driver   dials the far node's control port
-    driver   --Switch--> far node                     the last message by the old way; all others take the new one
-    far node --Switch--> driver                       the same, in the other direction
+    remote node --OfferDirectLink(token, address)--> driver    on the old route, with the first lease
+    driver connects to the remote node's control port
+    driver      --Switch--> remote node                        the driver's last message on the old route
+    remote node --Switch--> driver                             the node's last message on the old route
 
-Messages may come by the new way before the Switch has come by the old one. These are held back, so the rooms above see
-one FIFO link. While there is no connection, parcels take the old way, as Carry. A direct link ends with the client, or
-when one of the two nodes takes the other for dead. Parcels of one that has ended, or of another epoch than 0, are
-ignored.
+Parcels on the direct link can overtake messages that are still on the old route. The receiver therefore buffers them
+until the Switch arrives, which proves that the old route has drained. Higher layers thus see one FIFO channel. While
+the link is disconnected, its parcels travel on the old route inside Carry messages.
+
+A direct link ends when the client exits, or when either node declares the other dead. Parcels of an ended link, or with
+an epoch other than 0, are ignored.
 """
 
 import random
@@ -28,30 +31,32 @@ from zmesh._wire.ids import NODE_ID_BYTES, TOKEN_BYTES, NodeID, PeerID, node_pee
 from zmesh._wire.messages.links import Carry, OfferDirectLink, Switch
 
 Parcel = tuple[int, int, int, bool, PeerID, PeerID, bytes]  # epoch, seq, ack, more, source, to, frame
-LinkName = bytes  # of a direct link at the far node: LINK_NAME and the token
+LinkName = bytes  # identifies a direct link at the remote node: LINK_NAME followed by the token
 LINK_NAME = b"\x03"
 LINK_NAME_BYTES = len(LINK_NAME) + TOKEN_BYTES
 DIRECT_LINKS_MAX = (
-    64  # of one driver; other nodes are reached by way of its own. Each takes 4 of the 1024 descriptors of a program
+    64  # per driver, as each uses 4 of a program's 1024 descriptors; further nodes are reached on the old route
 )
-HELD_MAX = 1024  # parcels that came before the Switch; what does not fit is sent again
-HELD_BYTES_MAX = 9 * 1024 * 1024  # of them: the window of a link, and one piece beyond it
+HELD_MAX = 1024  # parcels buffered before the Switch; further ones are dropped, and the sender retransmits them
+HELD_BYTES_MAX = 9 * 1024 * 1024  # size of that buffer: a link's window plus one fragment
 
 
 def carry(token: bytes, effect: Post | PostAck) -> Carry:
-    """Return the message that carries a parcel, or, without one, an acknowledgement."""
+    """Wrap a parcel or an acknowledgement in a Carry message."""
     if isinstance(effect, PostAck):
         return Carry(token, effect.epoch, 0, effect.ack, effect.missing, b"", b"", b"")
     e = effect
     return Carry(token, e.epoch, e.seq, e.ack, e.more, e.source, e.to, e.frame)
 
 
-def take(links: Any, name: bytes, word: Carry, now: float) -> None:
-    """Feed a link with what was carried by the old way."""
-    if word.seq:
-        links.receive(name, word.epoch, word.seq, word.ack, word.more, word.source, word.to, word.frame, now)
+def take(links: Any, name: bytes, message: Carry, now: float) -> None:
+    """Unwrap a Carry message, and pass its parcel or acknowledgement to the link."""
+    if message.seq:
+        links.receive(
+            name, message.epoch, message.seq, message.ack, message.more, message.source, message.to, message.frame, now
+        )
     else:
-        links.acknowledged(name, word.epoch, word.ack, word.more, now)
+        links.acknowledged(name, message.epoch, message.ack, message.more, now)
 
 
 @dataclass(slots=True)
@@ -59,28 +64,28 @@ class DirectLink:
     """One direct link, as either side sees it."""
 
     token: bytes
-    switched: bool = False  # the Switch has come by the old way
-    held: list[Parcel] = field(default_factory=list)  # what came before that, with rising numbers
+    switched: bool = False  # the peer's Switch has arrived
+    held: list[Parcel] = field(default_factory=list)  # parcels that arrived before the Switch, in sequence order
     held_bytes: int = 0
 
     def hold(self, parcel: Parcel) -> None:
-        """Keep a parcel until the Switch has come. One that was sent again is kept once."""
-        room = len(self.held) < HELD_MAX and self.held_bytes + len(parcel[6]) <= HELD_BYTES_MAX
-        if room and (not self.held or parcel[1] > self.held[-1][1]):
+        """Buffer a parcel until the Switch arrives, ignoring duplicates."""
+        fits = len(self.held) < HELD_MAX and self.held_bytes + len(parcel[6]) <= HELD_BYTES_MAX
+        if fits and (not self.held or parcel[1] > self.held[-1][1]):
             self.held.append(parcel)
             self.held_bytes += len(parcel[6])
 
     def take_held(self) -> list[Parcel]:
-        """The Switch has come: return what was kept."""
+        """Record the arrival of the Switch, and return the buffered parcels."""
         held, self.held, self.switched = self.held, [], True
         return held
 
 
 class DirectLinks:
-    """Those of one driver. Effects: DialNode, HangUp, SendByNode, and those of the links.
+    """The driver's side of its direct links. Effects: DialNode, HangUp, SendByNode, and those of Links.
 
     Args:
-        links: its Links (_core/links/reliable_link.py), one to each node there is a direct link to.
+        links: The underlying reliable links (_core/links/reliable_link.py), one per remote node.
     """
 
     def __init__(self, me: PeerID, effects: list[Effect], links: Links) -> None:
@@ -88,25 +93,25 @@ class DirectLinks:
         self._effects = effects
         self.links = links
         self._links_by_peer: dict[NodeID, DirectLink] = {}
-        self.open: dict[NodeID, bool] = {}  # {node: True} that is sent to by the new way
+        self.open: dict[NodeID, bool] = {}  # the set of nodes to which this driver sends directly
 
-    def offered(self, peer: PeerID, word: OfferDirectLink, now: float) -> None:
-        """A node that serves this driver may be dialled, unless there are enough of them."""
+    def offered(self, peer: PeerID, message: OfferDirectLink, now: float) -> None:
+        """Connect to a node that offers a direct link, unless DIRECT_LINKS_MAX has been reached."""
         del now
         node = peer[:NODE_ID_BYTES]
         self._forget(node)
         if len(self._links_by_peer) >= DIRECT_LINKS_MAX:
             return
-        self._links_by_peer[node] = DirectLink(word.token)
-        self._effects.append(DialNode(node, (word.host, word.port), word.token))
+        self._links_by_peer[node] = DirectLink(message.token)
+        self._effects.append(DialNode(node, (message.host, message.port), message.token))
 
     def _link(self, node: NodeID, token: bytes) -> DirectLink | None:
-        """Return the direct link to that node; None if the one with that token is over."""
+        """Return the direct link to a node, or None if the link with this token has ended."""
         link = self._links_by_peer.get(node)
         return link if link is not None and link.token == token else None
 
     def connected(self, node: NodeID, token: bytes, now: float) -> None:
-        """Our connection to that node, under that token, was made, or made anew."""
+        """Handle a new connection to a node. Only a link's first connection sends the Switch."""
         link = self._link(node, token)
         if link is not None:
             if node not in self.open:
@@ -115,28 +120,28 @@ class DirectLinks:
             self.links.reconnected(node, now)
 
     def send(self, to: PeerID, frame: bytes, now: float) -> None:
-        """Send a frame to a peer on a node that is open."""
+        """Send a frame directly to a peer, whose node must be in `open`."""
         self.links.send(to[:NODE_ID_BYTES], self.me, to, frame, now)
 
     def sends_directly(self, node: NodeID) -> bool:
-        """Whether that node sends by the new way."""
+        """Whether a node has switched to the direct link."""
         return node in self._links_by_peer and self._links_by_peer[node].switched
 
     def unsent(self, effect: Post | PostAck) -> None:
-        """There is no connection to post this on: it takes the old way."""
+        """Send a parcel or acknowledgement on the old route, because the link is disconnected."""
         link = self._links_by_peer.get(effect.node)
         if link is not None:
             self._effects.append(SendByNode(node_peer(effect.node), carry(link.token, effect)))
 
-    def switch(self, peer: PeerID, word: Switch, now: float) -> None:
-        """The last message by the old way has come."""
-        link = self._link(peer[:NODE_ID_BYTES], word.token)
+    def switch(self, peer: PeerID, message: Switch, now: float) -> None:
+        """Handle the node's Switch by delivering the buffered parcels."""
+        link = self._link(peer[:NODE_ID_BYTES], message.token)
         if link is not None:
             for parcel in link.take_held():
                 self.links.receive(peer[:NODE_ID_BYTES], *parcel, now)
 
     def parcel(self, node: NodeID, token: bytes, parcel: Parcel, now: float) -> None:
-        """A parcel came by the new way, under that token. Only those of that host are taken."""
+        """Receive a parcel from a direct link. It is ignored unless its source is on that node."""
         link = self._link(node, token)
         if link is None or parcel[0] or parcel[4][:NODE_ID_BYTES] != node:
             return
@@ -146,19 +151,19 @@ class DirectLinks:
             link.hold(parcel)
 
     def acknowledged(self, node: NodeID, token: bytes, epoch: int, ack: int, missing: bool, now: float) -> None:
-        """The node says which parcels arrived."""
+        """Handle an acknowledgement from the node."""
         if self._link(node, token) is not None and not epoch:
             self.links.acknowledged(node, epoch, ack, missing, now)
 
-    def carried(self, peer: PeerID, word: Carry, now: float) -> None:
-        """A parcel came by the old way, after the Switch, as there was no connection."""
+    def carried(self, peer: PeerID, message: Carry, now: float) -> None:
+        """Receive a parcel that took the old route because the link was disconnected."""
         node = peer[:NODE_ID_BYTES]
-        theirs = not word.seq or word.source[:NODE_ID_BYTES] == node
-        if self._link(node, word.token) is not None and not word.epoch and theirs:
-            take(self.links, node, word, now)
+        is_valid_source = not message.seq or message.source[:NODE_ID_BYTES] == node
+        if self._link(node, message.token) is not None and not message.epoch and is_valid_source:
+            take(self.links, node, message, now)
 
     def node_gone(self, node: NodeID) -> None:
-        """That node is dead to the driver's own node, and so to the driver."""
+        """Close the direct link to a node that the driver's own node has declared dead."""
         if node in self._links_by_peer:
             self._forget(node)
             self._effects.append(HangUp(node))
@@ -179,12 +184,12 @@ class DirectLinks:
 
 
 class OfferedLinks:
-    """Those of drivers elsewhere that one node offered.
+    """A node's side of the direct links that it has offered to remote drivers.
 
     Args:
-        node: its ID.
-        links: its links; a direct link is one of them, under its own name.
-        address: where it can be dialled, None if nowhere.
+        node: This node's ID.
+        links: The node's reliable links. Each direct link is one of them, keyed by its LinkName.
+        address: Returns the node's listening address, or None if it has none.
     """
 
     def __init__(
@@ -203,30 +208,30 @@ class OfferedLinks:
         self._address = address
         self._links_by_peer: dict[PeerID, DirectLink] = {}
         self._clients: dict[LinkName, PeerID] = {}
-        self.names: dict[PeerID, LinkName] = {}  # {client that is sent to by the new way: name of the link}
+        self.names: dict[PeerID, LinkName] = {}  # {client to which this node sends directly: name of the link}
 
     def offer(self, client: PeerID) -> None:
-        """Workers of this node are going to serve a driver elsewhere: it may dial this node. Once for each."""
+        """Offer a direct link, once, to a remote driver that this node's workers are about to serve."""
         address = self._address()
         if client not in self._links_by_peer and address is not None:
             link = self._links_by_peer[client] = DirectLink(self._rng.randbytes(TOKEN_BYTES))
             self._clients[LINK_NAME + link.token] = client
             self._effects.append(Send(client, OfferDirectLink(link.token, *address)))
 
-    def switch(self, client: PeerID, word: Switch, now: float) -> None:
-        """The client's last message by the old way has come. The answer is this node's last one."""
+    def switch(self, client: PeerID, message: Switch, now: float) -> None:
+        """Handle the client's Switch: reply with our own, and deliver the buffered parcels."""
         link = self._links_by_peer.get(client)
-        if link is None or link.token != word.token or link.switched:
+        if link is None or link.token != message.token or link.switched:
             return
         name = LINK_NAME + link.token
-        # Not an effect: nothing may leave by the new way before this took the old one.
+        # Queue the Switch on the old route now. A Send effect would be routed later, after `names` has changed.
         self._links.send(client[:NODE_ID_BYTES], self._me, client, encode(Switch(link.token)), now)
         self.names[client] = name
         for parcel in link.take_held():
             self._links.receive(name, *parcel, now)
 
     def parcel(self, name: LinkName, parcel: Parcel, now: float) -> None:
-        """A parcel came by the new way. Only the client's own are taken, and none of a link that has ended."""
+        """Receive a parcel from a direct link. It is ignored if the link has ended or its source is not the client."""
         client = self._clients.get(name)
         if client is None or parcel[0] or parcel[4] != client:
             return
@@ -237,26 +242,26 @@ class OfferedLinks:
             link.hold(parcel)
 
     def acknowledged(self, name: LinkName, epoch: int, ack: int, missing: bool, now: float) -> None:
-        """The client says which parcels arrived."""
+        """Handle an acknowledgement from the client."""
         if name in self._clients and not epoch:
             self._links.acknowledged(name, epoch, ack, missing, now)
 
     def unsent(self, effect: Post | PostAck, now: float) -> None:
-        """The client is not connected: this takes the old way."""
+        """Send a parcel or acknowledgement on the old route, because the client is disconnected."""
         client = self._clients.get(effect.node)
         if client is not None:
-            word = encode(carry(self._links_by_peer[client].token, effect))
-            self._links.send(client[:NODE_ID_BYTES], self._me, client, word, now)
+            message = encode(carry(self._links_by_peer[client].token, effect))
+            self._links.send(client[:NODE_ID_BYTES], self._me, client, message, now)
 
-    def carried(self, client: PeerID, word: Carry, now: float) -> None:
-        """A parcel came by the old way, after the Switch, as there was no connection."""
+    def carried(self, client: PeerID, message: Carry, now: float) -> None:
+        """Receive a parcel that took the old route because the link was disconnected."""
         link = self._links_by_peer.get(client)
-        theirs = not word.seq or word.source == client
-        if link is not None and link.token == word.token and not word.epoch and theirs:
-            take(self._links, LINK_NAME + link.token, word, now)
+        is_valid_source = not message.seq or message.source == client
+        if link is not None and link.token == message.token and not message.epoch and is_valid_source:
+            take(self._links, LINK_NAME + link.token, message, now)
 
     def client_gone(self, client: PeerID) -> None:
-        """A client is gone, or its node is dead to this one."""
+        """Drop the direct link of a client that has exited, or whose node was declared dead."""
         link = self._links_by_peer.pop(client, None)
         if link is not None:
             name = LINK_NAME + link.token

@@ -1,11 +1,12 @@
 """The reliable link between two nodes. It retransmits lost frames and delivers each once, in order.
 
-A TCP connection may be cut at any moment, and what was on it is lost silently. So frames are numbered, kept until
-they are acknowledged, and sent again. Everything above sees FIFO links that lose nothing, as on one host. A link ends
-only with the death of the member; one that comes back gets a new link, of a higher epoch, on which nothing old counts.
+A TCP connection can break at any moment and silently lose the data in flight. Frames are therefore sent as numbered
+*parcels*, which are kept and retransmitted until they are acknowledged. Higher layers see a lossless FIFO channel, as
+on one host. A link ends only when the member is declared dead. A member that returns gets a new link with a higher
+epoch, and parcels of earlier epochs are ignored.
 
-Sources: go-back-N with cumulative acknowledgement, RFC 793; a timeout that follows the round trip and doubles,
-RFC 6298; the youngest parcel as a probe, tail loss probes of RFC 8985.
+Sources: go-back-N with cumulative acknowledgement, RFC 793; an adaptive timeout with exponential backoff, RFC 6298; the
+newest parcel as a tail loss probe, RFC 8985.
 """
 
 import itertools
@@ -20,12 +21,12 @@ from zmesh._core.timers import Timers
 from zmesh._wire.ids import NODE_ID_BYTES, NodeID, PeerID
 
 WINDOW_BYTES = 8 * 1024 * 1024  # sent and not acknowledged: a round trip of 50 ms at 160 MB/s
-FRAGMENT_BYTES = 1024 * 1024  # one frame holds up everything behind it on the wire for as long as it takes
+FRAGMENT_BYTES = 1024 * 1024  # limits head-of-line blocking by a large frame
 CONGESTED_BYTES = 32 * 1024 * 1024  # waiting to be sent: no further work is taken over such a link
-ACK_DELAY_S = 0.02  # an answer mostly carries the acknowledgement; this is for when there is none
+ACK_DELAY_S = 0.02  # an acknowledgement waits this long for a reply to piggyback on
 ACK_FRAMES = 64
 ACK_BYTES = WINDOW_BYTES // 8
-RESEND_S = 0.5  # without progress, at least; doubles up to RESEND_MAX_S
+RESEND_S = 0.5  # minimum retransmission timeout; doubles up to RESEND_MAX_S
 RESEND_MAX_S = 2.0
 RESEND_ROUND_TRIPS = 8  # an overloaded mesh acknowledges late, and retransmissions would add to its load
 ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
@@ -33,7 +34,7 @@ ROUND_TRIP_GAIN = 1 / 8  # weight of a new sample. Source: RFC 6298
 # a handshake adds to that, the number doubles each time.
 REDIAL_RESENDS = 3
 REDIAL_RESENDS_MAX = 12
-RESEND_FRAMES = 16  # of the oldest, each time, and the youngest
+RESEND_FRAMES = 16  # a timeout retransmits this many of the oldest parcels, plus the newest
 CLOSED_MAX = 256  # links of dead nodes that are remembered, in case they come back
 
 
@@ -42,7 +43,7 @@ class Parcel:
     """One frame, or a fragment of one, until it is acknowledged."""
 
     seq: int
-    more: bool  # the next one continues it
+    more: bool  # more fragments of the same frame follow
     source: PeerID
     to: PeerID
     frame: bytes
@@ -55,19 +56,19 @@ class Link:
     node: NodeID
     epoch: int = 0
     open: bool = True
-    made: int = 0  # number of the last parcel made
+    made: int = 0  # the last sequence number assigned
     unsent: deque[Parcel] = field(default_factory=deque)
     unacked: deque[Parcel] = field(default_factory=deque)
     unsent_bytes: int = 0
     unacked_bytes: int = 0
-    delivered: int = 0  # number of the last parcel taken in, in order
+    delivered: int = 0  # the last sequence number received in order
     told: int = 0  # the last acknowledgement sent
-    owed_bytes: int = 0  # taken in since then
+    owed_bytes: int = 0  # bytes received since that acknowledgement
     fragments: list[bytes] = field(default_factory=list)
-    asked: bool = False  # told the other side that something is missing
+    asked: bool = False  # the current gap has been reported to the sender
     ack_timer: int = 0
     resend_timer: int = 0  # set while anything is unacknowledged, and a while after
-    progress_s: float = 0.0  # since when the same parcel has been the oldest one
+    progress_s: float = 0.0  # when the current retransmission timeout began
     backoff_s: float = 0.0  # the timeout after a retransmission, until the next progress
     stalled_s: float = 0.0  # the time of the first of these retransmissions
     resends: int = 0  # since the last progress or redial
@@ -75,13 +76,12 @@ class Link:
 
 
 class Links:
-    """The links of one node. Effects: Post and PostAck to the other side, Relay of what arrived, LinkEnded.
+    """The links of one node. Effects: Post and PostAck to transmit, Relay to deliver a frame, and LinkEnded.
 
     Args:
-        known: whether this node knows that one. A new member may send before gossip has told of it here. Its parcels
-        are not
-            taken, so it sends them again.
-        detours: is told about retransmissions.
+        known: Returns whether a node is a known member. A new member may send before gossip has announced it here. Its
+            parcels are then dropped, and it retransmits them.
+        detours: Notified of retransmissions.
     """
 
     def __init__(
@@ -96,33 +96,33 @@ class Links:
         self._timers = timers
         self._known = known
         self._detours = detours
-        self.resends = 0  # how often something was sent again
+        self.resends = 0  # number of retransmission timeouts
         self._round_trip_s = 0.0  # smoothed over all links, as most of them carry too little for an estimate
         self._links: dict[NodeID, Link] = {}
-        self._closed: dict[NodeID, bool] = {}  # {node: True} of links that ended, the first to end first
-        self._early: dict[NodeID, bool] = {}  # {node not known yet: True} of which something was not taken; old first
-        self._epoch = 0  # of a first link: above that of all that were forgotten, as one of these may come back
+        self._closed: dict[NodeID, bool] = {}  # the set of nodes whose links have ended, oldest first
+        self._early: dict[NodeID, bool] = {}  # the set of unknown nodes whose parcels were dropped, oldest first
+        self._epoch = 0  # initial epoch of new links; above any that a forgotten link used, because its node may return
 
     def _link(self, node: NodeID) -> Link:
         link = self._links.get(node)
         if link is None:
-            # What direct links have begins at 0: their names are never used again.
+            # Direct links always start at epoch 0, because their names are never reused.
             link = self._links[node] = Link(node, self._epoch if len(node) == NODE_ID_BYTES else 0)
         return link
 
     # Sending.
 
     def send(self, node: NodeID, source: PeerID, to: PeerID, frame: bytes, now: float) -> None:
-        """Have `frame` delivered to `to`, a peer on that node. To a dead node it is lost: its death is told."""
+        """Send `frame` to the peer `to` on a node. If the node is dead, drop it: the death is reported separately."""
         link = self._link(node)
         if not link.open:
             return
         for start in range(0, max(len(frame), 1), FRAGMENT_BYTES):
             link.made += 1
             more = start + FRAGMENT_BYTES < len(frame)
-            piece = frame[start : start + FRAGMENT_BYTES] if more or start else frame
-            link.unsent.append(Parcel(link.made, more, source, to, piece))
-            link.unsent_bytes += len(piece)
+            fragment = frame[start : start + FRAGMENT_BYTES] if more or start else frame
+            link.unsent.append(Parcel(link.made, more, source, to, fragment))
+            link.unsent_bytes += len(fragment)
         self._pump(link, now)
 
     def _pump(self, link: Link, now: float) -> None:
@@ -136,7 +136,9 @@ class Links:
             link.unacked_bytes += len(parcel.frame)
             self._post(link, parcel)
         if link.unacked and not link.resend_timer:
-            link.resend_timer = self._timers.set(now + self._timeout_s(link), lambda then: self._overdue(link, then))
+            link.resend_timer = self._timers.set(
+                now + self._timeout_s(link), lambda then: self._on_resend_timer(link, then)
+            )
 
     def _timeout_s(self, link: Link) -> float:
         return min(max(RESEND_S, RESEND_ROUND_TRIPS * self._round_trip_s, link.backoff_s), RESEND_MAX_S)
@@ -148,13 +150,13 @@ class Links:
             Post(link.node, link.epoch, parcel.seq, link.delivered, parcel.more, parcel.source, parcel.to, parcel.frame)
         )
 
-    def _overdue(self, link: Link, now: float) -> None:
-        """No progress for long: send the first again, and the last, which shows the other side what is missing."""
+    def _on_resend_timer(self, link: Link, now: float) -> None:
+        """On a timeout, retransmit the oldest parcels, and the newest so that the receiver can detect a gap."""
         link.resend_timer = 0
         due = link.progress_s + self._timeout_s(link)
         if link.open and link.unacked and now < due - 1e-6:
-            # There was progress since the timer was set: setting one anew for each parcel would cost more than this.
-            link.resend_timer = self._timers.set(due, lambda then: self._overdue(link, then))
+            # There was progress since the timer was set. Rearming it here is cheaper than doing so for every parcel.
+            link.resend_timer = self._timers.set(due, lambda then: self._on_resend_timer(link, then))
         elif link.open and link.unacked:
             self.resends += 1
             link.resends += 1
@@ -174,18 +176,18 @@ class Links:
                 self._detours.timed_out(link.node, now, now - link.stalled_s)
 
     def reconnected(self, node: NodeID, now: float) -> None:
-        """Our connection to that node was made anew: what was on the old one may be lost."""
+        """Retransmit after a reconnection, because data in flight on the old connection may be lost."""
         link = self._links.get(node)
         if link is not None and link.open:
-            self._again(link, now)
+            self._retransmit_all(link, now)
 
-    def _again(self, link: Link, now: float) -> None:
+    def _retransmit_all(self, link: Link, now: float) -> None:
         for parcel in link.unacked:
             self._post(link, parcel)
         self._pump(link, now)
 
     def congested(self, node: NodeID) -> bool:
-        """Whether so much waits for that node that nothing should be added without need."""
+        """Whether more than CONGESTED_BYTES are queued for a node, so that optional traffic should be avoided."""
         link = self._links.get(node)
         return link is not None and link.unsent_bytes > CONGESTED_BYTES
 
@@ -203,20 +205,20 @@ class Links:
         frame: bytes,
         now: float,
     ) -> None:
-        """Take a parcel. Relay follows if it is the next in order and completes its frame."""
+        """Receive a parcel, and emit Relay if it is the next in sequence and completes its frame."""
         link = self._current(node, epoch)
         if link is None:
             return
         self._acknowledged(link, ack, now)
         if seq <= link.delivered:
-            self._tell(link)  # it was sent again, so our acknowledgement got lost
+            self._send_ack(link)  # a duplicate, so our acknowledgement may have been lost
             if self._detours is not None:
                 self._detours.repeated(node, now)
             return
         if seq > link.delivered + 1:
             if not link.asked:
                 link.asked = True
-                self._tell(link, missing=True)
+                self._send_ack(link, missing=True)
             return
         link.delivered = seq
         link.asked = False
@@ -229,17 +231,17 @@ class Links:
                 link.fragments.clear()
             self._effects.append(Relay(source, to, frame))
         if link.delivered - link.told >= ACK_FRAMES or link.owed_bytes >= ACK_BYTES:
-            self._tell(link)
+            self._send_ack(link)
         elif not link.ack_timer:
             link.ack_timer = self._timers.set(now + ACK_DELAY_S, lambda then: self._ack_due(link))
 
     def acknowledged(self, node: NodeID, epoch: int, ack: int, missing: bool, now: float) -> None:
-        """The other side has everything up to `ack`; if `missing`, it saw that something after that got lost."""
+        """Handle a cumulative acknowledgement. `missing` reports a gap after `ack`, and triggers retransmission."""
         link = self._current(node, epoch)
         if link is not None:
             self._acknowledged(link, ack, now)
             if missing:
-                self._again(link, now)
+                self._retransmit_all(link, now)
 
     def _acknowledged(self, link: Link, ack: int, now: float) -> None:
         progress = False
@@ -262,7 +264,7 @@ class Links:
                 link.resend_timer = 0
             self._pump(link, now)
 
-    def _tell(self, link: Link, *, missing: bool = False) -> None:
+    def _send_ack(self, link: Link, *, missing: bool = False) -> None:
         link.told = link.delivered
         link.owed_bytes = 0
         self._effects.append(PostAck(link.node, link.epoch, link.delivered, missing))
@@ -270,9 +272,9 @@ class Links:
     def _ack_due(self, link: Link) -> None:
         link.ack_timer = 0
         if link.open and link.told < link.delivered:
-            self._tell(link)
+            self._send_ack(link)
 
-    # Beginnings and ends.
+    # Link lifecycle.
 
     def _current(self, node: NodeID, epoch: int) -> Link | None:
         """Return the link that a parcel of that epoch belongs to; None if that ended, or the node is not known."""
@@ -283,18 +285,19 @@ class Links:
             return None
         link = self._link(node)
         if epoch > link.epoch:
-            # The other side took this node for dead, and began anew: what was agreed before is over on both sides.
+            # The peer declared this node dead and started a new epoch, so both sides discard their shared state.
             if link.open and (link.made or link.delivered):
                 self._effects.append(LinkEnded(node))
             self._close(link)
             self._closed.pop(node, None)
             link = self._links[node] = Link(node, epoch)
         elif epoch < link.epoch == self._epoch and link.open and not (link.made or link.delivered):
-            self._tell(link)  # this node may have forgotten the link, which the other side cannot know
+            # Announce our epoch, because the peer may still be using a link that this node has forgotten.
+            self._send_ack(link)
         return link if link.open and epoch == link.epoch else None
 
     def died(self, node: NodeID) -> None:
-        """The member is dead: nothing of this link counts any more."""
+        """Close the link to a dead member, discard its queued parcels, and advance its epoch."""
         link = self._link(node)
         if link.open:
             self._close(link)
@@ -306,12 +309,12 @@ class Links:
                 self.forget(oldest)
 
     def came_back(self, node: NodeID) -> bool:
-        """A member is alive; returns whether this node had taken it for dead."""
+        """Open the link to a live member. Return whether this node had declared it dead."""
         link = self._link(node)
         link.open, before = True, link.open
         self._closed.pop(node, None)
         if self._early.pop(node, False):
-            self._tell(link, missing=True)
+            self._send_ack(link, missing=True)
         return not before
 
     def ended(self, node: NodeID) -> bool:
@@ -319,7 +322,7 @@ class Links:
         return node in self._closed
 
     def forget(self, node: NodeID) -> None:
-        """That NodeID will never be heard of again."""
+        """Discard all state of a link."""
         self._closed.pop(node, None)
         link = self._links.pop(node, None)
         if link is not None:
