@@ -1,7 +1,7 @@
 """Recovers lost gossip: nodes compare their tables, and contact members that were declared dead.
 
-A digest has a fingerprint for each of 256 buckets of the table. The receiver answers with its rows of the buckets that
-differ, and gets the sender's rows in turn. So any two tables become equal, however they came apart.
+A digest has a fingerprint for each of the table's 256 buckets. The receiver replies with its rows of the buckets that
+differ, and gets the sender's rows in return. Two tables therefore converge, however they diverged.
 _core/members/membership.py applies the rows.
 
 Source: anti-entropy of Demers et al., PODC 1987; redialling dead members: Serf.
@@ -20,17 +20,17 @@ from zmesh._wire.ids import NodeID
 
 
 class AntiEntropy:
-    """Digests and rows of one node."""
+    """The table comparisons of one node."""
 
     def __init__(
         self,
-        speaker: GossipSender,
+        sender: GossipSender,
         members: Members,
         limits: GossipLimits,
         rng: random.Random,
         timers: Timers,
     ) -> None:
-        self._sender = speaker
+        self._sender = sender
         self._members = members
         self._limits = limits
         self._rng = rng
@@ -44,40 +44,40 @@ class AntiEntropy:
         return Digest(self._sender.cluster, me.node, list(me.packed()), self._members.digest())
 
     def ask(self, node: NodeID, now: float) -> None:
-        """Compare tables with a node after a gap in what it published, once a second at most."""
+        """Compare tables with a node whose gossip we have missed, at most once per `ask_s`."""
         member = self._members.get(node)
         if member is not None and now - self._asked.get(node, -1e9) >= self._limits.ask_s:
             self._asked[node] = now
             self._sender.say(node, member.row.address, self.digest())
 
     def forget(self, node: NodeID) -> None:
-        """That node is not heard of any more."""
+        """Drop the state of a member that was removed from the table."""
         self._asked.pop(node, None)
 
     def tell_rows(self, node: NodeID, address: Address, buckets: list[int], *, answer: bool) -> None:
-        """Tell all rows of these buckets, in as many messages as it takes; `answer`: theirs are wanted too."""
+        """Send all rows of these buckets, split by size. With `answer`, request the peer's rows in return."""
         me = self._members.me.node
-        part: list[Any] = []
-        told: list[int] = []
+        batch_rows: list[Any] = []
+        batch_buckets: list[int] = []
         size = 0
         for bucket, rows in self._members.rows_of(buckets).items():
-            told.append(bucket)
+            batch_buckets.append(bucket)
             for row in rows:
                 packed = row.packed()
-                part.append(packed)
+                batch_rows.append(packed)
                 size += packed_bytes(packed)
             if size > self._limits.rows_bytes_max:
-                self._sender.say(node, address, Rows(self._sender.cluster, me, part, told, answer, True))
-                part, told, size = [], [], 0
-        self._sender.say(node, address, Rows(self._sender.cluster, me, part, told, answer, False))
+                self._sender.say(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, True))
+                batch_rows, batch_buckets, size = [], [], 0
+        self._sender.say(node, address, Rows(self._sender.cluster, me, batch_rows, batch_buckets, answer, False))
 
     def sync_soon(self, now: float) -> None:
-        """Compare tables with a member shortly: what was published before the subscription was there is lost."""
+        """Schedule a table comparison, to recover what was published before a new subscription took effect."""
         if not self._sync_timer:
             self._sync_timer = self._timers.set(now + self._rng.uniform(0.3, 0.8), self.compare)
 
     def compare(self, now: float) -> None:
-        """Compare tables with a living member, by chance."""
+        """Compare tables with a random live member."""
         del now
         self._timers.cancel(self._sync_timer)
         self._sync_timer = 0
@@ -86,7 +86,7 @@ class AntiEntropy:
             self._sender.say(node, self._members[node].row.address, self.digest())
 
     def redial(self, now: float) -> None:
-        """See whether a dead member is back: that is how the halves of a partition find each other."""
+        """Occasionally contact a random dead member, so that the two sides of a healed partition find each other."""
         del now
         rows = [self._members[node].row for node in self._members.dead]
         dead = [row.node for row in rows if row.state == DEAD and not row.relay]
@@ -95,21 +95,21 @@ class AntiEntropy:
             self._sender.say(node, self._members[node].row.address, self.digest())
 
     def knock(self, seeds: list[Address], now: float) -> None:
-        """Try a seed at which no member is."""
+        """Send a digest to a random seed address that has no live member."""
         del now
         others = [seed for seed in seeds if self._members.at(seed) is None]
         if others:
             self._sender.say(b"", self._rng.choice(others), self.digest())
 
     def outdated(self, now: float) -> list[NodeID]:
-        """Return the members that may be forgotten: dead or gone for long, or one of too many."""
+        """Return the dead or departed members whose rows have expired or exceed the size limit."""
         limits = self._limits
-        found: list[NodeID] = []
-        for table, seconds, most in (
+        outdated: list[NodeID] = []
+        for table, seconds, count_max in (
             (self._members.dead, limits.dead_s, limits.dead_max),
             (self._members.left, limits.tombstone_s, limits.members_max),
         ):
             old = {node: True for node, since in table.items() if now - since > seconds}
-            extra = max(0, len(table) - len(old) - most)
-            found += [*old, *[node for node in table if node not in old][:extra]]
-        return found
+            extra = max(0, len(table) - len(old) - count_max)
+            outdated += [*old, *[node for node in table if node not in old][:extra]]
+        return outdated

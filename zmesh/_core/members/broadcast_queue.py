@@ -1,6 +1,7 @@
 """The rate-limited queue of rumours that a node has yet to forward, ordered by importance and then newest first.
 
-Knows sizes and urgency, not what a rumour says. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest first.
+The queue sees only each rumour's size and urgency. Source: memberlist #159, ALIVE before SUSPECT and DEAD, newest
+first.
 """
 
 from typing import Any
@@ -9,11 +10,11 @@ from zmesh._core.members.limits import GossipLimits
 
 LIFE, GONE, DEATH, DOUBT, DETAIL = range(5)  # urgencies: alive or refuted, left, dead, suspected, anything else
 
-_FRAME_OVERHEAD = 64  # code, cluster, node, seq and the array around the rumours: at most
+_FRAME_OVERHEAD = 64  # upper bound for the message code, cluster, node, seq and array header
 
 
 class BroadcastQueue:
-    """What is to be published; of two rumours with one key only the newer."""
+    """Rumours waiting to be published. A new one replaces a queued one with the same key and urgency."""
 
     def __init__(self, limits: GossipLimits) -> None:
         self._limits = limits
@@ -39,22 +40,22 @@ class BroadcastQueue:
             self.dropped += 1
 
     def take(self, now: float) -> list[list[Any]]:
-        """Return the rumours to publish now, one list a frame."""
+        """Remove and return as many rumours as the token bucket allows, grouped into frames."""
         limits = self._limits
         self._tokens = min(limits.rumours_per_s, self._tokens + (now - self._refilled_s) * limits.rumours_per_s)
         self._refilled_s = now
         frames: list[list[Any]] = []
-        room = 0
+        bytes_left = 0
         for queue in self._queues:
             while queue and self._tokens >= 1.0:
                 size, rumour = queue.pop(next(reversed(queue)))
                 self._count -= 1
                 self._tokens -= 1.0
-                if not frames or size > room:
+                if not frames or size > bytes_left:
                     frames.append([])
-                    room = limits.frame_bytes_max - _FRAME_OVERHEAD
+                    bytes_left = limits.frame_bytes_max - _FRAME_OVERHEAD
                 frames[-1].append(rumour)
-                room -= size
+                bytes_left -= size
         return frames
 
     def wait_s(self) -> float:

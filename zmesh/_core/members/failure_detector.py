@@ -1,9 +1,12 @@
 """Detects members that have been silent for too long, and decides when a suspect is declared dead.
 
-Silence alone is no accusation: a ping must go unanswered too. A suspicion ends with evidence of life, or after a time
-that is long at first and shrinks with each node that suspects the same member. A node that hears hardly any member
-doubts itself. Several false alarms or delays of its own loop are a sign of overload, to which further alarms would
-add: then it waits longer. _core/members/membership.py applies the verdict to the table.
+A silent member is suspected only after it also fails to reply to a ping. The suspicion ends with evidence that the
+member is alive, or with a timeout. That timeout starts long and shrinks as other nodes confirm the suspicion.
+
+The detector also allows for faults of its own node. A node that receives heartbeats from fewer than half of its
+publishers withholds its suspicions for a while. Repeated false alarms or event loop lags indicate overload, which
+further suspicions would worsen, so they lengthen the timeouts. _core/members/membership.py applies the result to the
+table.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, Dadgar et al. 2018 (arXiv 1707.00788); memberlist's suspicion.go.
 """
@@ -16,68 +19,69 @@ from zmesh._base.dataclass import dataclass
 from zmesh._core.members.limits import GossipLimits
 from zmesh._wire.ids import NodeID
 
-_SMOOTHING = 0.125  # of the gaps between heartbeats. Source: RFC 6298
+_SMOOTHING = 0.125  # weight of a new sample of the heartbeat interval. Source: RFC 6298
 
 
 @dataclass(slots=True)
 class Pulse:
-    """What this node has heard of one publisher itself."""
+    """Heartbeat statistics of one member that this node monitors directly."""
 
     heard_s: float
     seq: int = 0
-    gap_s: float = 1.0  # mean between two messages
+    gap_s: float = 1.0  # mean interval between messages
     spread_s: float = 0.1  # mean deviation from that
-    ping: int = 0  # number of the ping under way, 0 if none
-    guest: bool = False  # the silence of a guest does not show that this node is deaf
+    ping: int = 0  # number of the outstanding ping, or 0
+    guest: bool = False  # guests are excluded when this node judges its own connectivity
 
 
 @dataclass(slots=True)
 class Suspicion:
-    """One suspect."""
+    """The state of one suspected member."""
 
     inc: int
-    seq: int  # the last that the first accuser had heard
+    seq: int  # the suspect's last sequence number that the first accuser had received
     since_s: float
     accusers: dict[NodeID, bool] = field(default_factory=dict)
-    refused: bool = False  # a node was refused when it dialled
+    refused: bool = False  # some node's connection attempt was refused
     timer: int = 0
 
 
 class FailureDetector:
-    """Pulses, suspicions and our own health."""
+    """Tracks heartbeats, suspicions and this node's own health."""
 
     def __init__(self, limits: GossipLimits) -> None:
         self._limits = limits
         self.pulses: dict[NodeID, Pulse] = {}
         self.suspicions: dict[NodeID, Suspicion] = {}
-        self.health = 0  # 0: sound; each point makes this node more patient
+        self.health = 0  # Lifeguard's local health score: 0 is healthy, and each point lengthens the timeouts
         self._false_alarms: dict[NodeID, float] = {}  # {suspect that turned out to be alive: when}
-        self._lags: deque[float] = deque(maxlen=limits.patience_max * limits.false_alarms_per_step)  # when
-        self.hears_s = 0.0  # when this node last heard at least half of the members it should
+        # Times of recent event loop lags.
+        self._lags: deque[float] = deque(maxlen=limits.patience_max * limits.false_alarms_per_step)
+        self.hears_s = 0.0  # when this node last had recent messages from at least half of its publishers
 
-    # Hearing.
+    # Heartbeats.
 
     def start(self, now: float) -> None:
-        """This node joins: until now there was nothing to hear."""
+        """Start the clock, so that the time before joining does not count as silence."""
         self.hears_s = now
 
     def watch(self, node: NodeID, now: float) -> None:
-        """This node subscribes to a member from now on."""
+        """Start monitoring a member that this node has subscribed to."""
         self.pulses[node] = Pulse(now)
 
     def watch_guest(self, guest: NodeID, now: float, *, ours: bool) -> None:
-        """Only its relay hears a guest; `ours`: that is this node, now."""
+        """Monitor a guest if this node is its relay (`ours`), and stop monitoring it otherwise."""
         if not ours:
             self.unwatch(guest)
         elif guest not in self.pulses:
             self.pulses[guest] = Pulse(now, guest=True)
 
     def unwatch(self, node: NodeID) -> None:
-        """This node does not subscribe to a member any longer."""
+        """Stop monitoring a member."""
         self.pulses.pop(node, None)
 
     def published(self, node: NodeID, seq: int, now: float) -> bool:
-        """Note a publication; returns whether some before it got lost."""
+        """Record a member's publication. Return whether its sequence number shows that earlier ones were lost."""
         pulse = self.pulses.get(node)
         if pulse is None or not seq:
             return False
@@ -90,48 +94,52 @@ class FailureDetector:
         return lost
 
     def check_hearing(self, now: float) -> None:
-        """Once a heartbeat: note whether this node hears at least half of the members it should."""
+        """Record whether at least half of the publishers have sent recently. Called once per heartbeat."""
         recent = now - 1.6 * self._limits.heartbeat_s
         heard = [pulse.heard_s >= recent for pulse in self.pulses.values() if not pulse.guest]
         if 2 * sum(heard) >= len(heard):
             self.hears_s = now
 
     def rx_age(self, now: float) -> float:
-        """Return for how many seconds this node has heard less than half."""
+        """Return the seconds since this node was last receiving from at least half of its publishers."""
         return max(0.0, now - self.hears_s)
 
     def deaf(self, now: float) -> bool:
-        """Whether this node hears so little that the silence of others may be its own fault."""
+        """Whether this node receives so little that the fault may be in its own connectivity."""
         return self.rx_age(now) > self._limits.deaf_s
 
     def may_accuse(self, now: float) -> bool:
-        """Whether this node may accuse others: not while it is going deaf, again once it must be alone."""
+        """Whether this node may suspect others.
+
+        It may not when most publishers have gone silent, because its own connectivity is then the likely cause. After
+        `alone_s` it assumes that it is partitioned, and may suspect them again.
+        """
         age = self.rx_age(now)
         if sum(not pulse.guest for pulse in self.pulses.values()) <= 1:
-            return True  # there is no other member to judge our hearing by
+            return True  # there is no second publisher to compare with
         return age <= self._limits.hard_of_hearing_s or age > self._limits.alone_s
 
     def silent(self, now: float) -> list[NodeID]:
         """Return the members to ping: those silent for longer than usual."""
         limits = self._limits
-        found, factor = [], self.timeout_factor(now)
+        silent, factor = [], self.timeout_factor(now)
         for node, pulse in self.pulses.items():
-            patience = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
+            timeout_s = max(limits.silence_s, pulse.gap_s + limits.silence_sigmas * 1.25 * pulse.spread_s)
             # The first message of a publisher comes only after a handshake, which is slow when many nodes join.
             times = factor if pulse.seq or pulse.guest else max(factor, limits.patience_max)
-            if not pulse.ping and now - pulse.heard_s > patience * times:
-                found.append(node)
-        return found
+            if not pulse.ping and now - pulse.heard_s > timeout_s * times:
+                silent.append(node)
+        return silent
 
     def fresh(self, node: NodeID, seq: int, now: float) -> bool:
-        """Whether this node heard more of a member than its accuser, and lately."""
+        """Whether this node has just received a message from a member that is newer than the accuser's `seq`."""
         pulse = self.pulses.get(node)
         return pulse is not None and pulse.seq > seq and now - pulse.heard_s < self._limits.silence_s / 2
 
     # Health.
 
     def change_health(self, change: int) -> None:
-        """Change the health of this node: by 1 if a sign says that it is slow, by -1 if one says that it is not."""
+        """Adjust the health score: by 1 on evidence that this node is slow, by -1 on evidence that it is not."""
         self.health = min(self._limits.health_max, max(0, self.health + change))
 
     def false_alarm(self, node: NodeID, now: float) -> None:
@@ -139,7 +147,7 @@ class FailureDetector:
         self._false_alarms[node] = now
 
     def lagged(self, now: float) -> None:
-        """The loop of this node has run late."""
+        """Record that this node's event loop ran late."""
         self.change_health(1)
         self._lags.append(now)
 
@@ -148,7 +156,7 @@ class FailureDetector:
         return max(1 + self.health, self.patience(now))
 
     def patience(self, now: float) -> int:
-        """Return the factor by which recent false alarms and lags lengthen silences and suspicions."""
+        """Return the factor by which recent false alarms and lags lengthen the silence and suspicion timeouts."""
         limits = self._limits
         oldest_s = now - limits.false_alarm_s
         if self._false_alarms:
@@ -164,15 +172,15 @@ class FailureDetector:
         return suspicion
 
     def clear(self, node: NodeID) -> Suspicion | None:
-        """Do not suspect a member any longer."""
+        """Remove and return a member's suspicion, if any."""
         return self.suspicions.pop(node, None)
 
     def deadline(self, suspicion: Suspicion, members: int, *, guest: bool = False) -> float:
-        """Return when the suspect is dead if nothing speaks for it.
+        """Return when a suspect will be declared dead, unless there is evidence that it is alive.
 
         Args:
-            members: of the mesh, this node included.
-            guest: only its relay hears it, and it may be looking for another.
+            members: The size of the mesh, including this node.
+            guest: The suspect is a guest. Only its relay monitors it, and it needs time to find a new one.
         """
         limits = self._limits
         if guest:
@@ -180,10 +188,10 @@ class FailureDetector:
         confirmations = len(suspicion.accusers) - 1
         if suspicion.refused and (confirmations >= 1 or members <= 2):
             return suspicion.since_s + limits.fast_s
-        least = limits.suspicion_s * max(1.0, math.log10(members))
+        min_s = limits.suspicion_s * max(1.0, math.log10(members))
         wanted = 0 if members <= limits.lonely_members else limits.confirmations
-        most = least * (limits.suspicion_max_factor if wanted else 1.0)
+        max_s = min_s * (limits.suspicion_max_factor if wanted else 1.0)
         if not wanted:
-            return suspicion.since_s + least
+            return suspicion.since_s + min_s
         shrunk = math.log(confirmations + 1) / math.log(wanted + 1)
-        return suspicion.since_s + max(least, most - (most - least) * shrunk)
+        return suspicion.since_s + max(min_s, max_s - (max_s - min_s) * shrunk)

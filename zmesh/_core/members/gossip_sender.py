@@ -15,7 +15,7 @@ class GossipSender:
     """The gossip that one node sends.
 
     Attributes:
-        seq: of what was published last.
+        seq: The sequence number of the latest publication.
     """
 
     def __init__(
@@ -28,11 +28,11 @@ class GossipSender:
         self._timers = timers
         self._rumours = BroadcastQueue(limits)
         self._timer = 0
-        self._over = False
+        self._has_left = False
         self.seq = 0
 
     def say(self, node: NodeID, address: Address, message: Any) -> None:
-        """Send a message to the node at an address, whichever it is."""
+        """Send a message to an address. `node` is b"" if its ID is not known."""
         self._effects.append(SendGossip(node, address, message))
 
     def say_to(self, node: NodeID, message: Any) -> None:
@@ -42,26 +42,26 @@ class GossipSender:
             self.say(node, member.row.address, message)
 
     def redial(self, node: NodeID) -> None:
-        """Have the connection to a node made anew."""
+        """Reconnect to a node."""
         self._effects.append(Redial(node))
 
     def spread(self, urgency: int, key: Any, rumour: Any, now: float) -> None:
-        """Have a rumour published with others that come in the next moment."""
+        """Queue a rumour. Rumours queued within `coalesce_s` are published together."""
         self._rumours.add(urgency, key, rumour, packed_bytes(rumour, DEPTH_MAX + 1))  # it wraps a row or a load
         if not self._timer:
             self._timer = self._timers.set(now + self._limits.coalesce_s, self.flush)
 
     def spread_row(self, urgency: int, row: Row, now: float) -> None:
-        """Have the row of a member published with others that come in the next moment."""
+        """Queue a member's row as a rumour."""
         self.spread(urgency, row.node, rumour_of(row), now)
 
     def flush(self, now: float) -> None:
-        """Publish the rumours there are, as far as the limit for each second allows."""
+        """Publish the queued rumours, up to the rate limit."""
         self._timers.cancel(self._timer)
         self._timer = 0
         for rumours in self._rumours.take(now):
             self.publish(rumours)
-        if len(self._rumours) and not self._over:
+        if len(self._rumours) and not self._has_left:
             self._timer = self._timers.set(now + self._rumours.wait_s(), self.flush)
 
     def publish(self, rumours: list[Any]) -> None:
@@ -76,8 +76,8 @@ class GossipSender:
         self._effects.append(Publish(Heartbeat(self.cluster, me.node, self.seq, me.inc, rx_age_s, load)))
 
     def end(self) -> None:
-        """This node has left: what is not published by now never will be."""
-        self._over = True
+        """Stop rescheduling rate-limited rumours, because this node has left."""
+        self._has_left = True
 
     def check(self) -> None:
         """Verify the tables; for tests and the simulator."""

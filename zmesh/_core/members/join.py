@@ -17,21 +17,21 @@ class Joiner:
 
     def __init__(
         self,
-        speaker: GossipSender,
+        sender: GossipSender,
         members: Members,
         limits: GossipLimits,
         rng: random.Random,
         effects: list[Effect],
         timers: Timers,
     ) -> None:
-        self._sender = speaker
+        self._sender = sender
         self._members = members
         self._limits = limits
         self._rng = rng
         self._effects = effects
         self._timers = timers
         self._seeds: list[Address] = []
-        self._referred = 0  # timer: when to ask one that a busy member named
+        self._referral_timer = 0  # for contacting an address from a Busy reply
         self.joined = False
 
     def start(self, seeds: list[Address], now: float) -> None:
@@ -61,7 +61,7 @@ class Joiner:
             self._sender.say(b"", address, Join(self._sender.cluster, me.node, list(me.packed())))
 
     def answered(self) -> bool:
-        """A member told its table; returns whether it was the first to."""
+        """Mark this node as joined. Return False if it had joined already."""
         if self.joined:
             return False
         self.joined = True
@@ -69,23 +69,25 @@ class Joiner:
         return True
 
     def refused(self, message: JoinRefused) -> None:
-        """A member refuses this node."""
+        """Report that a member has refused this node's Join."""
         if message.to == self._members.me.node and not self.joined:
             # A member without a version has protocol 1, and its own explanation names no release.
             why = message.why if message.version else different_release(__version__, FIRST_VERSION)
             self._effects.append(Joined(refused=why))
 
     def busy(self, message: Busy, now: float) -> None:
-        """A member has too many to answer: ask one of the others it names, in a while."""
+        """Handle Busy from an overloaded member: after a random delay, try one of the addresses that it suggests."""
         limits = self._limits
-        found = [address for raw in message.ask[: limits.busy_addresses] if (address := parse_address(raw))]
-        if found and not self._referred:
-            most_s = min(limits.join_jitter_s, message.members * limits.join_jitter_per_member_s)
-            address = self._rng.choice(found)
-            self._referred = self._timers.set(
-                now + limits.push_pull_window_s + self._rng.uniform(0, most_s), lambda then: self._ask_other(address)
+        addresses = [address for raw in message.ask[: limits.busy_addresses] if (address := parse_address(raw))]
+        if addresses and not self._referral_timer:
+            jitter_max_s = min(limits.join_jitter_s, message.members * limits.join_jitter_per_member_s)
+            address = self._rng.choice(addresses)
+            self._referral_timer = self._timers.set(
+                now + limits.push_pull_window_s + self._rng.uniform(0, jitter_max_s),
+                lambda then: self._ask_other(address),
             )
 
     def _ask_other(self, address: Address) -> None:
-        self._referred = 0  # one at a time: each answer that names three to ask would make a flood of it
+        # One referral at a time: following every address of every Busy would multiply the requests.
+        self._referral_timer = 0
         self._ask(address)

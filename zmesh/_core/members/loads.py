@@ -4,9 +4,10 @@ A heartbeat reaches the subscribers of a node. Where those are not all members, 
 end of a backlog at once, and other changes at a limited rate, in one batch with each heartbeat. Flooding a change of
 every member costs the square of their number, so *minor* changes, on which no decision depends, wait much longer.
 
-Under a program with nested tasks, most members have a backlog. A node passes on only a few of each program and shape at
-a time. An idle node then still hears of enough of them, and the traffic of a node does not grow with the mesh. Only the
-first start and the last end of each kind are passed on at once; the others wait for the next heartbeat.
+When a program has nested tasks, most members have a backlog. A node forwards only a few backlogs at a time for each
+program and shape. An idle node still learns of enough of them, and a node's traffic does not grow with the mesh. For
+each program and shape, only the first backlog to start and the last to end are forwarded at once. The other starts and
+ends wait for the next heartbeat.
 """
 
 import random
@@ -33,13 +34,13 @@ def _major_part(load: dict[str, Any]) -> list[Any]:
 
 
 class Loads:
-    """Loads of one node and of those it knows.
+    """The load of this node, and the gossip about other members' loads.
 
     Args:
-        tell: publishes our own load now.
-        pass_on: floods a member's: (node, seq, load, urgent, now).
-        warn: told of what was dropped.
-        heard: called with (node, load, now) when a member told a newer load.
+        publish: Publishes this node's load immediately.
+        forward: Floods a member's load. Called with (node, seq, load, urgent, now).
+        warn: Called when an invalid load is dropped.
+        heard: Called with (node, load, now) when a member reports a newer load.
 
     Attributes:
         own: the load of this node.
@@ -51,8 +52,8 @@ class Loads:
         limits: GossipLimits,
         rng: random.Random,
         timers: Timers,
-        tell: Callable[[float], None],
-        pass_on: Callable[[NodeID, int, dict[str, Any], bool, float], None],
+        publish: Callable[[float], None],
+        forward: Callable[[NodeID, int, dict[str, Any], bool, float], None],
         warn: Callable[[str], None],
         heard: Callable[[NodeID, dict[str, Any], float], None],
     ) -> None:
@@ -60,26 +61,26 @@ class Loads:
         self._limits = limits
         self._rng = rng
         self._timers = timers
-        self._tell = tell
-        self._pass_on = pass_on
+        self._publish = publish
+        self._forward = forward
         self._warn = warn
         self._heard = heard
         self.own: dict[str, Any] = {}
-        self._told_s = -1e9
+        self._published_s = -1e9
         self._timer = 0
         self._seen: dict[NodeID, int] = {}  # {member: seq of its last rumour}
-        # {member whose backlog was passed on: (when, its programs and shapes)}
+        # {member whose backlog was forwarded: (when, its programs and shapes)}
         self._backlogs: dict[NodeID, tuple[float, list[Any]]] = {}
         # {member: (seq, load, urgent)} to pass on with a heartbeat. The start and the end of a backlog stay marked as
         # urgent, or receivers would flood them like any other change, beyond the limited rate.
         self._batch: dict[NodeID, tuple[int, dict[str, Any], bool]] = {}
-        self._floods_due = 0  # of our own load
+        self._floods_due = 0  # how many more times this node's load must be flooded
         self._has_changed = False  # since it was last flooded
         self._next_flood_s: float | None = None
         self._turn = 0
 
     def set(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
-        """Take our own load; too large a one is cut down to what others act on."""
+        """Set this node's load. If it exceeds `load_bytes_max`, drop the least important fields."""
         limits = self._limits
         backlog = list(load.get("backlog", ()))
         for dropped in (("kept",), ("work", "groups"), ("stalled",), ("problem",)):
@@ -97,13 +98,13 @@ class Loads:
                 self._floods_due = limits.load_floods
         self.own = load
         if urgent and not self._timer:
-            at = max(now + limits.coalesce_s / 2, self._told_s + limits.load_news_s / 5)
+            at = max(now + limits.coalesce_s / 2, self._published_s + limits.load_news_s / 5)
             self._timer = self._timers.set(at, self._fire)
 
     def _fire(self, now: float) -> None:
         self._timer = 0
-        self._told_s = now
-        self._tell(now)
+        self._published_s = now
+        self._publish(now)
 
     def member_joined(self) -> None:
         """Flood our own load again, for a member that has not heard it."""
@@ -111,11 +112,11 @@ class Loads:
             self._floods_due = self._limits.load_floods
 
     def flood(self, seq: int, now: float) -> None:
-        """Pass on the batch of loads that are not urgent, and our own as of publication `seq` if it has changed."""
+        """Forward the batched loads, and flood this node's load, numbered `seq`, if it is due."""
         limits = self._limits
-        if self.own.get("backlog") and now - self._told_s >= limits.backlog_repeat_s:
-            self._told_s = now
-            self._pass_on(self._members.me.node, seq, self.own, True, now)
+        if self.own.get("backlog") and now - self._published_s >= limits.backlog_repeat_s:
+            self._published_s = now
+            self._forward(self._members.me.node, seq, self.own, True, now)
         # Members take turns, as a program changes the loads of all at the same moment.
         period_s = self._members.living / limits.load_changes_per_s
         if self._next_flood_s is None:
@@ -126,13 +127,13 @@ class Loads:
             self._turn = (self._turn + 1) % limits.minor_change_turns
             if self._floods_due or (self._has_changed and not self._turn):
                 self._floods_due, self._has_changed = max(0, self._floods_due - 1), False
-                self._pass_on(self._members.me.node, seq, self.own, False, now)
+                self._forward(self._members.me.node, seq, self.own, False, now)
         for node, rumour in self._batch.items():
-            self._pass_on(node, *rumour, now)
+            self._forward(node, *rumour, now)
         self._batch.clear()
 
     def take(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> bool:
-        """Take the load that a member sent in its publication `seq`; returns whether it is new."""
+        """Store the load from a member's publication `seq`. Return whether it was valid and new."""
         member = self._members.get(node)
         if member is None or not member.alive or member.load_seq >= seq:
             return False
@@ -145,7 +146,7 @@ class Loads:
         return True
 
     def news(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
-        """Take a load that other members passed on, and pass it on once."""
+        """Handle a flooded load, and forward it at most once."""
         if self._seen.get(node, -1) >= seq or node not in self._members:
             return
         self._seen[node] = seq
@@ -153,20 +154,23 @@ class Loads:
             parsed: dict[str, Any] | None = self._members[node].load
         else:  # even if a heartbeat has overtaken the rumour, members further on still need it
             parsed = parse_load(load, self._limits.load_bytes_max) if self._members[node].alive else None
-        if parsed is None or self._pass_backlog_on(node, seq, parsed, now):
+        if parsed is None or self._forward_backlog(node, seq, parsed, now):
             return
         if not (urgent or parsed.get("backlog")):
             self._batch[node] = (seq, load, False)
 
     def catch_up(self, node: NodeID, now: float) -> None:
-        """After a heartbeat of a member: pass on the start or the end of its backlog, if that has not happened."""
+        """After a member's heartbeat, forward the start or end of its backlog if that has not been done."""
         member = self._members[node]
         behind = bool(member.load.get("backlog")) != (node in self._backlogs)
-        if behind and self._pass_backlog_on(node, member.load_seq, member.load, now):
+        if behind and self._forward_backlog(node, member.load_seq, member.load, now):
             self._seen[node] = member.load_seq
 
-    def _pass_backlog_on(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
-        """Pass on a backlog unless enough like it were, and the end of one that was. Return whether it happened."""
+    def _forward_backlog(self, node: NodeID, seq: int, load: dict[str, Any], now: float) -> bool:
+        """Forward a backlog, or the end of one that was forwarded. Return whether anything was queued.
+
+        A new backlog is skipped if `backlogs_passed_on` others already cover each of its programs and shapes.
+        """
         kinds = [(job, shape_key(shape)) for shape, _, job in load.get("backlog", ())]
         _, before = self._backlogs.pop(node, (now, []))
         if not (before or kinds):
@@ -178,17 +182,19 @@ class Loads:
             self._backlogs[node] = (now, kinds)
         self._batch[node] = (seq, load, True)
         if not others:
-            self._pass_on(node, *self._batch.pop(node), now)
+            self._forward(node, *self._batch.pop(node), now)
         return True
 
     def _count_alike(self, kinds: list[Any], now: float) -> int:
-        """Return how many of the backlogs that were passed on include the rarest of these kinds."""
+        """Count the forwarded backlogs for each (program, shape) in `kinds`, and return the lowest count."""
         oldest_s = now - 2 * self._limits.backlog_repeat_s
-        self._backlogs = {node: one for node, one in self._backlogs.items() if one[0] >= oldest_s}
+        self._backlogs = {
+            node: backlog_entry for node, backlog_entry in self._backlogs.items() if backlog_entry[0] >= oldest_s
+        }
         return min(sum(kind in passed for _, passed in self._backlogs.values()) for kind in kinds)
 
     def forget(self, node: NodeID) -> None:
-        """That node is not heard of any more."""
+        """Drop the state of a member that was removed from the table."""
         self._seen.pop(node, None)
         self._backlogs.pop(node, None)
         self._batch.pop(node, None)

@@ -1,8 +1,8 @@
 """The table of members: rows, loads, the order on the ring, and fingerprints to compare tables by.
 
-A table is a shared base, which is never changed, and its own differences. So thousands of tables in one process
-(tests/sim) cost only what they differ by. `merge` decides which of two rows wins. It is a join of a semilattice: every
-order of arrival ends in the same table.
+A table is an overlay on a shared, immutable base, so thousands of tables in one process (tests/sim) use memory only for
+their differences. `merge` decides which of two rows wins. It is commutative, associative and idempotent (a semilattice
+join), so rows produce the same table in whatever order they arrive.
 
 Source: merge rule of SWIM 4.2, with the subject's own LEFT above all.
 """
@@ -19,8 +19,8 @@ from zmesh._wire.gossip import BUCKETS, DEAD, FINGERPRINT_BYTES, LEFT, Row
 from zmesh._wire.ids import NodeID
 
 _WORD = 2**64 - 1
-_RANK = (0, 2, 3, 1, 4)  # of ALIVE, SUSPECT, DEAD, LEAVING, LEFT at one incarnation
-_DRAWS = 16  # before a scan: half of a table may be dead
+_RANK = (0, 2, 3, 1, 4)  # precedence of ALIVE, SUSPECT, DEAD, LEAVING, LEFT at the same incarnation
+_DRAWS = 16  # random draws before falling back to a scan; half of a table may be dead
 
 
 def _canonical(value: Any) -> str:
@@ -32,9 +32,10 @@ def _canonical(value: Any) -> str:
 
 
 def merge(one: Row, other: Row) -> Row:
-    """Return which of two rows of a member counts: LEFT, else the higher incarnation, else the worse state.
+    """Return the winner of two rows of a member: LEFT, else the higher incarnation, else the worse state.
 
-    Rows that differ in nothing but their contents are a fault of some node; the same one must win everywhere.
+    Only a faulty node produces different rows with the same incarnation and state. The tie is still broken
+    deterministically, so that all tables agree.
     """
     left, right = (one.state == LEFT, one.inc, _RANK[one.state]), (other.state == LEFT, other.inc, _RANK[other.state])
     if left == right and one != other:
@@ -43,12 +44,12 @@ def merge(one: Row, other: Row) -> Row:
 
 
 def bucket_of(node: NodeID) -> int:
-    """Return the bucket a member is compared in."""
+    """Return a member's bucket in the digest."""
     return (int.from_bytes(node, "big") * 0x9E3779B97F4A7C15 & _WORD) >> 56
 
 
 def fingerprint(row: Row) -> int:
-    """Return 64 bits that differ if two tables hold different rows of a member; the gone count as unknown."""
+    """Return a 64-bit hash of a row's ID, incarnation and state. It is 0 for dead and departed members."""
     if not row.alive:
         return 0
     word = int.from_bytes(row.node, "big") ^ (row.inc * 0xC2B2AE3D27D4EB4F + row.state * 0x165667B19E3779F9 + 1) & _WORD
@@ -59,12 +60,12 @@ def fingerprint(row: Row) -> int:
 
 @dataclass(slots=True)
 class Member:
-    """One member as this node knows it; to be read only."""
+    """This node's view of one member. Callers must not modify it."""
 
     row: Row
-    load: dict[str, Any] = field(default_factory=dict)  # last heard; {} if never
-    load_seq: int = -1  # of the message that told it
-    load_s: float = 0.0  # when that came
+    load: dict[str, Any] = field(default_factory=dict)  # the latest reported load, or {}
+    load_seq: int = -1  # sequence number of the message that carried it
+    load_s: float = 0.0  # when it arrived
 
     @property
     def alive(self) -> bool:
@@ -95,20 +96,21 @@ class Members(Mapping[NodeID, Member]):
     def __init__(self, me: Row, base: BaseTable | None = None) -> None:
         self._base = base or _EMPTY
         self.me = me
-        self._own: dict[NodeID, Member] = {}  # {node: what counts instead of the base's}
-        self._hidden: dict[NodeID, bool] = {}  # {node: True} of the base, but forgotten, or this node
+        self._own: dict[NodeID, Member] = {}  # the overlay, which takes precedence over the base
+        self._hidden: dict[NodeID, bool] = {}  # base rows to skip: forgotten members, and this node
         self._added: list[NodeID] = []  # sorted; those of _own that the base lacks
-        self._addresses: dict[tuple[str, int], NodeID] = {}  # {address: the node last seen there}, own ones
+        self._addresses: dict[tuple[str, int], NodeID] = {}  # {address: the node last seen there}, for the overlay
         self.buckets = list(self._base.buckets)
-        self.living, self.guests = self._base.living, self._base.guests  # members that can be dialled, and others
+        # Counts of live members; `living` excludes guests.
+        self.living, self.guests = self._base.living, self._base.guests
         self.dead: dict[NodeID, float] = {}  # {node: since when}; DEAD, oldest first
         self.left: dict[NodeID, float] = {}  # {node: since when}; LEFT, oldest first
         known = self._base.members.get(me.node)
         if known is not None:
             self._hidden[me.node] = True
             self._count(known.row, -1)
-            self._mark(known.row)
-        self._mark(me)
+            self._toggle_fingerprint(known.row)
+        self._toggle_fingerprint(me)
 
     # Reading.
 
@@ -141,7 +143,7 @@ class Members(Mapping[NodeID, Member]):
         return node if member is not None and member.alive and member.row.address == address else None
 
     def replaced(self, row: Row) -> bool:
-        """Whether another node was seen at that row's address after its member, or this node is there."""
+        """Whether a row's address now belongs to another node, which may be this one."""
         return self.me.address == row.address or self._addresses.get(row.address, row.node) != row.node
 
     def guests_of(self, relay: NodeID) -> list[Row]:
@@ -151,29 +153,29 @@ class Members(Mapping[NodeID, Member]):
         return [member.row for member in self.values() if member.alive and member.row.relay == relay]
 
     def pick(self, rng: random.Random, fits: Callable[[NodeID], bool]) -> NodeID | None:
-        """Return a living member by chance, of those that fit."""
+        """Return a random live member for which `fits` is true, or None."""
         split, total = len(self._base.order), len(self._base.order) + len(self._added)
         for _ in range(_DRAWS if total else 0):
-            place = rng.randrange(total)
-            node = self._base.order[place] if place < split else self._added[place - split]
+            index = rng.randrange(total)
+            node = self._base.order[index] if index < split else self._added[index - split]
             member = self.get(node)
             if member is not None and member.alive and fits(node):
                 return node
-        left = [node for node in self if self[node].alive and fits(node)]
-        return rng.choice(left) if left else None
+        candidates = [node for node in self if self[node].alive and fits(node)]
+        return rng.choice(candidates) if candidates else None
 
     def before(self, count: int) -> list[NodeID]:
         """Return the `count` living members that precede this node on the ring of IDs, nearest first; no guests."""
-        found: list[NodeID] = []
+        predecessors: list[NodeID] = []
         here = int.from_bytes(self.me.node, "big")
         walks = [self._backwards(order) for order in (self._base.order, self._added) if order]
         for node in heapq.merge(*walks, key=lambda node: (here - int.from_bytes(node, "big")) & _WORD):
-            if len(found) == count:
+            if len(predecessors) == count:
                 break
             member = self.get(node)
             if member is not None and member.alive and not member.row.relay:
-                found.append(node)
-        return found
+                predecessors.append(node)
+        return predecessors
 
     def _backwards(self, order: list[NodeID]) -> Iterator[NodeID]:
         start = bisect_left(order, self.me.node)
@@ -187,17 +189,17 @@ class Members(Mapping[NodeID, Member]):
         elif row.alive:
             self.living += change
 
-    def _mark(self, row: Row) -> None:
+    def _toggle_fingerprint(self, row: Row) -> None:
         self.buckets[bucket_of(row.node)] ^= fingerprint(row)
 
     def set_me(self, row: Row) -> None:
-        """Take our own new row."""
-        self._mark(self.me)
+        """Replace this node's own row."""
+        self._toggle_fingerprint(self.me)
         self.me = row
-        self._mark(row)
+        self._toggle_fingerprint(row)
 
     def put(self, row: Row, now: float) -> None:
-        """Take a row in place of the one before. The caller has decided that it wins."""
+        """Insert or replace a member's row. The caller has already decided that it wins."""
         old = self.get(row.node)
         if old is None:
             if row.node in self._base.members:
@@ -206,10 +208,10 @@ class Members(Mapping[NodeID, Member]):
                 insort(self._added, row.node)
             self._own[row.node] = Member(row)
         else:
-            self._mark(old.row)
+            self._toggle_fingerprint(old.row)
             self._count(old.row, -1)
             self._own[row.node] = Member(row, old.load, old.load_seq, old.load_s)
-        self._mark(row)
+        self._toggle_fingerprint(row)
         self._count(row, 1)
         self.dead.pop(row.node, None)
         self.left.pop(row.node, None)
@@ -221,7 +223,7 @@ class Members(Mapping[NodeID, Member]):
             self._addresses[row.address] = row.node
 
     def set_load(self, node: NodeID, load: dict[str, Any], seq: int, now: float) -> None:
-        """Take the load of a member, told in its message `seq`."""
+        """Store the load that a member reported in its message `seq`."""
         own = self._own.get(node)
         if own is None:
             own = self._own[node] = Member(self[node].row)
@@ -259,13 +261,13 @@ class Members(Mapping[NodeID, Member]):
         ]
 
     def rows_of(self, buckets: list[int]) -> dict[int, list[Row]]:
-        """Return {bucket: our rows in it, our own and the gone ones included} for these buckets."""
-        found: dict[int, list[Row]] = {bucket: [] for bucket in buckets}
+        """Return {bucket: rows} for these buckets, including this node and dead or departed members."""
+        by_bucket: dict[int, list[Row]] = {bucket: [] for bucket in buckets}
         for row in (self.me, *(member.row for member in self.values())):
-            rows = found.get(bucket_of(row.node))
+            rows = by_bucket.get(bucket_of(row.node))
             if rows is not None:
                 rows.append(row)
-        return found
+        return by_bucket
 
     def check(self) -> None:
         """Verify the tables against each other; AssertionError if they disagree."""

@@ -1,9 +1,9 @@
 """One node's membership protocol: joining, gossip, suspicion, refutation, anti-entropy and leaving.
 
-A change is flooded: each node publishes once what was new to it. Comparing tables finds what PUB/SUB drops. Join is a
-request, as a publication would reach no member yet. A member is declared dead after silence, an unanswered ping and a
-time. It may refute that with a higher incarnation, even after it was declared dead. Input is checked for its shape
-first, and dropped if it makes no sense. docs/internals/membership.md explains the protocol.
+Changes are flooded: each node republishes, once, whatever was new to it. Anti-entropy recovers what PUB/SUB drops. Join
+is a direct request, because a new node has no subscribers yet. A member is declared dead after silence, an unanswered
+ping and a suspicion timeout. It can refute this with a higher incarnation, even after it was declared dead. Every
+message is validated first, and dropped if it is malformed. docs/internals/membership.md explains the protocol.
 
 Sources: SWIM, Das et al. 2002; Lifeguard, arXiv 1707.00788; memberlist and Serf of HashiCorp for constants and repair.
 """
@@ -66,17 +66,17 @@ _URGENCY = {ALIVE: LIFE, SUSPECT: DOUBT, DEAD: DEATH, LEAVING: LIFE, LEFT: GONE}
 
 
 class Membership:
-    """One node's part in it.
+    """The membership state machine of one node.
 
     Args:
         me: our own row, ALIVE.
         cluster: 8 bytes that name the mesh; messages of another mesh are dropped.
         base: rows that many nodes of one simulation share.
-        heard_load: called with (node, load, now) when a member told a newer load.
+        heard_load: called with (node, load, now) when a member reports a newer load.
 
     Attributes:
         members: {node: Member} of all others, also of dead ones that may come back.
-        loads: what members say of their load.
+        loads: the loads that members have reported.
     """
 
     def __init__(
@@ -108,7 +108,14 @@ class Membership:
             died=lambda row, now, why: self._take(row.at(row.inc, DEAD), now, why),
         )
         self.loads = Loads(
-            self.members, self._limits, rng, timers, self._tell_load, self._pass_load_on, self._warn, heard=heard_load
+            self.members,
+            self._limits,
+            rng,
+            timers,
+            self._publish_load,
+            self._forward_load,
+            self._warn,
+            heard=heard_load,
         )
         self._joiner = Joiner(self._sender, self.members, self._limits, rng, effects, timers)
         self._anti_entropy = AntiEntropy(self._sender, self.members, self._limits, rng, timers)
@@ -116,7 +123,7 @@ class Membership:
         self._joined_at: Address | None = None  # the address of the member that answered first
         self._gone = False
         self._push_pulls: dict[NodeID, bool] = {}  # {node that has just been sent the table: True}
-        self._newcomers: list[NodeID] = []  # of the message that is being handled
+        self._newcomers: list[NodeID] = []  # members added by the message that is being handled
         self._warned: dict[str, bool] = {}
         self._inputs: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             Heartbeat: self._heartbeat,
@@ -146,7 +153,7 @@ class Membership:
         return node in self.detector.suspicions
 
     def deaf(self, now: float) -> bool:
-        """Whether this node hears hardly any member."""
+        """Whether this node has stopped receiving from most of its publishers."""
         return bool(self.detector.pulses) and self.detector.deaf(now)
 
     @property
@@ -157,7 +164,7 @@ class Membership:
     def _has_partial_view(self) -> bool:
         return self.view.size < self.members.living
 
-    # Beginning and end.
+    # Starting and leaving.
 
     def start(self, now: float, seeds: list[Address]) -> None:
         """Join the mesh of any of the seeds; without seeds, be a mesh of one."""
@@ -166,9 +173,9 @@ class Membership:
         limits = self._limits
         self._every(now, limits.heartbeat_s, limits.heartbeat_jitter, self._beat)
         self._every(now, limits.shuffle_s, limits.shuffle_jitter, self.view.shuffle)
-        self._every(now, limits.anti_entropy_s, limits.anti_entropy_jitter, self._mend)
+        self._every(now, limits.anti_entropy_s, limits.anti_entropy_jitter, self._run_anti_entropy)
         self._every(now, limits.redial_s, limits.anti_entropy_jitter, self._anti_entropy.redial)
-        self._every(now, limits.seed_s, limits.anti_entropy_jitter, self._knock)
+        self._every(now, limits.seed_s, limits.anti_entropy_jitter, self._contact_seed)
         self.view.fit(now)
         self._joiner.start(self._seeds, now)
 
@@ -186,12 +193,13 @@ class Membership:
         self._timers.set(now + seconds * self._rng.uniform(1 - jitter, 1 + jitter), fire)
 
     def set_relay(self, relay: NodeID, now: float) -> None:
-        """This node is a guest, and reaches all others by way of that member from now on."""
+        """Set the member through which this node, a guest, reaches all others."""
         if relay != self.me.relay:
             self.detector.unwatch(self.me.relay)
             self.set_meta(self.me.meta | {"relay": relay}, now)
         self.detector.watch(relay, now)
-        self._sender.say(relay, GUEST_ADDRESS, self._anti_entropy.digest())  # what was published meanwhile is lost
+        # Recover the gossip that was missed without a relay.
+        self._sender.say(relay, GUEST_ADDRESS, self._anti_entropy.digest())
 
     def set_meta(self, meta: dict[str, Any], now: float) -> None:
         """Change our own row."""
@@ -203,28 +211,28 @@ class Membership:
             self._anti_entropy.compare(now)
 
     def set_load(self, load: dict[str, Any], now: float, *, urgent: bool) -> None:
-        """Say how busy this node is: with the next heartbeat, or, if it is urgent, to all within moments."""
+        """Report this node's load with the next heartbeat, or flood it promptly if it is urgent."""
         self.loads.set(load, now, urgent=urgent and not self._gone)
 
-    def _tell_load(self, now: float) -> None:
+    def _publish_load(self, now: float) -> None:
         if not self._gone and self.members.living + self.members.guests:
             self._sender.beat(self.detector.rx_age(now), self.loads.own)
             if self._has_partial_view:
-                self._pass_load_on(self.me.node, self._sender.seq, self.loads.own, True, now)
+                self._forward_load(self.me.node, self._sender.seq, self.loads.own, True, now)
 
-    def _pass_load_on(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
+    def _forward_load(self, node: NodeID, seq: int, load: dict[str, Any], urgent: bool, now: float) -> None:
         self._sender.spread(DETAIL, (LOAD, node), [LOAD, node, seq, load, urgent], now)
 
     def leave(self, now: float) -> None:
-        """Say goodbye: LEAVING now, LEFT several times in the next second. Nothing else is said after that."""
+        """Announce LEAVING now and LEFT several times within `leave_s`, and then stop gossiping."""
         self._renew(self.me.inc + 1, LEAVING, now, self.me.meta)
         self._sender.flush(now)
         limits = self._limits
         for time in range(limits.leave_times):
-            self._timers.set(now + limits.leave_s * (0.2 + 0.8 * time / limits.leave_times), self._say_left)
+            self._timers.set(now + limits.leave_s * (0.2 + 0.8 * time / limits.leave_times), self._announce_left)
         self._timers.set(now + limits.leave_s, self._end)
 
-    def _say_left(self, now: float) -> None:
+    def _announce_left(self, now: float) -> None:
         if self.me.state != LEFT:
             self.members.set_me(self.me.at(self.me.inc + 1, LEFT))
         self._sender.publish([rumour_of(self.me)])
@@ -255,12 +263,12 @@ class Membership:
             self._accusations.accuse(node, now, refused=True)
 
     def lagged(self, seconds: float, now: float) -> None:
-        """Our own loop ran late: silence may be our fault."""
+        """Record an event loop delay, which can make other members look silent."""
         if seconds > self._limits.lag_s:
             self.detector.lagged(now)
 
     def _renew(self, inc: int, state: int, now: float, meta: dict[str, Any]) -> None:
-        """Become a new incarnation and tell all."""
+        """Update this node's row with a new incarnation, and flood it."""
         me = self.me
         self.members.set_me(Row(me.node, min(inc, INC_MAX), state, me.name, me.host, me.port, meta))
         self._sender.spread_row(LIFE, self.me, now)
@@ -273,7 +281,7 @@ class Membership:
     # Receiving.
 
     def receive(self, sender: NodeID, message: Any, now: float) -> None:
-        """Take a message of _wire/gossip.py. One that makes no sense, or is of another mesh, is dropped."""
+        """Handle a message of _wire/gossip.py. Malformed messages, and those of another mesh, are dropped."""
         if self._gone or type(message) not in self._inputs:
             return
         if message.cluster != self._cluster and isinstance(message, Join):
@@ -302,7 +310,7 @@ class Membership:
             self.loads.catch_up(sender, now)
 
     def _published(self, sender: NodeID, seq: int, now: float) -> None:
-        """A publisher has sent something: it lives."""
+        """Treat a publication as evidence that its sender is alive, and recover any that were missed."""
         lost = self.detector.published(sender, seq, now)
         if lost:
             self._anti_entropy.ask(sender, now)
@@ -321,7 +329,7 @@ class Membership:
                 if row is None:
                     self._warn("row")
                 else:
-                    self._rumoured(row, rumour[2], rumour[3], rumour[4], now)
+                    self._on_row_rumour(row, rumour[2], rumour[3], rumour[4], now)
             elif rumour[0] == VOUCH:
                 self._accusations.vouched_for(list(rumour[:5]), now)
             else:
@@ -331,8 +339,8 @@ class Membership:
         member = self.members.get(node)
         return None if member is None else member.row
 
-    def _rumoured(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
-        """Take a rumour about a member, which may be this node."""
+    def _on_row_rumour(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
+        """Handle a rumour about a member, which may be this node."""
         if row.node == self.me.node:
             if row.state in (SUSPECT, DEAD):
                 self._refute(row.inc, now)
@@ -350,7 +358,7 @@ class Membership:
         self._take(row, now, "another member declared it dead")
 
     def _take(self, row: Row, now: float, why: str = "") -> None:
-        """Take a row into the table if it beats what is there, and pass it on."""
+        """Store and forward a row if it wins over the current one."""
         known = self.members.get(row.node)
         if known is None:
             if not row.alive or row_major(row) != GOSSIP_MAJOR or len(self.members) >= self._limits.members_max:
@@ -384,11 +392,11 @@ class Membership:
             self._effects.append(MemberDown(row.node, IT_LEFT if row.state == LEFT else why))
             if row.address in (*self._seeds, self._joined_at) and not (row.relay or self.me.relay):
                 self._await_restart(row.address, now + self._limits.restart_s, now)
-            for guest in self.members.guests_of(row.node):  # until it says that it has another relay
+            for guest in self.members.guests_of(row.node):  # suspect them until they announce a new relay
                 self._accusations.accused(guest, self.me.node, 0, False, now)
 
     def _replace_at(self, row: Row, now: float) -> None:
-        """A member at the address of a new one is gone: it was restarted."""
+        """If a new member has the address of a known one, the node was restarted: declare the old one dead."""
         if row.alive and not row.relay:
             before = self.members.at(row.address)
             if before is not None and before != row.node and row.node not in self.members:
@@ -433,17 +441,18 @@ class Membership:
                 continue
             if row.node == sender:
                 address = row.address
-            # Another's verdict is old news by now: as a suspicion, the subject can still answer it.
+            # A DEAD row in another table may be stale. Downgrade it to a suspicion, which the member can refute.
             known = self.members.get(row.node)
             if row.state == DEAD and (row.node == self.me.node or (known is not None and known.alive)):
                 row = row.at(row.inc, SUSPECT)
-            self._rumoured(row, sender, 0, False, now)
+            self._on_row_rumour(row, sender, 0, False, now)
         member = self.members.get(sender)
         if address is None and member is not None:
             address = member.row.address
         if message.answer and address is not None:
             self._anti_entropy.tell_rows(sender, address, list(message.buckets), answer=False)
-        if not message.more and member is not None and self._joiner.answered():  # else it has another protocol
+        # A sender that is still unknown has an incompatible protocol version.
+        if not message.more and member is not None and self._joiner.answered():
             self._joined_at = address
             self._anti_entropy.sync_soon(now)
 
@@ -456,15 +465,15 @@ class Membership:
             return
         known = self.members.get(sender)
         if known is not None and not known.alive and row.inc <= known.row.inc and known.row.state == DEAD:
-            # It lives, and does not know that this node took it for dead: it answers with a higher incarnation.
+            # The sender does not know that we declared it dead. This ping makes it refute with a higher incarnation.
             self._sender.say(sender, row.address, Ping(self._cluster, self.me.node, sender, 0, known.row.inc))
         self._take(row, now)
         differing = self.members.differing(message.buckets)
         if differing:
             self._anti_entropy.tell_rows(sender, row.address, differing, answer=True)
 
-    def _mend(self, now: float) -> None:
-        """Every 10 s: compare tables with a member, and forget those that have been gone for long."""
+    def _run_anti_entropy(self, now: float) -> None:
+        """Periodically compare tables with a member, and forget members that have long been gone."""
         self._anti_entropy.compare(now)
         self.detector.change_health(-1)
         for node in self._anti_entropy.outdated(now):
@@ -473,7 +482,7 @@ class Membership:
             self.loads.forget(node)
             self._accusations.forget(node)
 
-    def _knock(self, now: float) -> None:
+    def _contact_seed(self, now: float) -> None:
         """Try a seed, in case this node lost all members."""
         if self._joiner.joined:
             self._anti_entropy.knock(self._seeds, now)
@@ -494,12 +503,12 @@ class Membership:
         if message.accused >= 0:
             self._refute(message.accused, now)
         member = self.members.get(sender)
-        if member is not None and member.row.state == DEAD:  # it lives: it should know, and say so
+        if member is not None and member.row.state == DEAD:  # it is alive after all, so prompt it to refute
             self._sender.say_to(sender, Ping(self._cluster, self.me.node, sender, 0, member.row.inc))
         if message.number:
             pong = Pong(self._cluster, self.me.node, sender, message.number, self._sender.seq, self.me.inc)
             self._sender.say_to(sender, pong)
-        elif message.accused >= 0:  # it may not hear what this node publishes: answer straight
+        elif message.accused >= 0:  # reply directly, because it may not subscribe to this node
             self._sender.say_to(sender, News(self._cluster, self.me.node, 0, [rumour_of(self.me)]))
 
     def _pong(self, sender: NodeID, message: Pong, now: float) -> None:

@@ -1,7 +1,8 @@
 """The members whose gossip this node subscribes to: all in a small mesh, or its predecessor and a random sample.
 
-"Before it" is on the ring of IDs, which makes sure that every member has a subscriber. The random ones carry a rumour
-to all members in log N steps. _core/members/failure_detector.py looks at what is heard.
+Each node subscribes to its predecessor on the ring of IDs, which guarantees that every member has a subscriber. The
+random subscriptions carry a rumour to all members in log N steps. _core/members/failure_detector.py monitors the
+members in the view.
 
 Source: HyParView, a partial view of log n + c; its size from simulation, perf/membership.py.
 """
@@ -20,7 +21,7 @@ class PartialView:
     """The publishers that this node subscribes to.
 
     Args:
-        watch, unwatch: called with each publisher that comes or goes.
+        watch, unwatch: Called when a publisher is added to or removed from the view.
     """
 
     def __init__(
@@ -39,7 +40,7 @@ class PartialView:
         self._watch = watch
         self._unwatch = unwatch
         self._nodes: dict[NodeID, bool] = {}  # {publisher: True}
-        self._ring: NodeID | None = None  # the one before this node
+        self._ring: NodeID | None = None  # this node's predecessor on the ring
 
     def __contains__(self, node: NodeID) -> bool:
         return node in self._nodes
@@ -49,7 +50,7 @@ class PartialView:
 
     @property
     def size(self) -> int:
-        """How many publishers a mesh of this size wants; a guest hears its relay alone, without asking for it."""
+        """The target size of the view. It is 0 for a guest, whose relay sends it gossip without a subscription."""
         if self._members.me.relay:
             return 0
         members = self._members.living + 1
@@ -77,7 +78,7 @@ class PartialView:
             self.drop(node)
 
     def fit(self, now: float) -> None:
-        """Bring the view to its size after members came or went."""
+        """Restore the view's target size after members have joined or left."""
         size = self.size
         if size == self._members.living:
             if len(self._nodes) < size:
@@ -96,7 +97,7 @@ class PartialView:
             self._add(self._another(), now)
 
     def _another(self) -> NodeID:
-        """Return a member that is not heard yet, by chance; there is one."""
+        """Return a random member outside the view. The caller ensures that one exists."""
         node = self._members.pick(self._rng, self._new)
         assert node is not None
         return node
@@ -105,9 +106,9 @@ class PartialView:
         self.drop(self._rng.choice([node for node in self._nodes if node != self._ring]))
 
     def welcome(self, nodes: list[NodeID], now: float) -> None:
-        """Consider new members: about as many shall subscribe to each as to any other, without waiting for shuffles.
+        """Subscribe to a sample of new members, so that they get their share of subscribers before any shuffle.
 
-        They are drawn together. One at a time, most subscriptions would be closed again as soon as they were opened.
+        They are sampled as a batch. Added one by one, most would be evicted by the next as soon as they were connected.
         """
         size, living = self.size, self._members.living
         if 0 < size < living:
@@ -121,13 +122,13 @@ class PartialView:
         self.fit(now)
 
     def shuffle(self, now: float) -> None:
-        """Draw one slot anew, in a mesh larger than the view."""
+        """Replace one random member of the view, if the mesh is larger than the view."""
         if 0 < self.size < self._members.living:
             node = self._another()
             self._drop_one()
             self._add(node, now)
 
     def check(self) -> None:
-        """Verify that exactly the right number of the living are heard."""
+        """Verify that the view has its target size and contains only live members."""
         assert all(node in self._members and self._members[node].alive for node in self._nodes)
         assert len(self._nodes) == self.size, f"{len(self._nodes)} publishers, {self.size} wanted"

@@ -1,7 +1,7 @@
 """The members that are suspected of being dead, and the evidence that they are alive.
 
-    alive --silent, ping unanswered, or refused--> suspected --nothing speaks for it in time--> dead
-                       ^----- heard, or vouched for -----'
+    alive --silent and ping unanswered, or connection refused--> suspected --timeout--> dead
+      ^----------message received, or vouched for by a member-------'
 
 _core/members/failure_detector.py knows which member was silent for too long, and how long a suspicion lasts.
 _core/members/membership.py decides what a death means for the table.
@@ -24,7 +24,7 @@ class Suspicions:
     """The suspicions of one node.
 
     Args:
-        died: called with (row, now, why) of a member for which nothing spoke in time.
+        died: Called with (row, now, reason) when a suspicion times out.
     """
 
     def __init__(
@@ -33,14 +33,14 @@ class Suspicions:
         detector: FailureDetector,
         limits: GossipLimits,
         timers: Timers,
-        speaker: GossipSender,
+        sender: GossipSender,
         died: Callable[[Row, float, str], None],
     ) -> None:
         self._members = members
         self._detector = detector
         self._limits = limits
         self._timers = timers
-        self._sender = speaker
+        self._sender = sender
         self._died = died
         self._pings = 0
         self._vouched: dict[NodeID, float] = {}  # {member: when this node last vouched for it}
@@ -52,7 +52,7 @@ class Suspicions:
         self._connecting_s[node] = now
 
     def probe(self, node: NodeID, now: float) -> None:
-        """Ask a silent member whether it is there."""
+        """Ping a silent member, and suspect it if it does not reply in time."""
         pulse = self._detector.pulses[node]
         self._pings += 1
         number = pulse.ping = self._pings
@@ -73,8 +73,8 @@ class Suspicions:
         self._sender.say_to(node, Ping(self._sender.cluster, self._members.me.node, node, number, accused))
 
     def accuse(self, node: NodeID, now: float, *, refused: bool) -> None:
-        """A member is silent, or, if `refused`, nothing listens at its port any more."""
-        if self._members.me.relay:  # a guest loses only its relay: it may live, but another will do as well
+        """Suspect a member that is silent or, if `refused`, whose port is closed."""
+        if self._members.me.relay:  # a guest monitors only its relay, and reconnects instead: any relay will do
             self._sender.redial(node)
             return
         member = self._members.get(node)
@@ -85,7 +85,7 @@ class Suspicions:
         self.accused(member.row, self._members.me.node, seq, refused, now)
 
     def accused(self, row: Row, accuser: NodeID, seq: int, refused: bool, now: float) -> None:
-        """A member, maybe this node, says that another one is dead."""
+        """Handle an accusation by `accuser`, which may be this node: start or confirm a suspicion, and forward it."""
         detector = self._detector
         second_hand = accuser != self._members.me.node and not refused
         if second_hand and detector.fresh(row.node, seq, now):
@@ -109,7 +109,7 @@ class Suspicions:
         self._sender.spread(DOUBT, (row.node, accuser), rumour, now)
 
     def _is_stale(self, node: NodeID, seq: int, now: float) -> bool:
-        """Whether an accusation is older than a recent acquittal. Late copies would otherwise be flooded again."""
+        """Whether an accusation predates recent evidence of life. Late copies would otherwise be flooded again."""
         alive_seq, then = self._acquitted.get(node, (0, now))
         return seq < alive_seq and now - then < self._limits.false_alarm_s * self._detector.patience(now)
 
@@ -130,7 +130,7 @@ class Suspicions:
         self._died(self._members[node].row, now, why)
 
     def _is_due(self, node: NodeID, suspicion: Suspicion, now: float) -> bool:
-        """Whether a suspicion whose time is over has also lasted long enough for a new member or an overloaded mesh."""
+        """Whether a timed-out suspicion has also outlasted a new member's grace period and any overload extension."""
         members = self._members.living + 1
         grace_s = min(self._limits.grace_max_s, members * self._limits.grace_per_member_s)
         if node in self._connecting_s and now - self._connecting_s[node] < grace_s:
@@ -139,16 +139,16 @@ class Suspicions:
         patience = self._detector.patience(now)
         return patience == 1 or now - suspicion.since_s >= patience * usual_s
 
-    # What speaks for a member.
+    # Evidence that a suspect is alive.
 
     def clear(self, node: NodeID) -> None:
-        """A member is not suspected any more, whatever it is now."""
+        """Cancel a member's suspicion without changing its row."""
         suspicion = self._detector.clear(node)
         if suspicion is not None:
             self._timers.cancel(suspicion.timer)
 
     def acquit(self, node: NodeID, seq: int, now: float) -> None:
-        """There is evidence that a suspect lives: its publication `seq`."""
+        """Mark a suspect as alive again, on the evidence of its publication `seq`."""
         self.clear(node)
         self._acquitted[node] = (seq, now)
         self._detector.false_alarm(node, now)
@@ -157,7 +157,7 @@ class Suspicions:
             self._members.put(row.at(row.inc, ALIVE), now)
 
     def vouch(self, node: NodeID, now: float) -> None:
-        """Tell all members, and the suspect, what this node heard of it lately."""
+        """Gossip that this node has recently heard from a suspect, and prompt the suspect to refute."""
         pulse = self._detector.pulses[node]
         if now - self._vouched.get(node, -1e9) < self._limits.vouch_s:
             return
@@ -168,7 +168,7 @@ class Suspicions:
         self._ping(node, 0, row.inc)
 
     def vouched_for(self, rumour: list[Any], now: float) -> None:
-        """Another member has heard of a suspect lately."""
+        """Handle a VOUCH rumour: clear the suspicion if the evidence is recent and newer than the accusation."""
         _, node, inc, seq, age = rumour
         suspicion = self._detector.suspicions.get(node)
         if suspicion is None or suspicion.inc > inc or seq <= suspicion.seq or age > self._limits.silence_s:
@@ -177,7 +177,7 @@ class Suspicions:
         self._sender.spread(LIFE, (VOUCH, node), rumour, now)
 
     def forget(self, node: NodeID) -> None:
-        """That node is not heard of any more."""
+        """Drop the state of a member that was removed from the table."""
         self._vouched.pop(node, None)
         self._acquitted.pop(node, None)
         self._connecting_s.pop(node, None)
