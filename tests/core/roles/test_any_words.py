@@ -1,4 +1,4 @@
-"""Whatever the processes of a host say, well or badly made, a node lives on and serves the others."""
+"""Fuzzes a node with valid and malformed messages. It must survive and keep serving other clients."""
 
 import random
 from collections.abc import Callable
@@ -24,7 +24,7 @@ LEAVES = (0, 1, -1, 2**31, 2**63, -(2**63), 2**64 - 1, 0.5, float("nan"), None, 
 
 
 class Talk:
-    """Messages as processes send them, of the IDs that are about."""
+    """Generates random well-formed messages that refer to plausible IDs."""
 
     def __init__(self, rng: random.Random, host: "Host") -> None:
         self.rng = rng
@@ -178,7 +178,7 @@ class Talk:
 
 
 def bent(rng: random.Random, value: Any) -> Any:
-    """Return a value with one thing changed, somewhere inside of it."""
+    """Return a value with one random mutation at any depth."""
     if isinstance(value, list) and value and rng.random() < 0.8:
         at = rng.randrange(len(value))
         how = rng.randrange(5)
@@ -196,7 +196,7 @@ def bent(rng: random.Random, value: Any) -> Any:
 
 
 class Host:
-    """A node, and processes that say anything."""
+    """A node core whose clients send arbitrary frames."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -219,7 +219,7 @@ class Host:
         self.carry_out()
 
     def carry_out(self) -> None:
-        """Do what the core asks for: what it says must be such as a frame can carry."""
+        """Perform the core's effects, and check that each message can be encoded."""
         while self.effects:
             taken, self.effects[:] = self.effects[:], []
             for effect in taken:
@@ -238,7 +238,7 @@ class Host:
             self.core.worker_ended(effect.peer, 9, self.now, "tail", "")
 
     def say(self, peer: bytes, frame: bytes) -> str:
-        """Have a process send a frame to the node, as its shell takes it; returns what became of it."""
+        """Validate and deliver a frame as the runtime does. Return "taken", "refused" or "unknown"."""
         try:
             message = checked(frame)
         except UnknownWordError:
@@ -257,28 +257,28 @@ class Host:
         self.carry_out()
 
     def serves(self) -> None:
-        """The rival, who says nothing wrong, is served as ever."""
+        """Check that the well-behaved client is still served."""
         assert RIVAL in self.core.clients.here
         self.told.clear()
         oid = object_id(RIVAL, 99)
-        for word in (
+        for request in (
             m.Promote(7, [(oid, m.INLINE, b"v", [])]), m.Fetch([oid]), m.Release([(oid, 1, True)]),
             m.StatusRequest(8),
         ):  # fmt: skip
-            assert self.say(RIVAL, encode(word)) == "taken"
-        told = [message for peer, message in self.told if peer == RIVAL]
-        assert m.Ack(7) in told
-        assert m.Fetched([(oid, m.INLINE, b"v")]) in told
-        assert any(isinstance(one, m.StatusReply) for one in told)
+            assert self.say(RIVAL, encode(request)) == "taken"
+        replies = [message for peer, message in self.told if peer == RIVAL]
+        assert m.Ack(7) in replies
+        assert m.Fetched([(oid, m.INLINE, b"v")]) in replies
+        assert any(isinstance(reply, m.StatusReply) for reply in replies)
 
 
-def speakers(host: Host) -> list[bytes]:
+def senders(host: Host) -> list[bytes]:
     return [*host.drivers, *host.core.matchmaking.workers, FAR + bytes([7]) * 8, node_peer(FAR)]
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("worse", [False, True])
-def test_whatever_processes_say_the_node_lives_and_serves_others(seed: int, worse: bool) -> None:
+def test_node_survives_arbitrary_messages_and_serves_other_clients(seed: int, worse: bool) -> None:
     host = Host(seed)
     rng = host.rng
     words = Talk(rng, host).words()
@@ -287,7 +287,7 @@ def test_whatever_processes_say_the_node_lives_and_serves_others(seed: int, wors
         for driver in host.drivers:
             if driver not in host.core.clients.here:
                 host.hello(driver)
-        peer = rng.choice(speakers(host))
+        peer = rng.choice(senders(host))
         kinds = list(words)
         kind = rng.choice([m.Demand, m.BecomeActor, m.Outlive]) if rng.random() < 0.1 else rng.choice(kinds)
         fields = msgpack.unpackb(encode(words[kind]()), strict_map_key=False)

@@ -1,4 +1,4 @@
-"""One client and its thieves, message by message: what the simulator reaches only by chance."""
+"""Drives client and worker cores message by message, for cases that the simulator reaches only by chance."""
 
 import gc
 import types
@@ -38,7 +38,7 @@ def describe(status: int) -> tuple[int | None, str | None, str]:
 
 
 class Side:
-    """A core with its effects and its clock in view."""
+    """A core under test, with a manual clock and access to its effects."""
 
     core: ClientCore
 
@@ -50,14 +50,14 @@ class Side:
         self.core.check()
 
     def said(self, to: bytes | None = None) -> list[Any]:
-        found = [e.message for e in self.core.effects if isinstance(e, Send) and to in (None, e.to)]
+        messages = [e.message for e in self.core.effects if isinstance(e, Send) and to in (None, e.to)]
         self.core.effects.clear()
-        return found
+        return messages
 
     def did(self, kind: type[Effect]) -> list[Any]:
-        found = [effect for effect in self.core.effects if isinstance(effect, kind)]
+        effects = [effect for effect in self.core.effects if isinstance(effect, kind)]
         self.core.effects.clear()
-        return found
+        return effects
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
@@ -93,16 +93,16 @@ def driver() -> Driver:
 
 def died(worker: bytes = W, task: Task | None = None, **fields: Any) -> m.WorkerDied:
     seq, attempt = (task.seq, task.attempt) if task is not None else (0, 0)
-    told = {"status": 9, "reason": "", "tail": "", "over": False} | fields
+    values = {"status": 9, "reason": "", "tail": "", "over": False} | fields
     return m.WorkerDied(
-        worker, 1, told["status"], D if seq else b"", seq, attempt, told["reason"], told["tail"], told["over"]
+        worker, 1, values["status"], D if seq else b"", seq, attempt, values["reason"], values["tail"], values["over"]
     )
 
 
 # Tasks.
 
 
-def test_a_failure_of_an_earlier_attempt_does_not_count_and_its_success_does(driver: Driver) -> None:
+def test_late_failure_of_an_earlier_attempt_is_ignored_but_late_success_is_accepted(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.hear(NODE, died(W, task))
@@ -116,7 +116,7 @@ def test_a_failure_of_an_earlier_attempt_does_not_count_and_its_success_does(dri
     assert task.value == b"late"
 
 
-def test_a_late_success_while_the_retry_runs_is_left_to_the_retry(driver: Driver) -> None:
+def test_late_success_is_ignored_while_the_retry_runs(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.hear(NODE, died(W, task))
@@ -133,8 +133,8 @@ def test_the_segment_of_a_result_without_a_lease_is_freed(driver: Driver) -> Non
     assert driver.said(NODE) == [m.FreeSegments([(W, 7, True)])]
 
 
-def test_nothing_is_kept_of_a_worker_that_died(driver: Driver) -> None:
-    """Not even how to answer it: a program may outlive any number of workers."""
+def test_no_state_is_kept_for_a_dead_worker(driver: Driver) -> None:
+    """This includes its reply route, because a program may outlive any number of workers."""
     driver.steal()
     driver.hear(NODE, died())
     driver.core.effects.clear()
@@ -146,7 +146,7 @@ def test_nothing_is_kept_of_a_worker_that_died(driver: Driver) -> None:
 @pytest.mark.parametrize(
     ("reason", "name"), [("", "WorkerDiedError"), ("timeout", "TaskTimeoutError"), ("oom", "OutOfMemoryError")]
 )
-def test_the_last_attempt_fails_with_how_the_worker_died(driver: Driver, reason: str, name: str) -> None:
+def test_error_of_the_last_attempt_reports_how_the_worker_died(driver: Driver, reason: str, name: str) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=0, timeout_s=5.0))
     driver.steal()
     driver.hear(NODE, died(W, task, reason=reason, tail="boom"))
@@ -162,7 +162,7 @@ def test_the_last_attempt_fails_with_how_the_worker_died(driver: Driver, reason:
     assert "boom" in task.value[1]
 
 
-def test_a_finished_task_whose_result_was_lost_runs_again_free_of_charge(driver: Driver) -> None:
+def test_finished_task_with_a_lost_result_reruns_without_using_a_retry(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.hear(NODE, died(W, task, over=True))
@@ -178,7 +178,7 @@ def test_without_retries_a_lost_result_is_an_error(driver: Driver) -> None:
     assert task.value[0] == "WorkerDiedError"
 
 
-def test_an_exception_is_retried_only_where_the_worker_says_so(driver: Driver) -> None:
+def test_retryable_exception_is_retried_up_to_max_retries(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, max_retries=1))
     driver.steal()
     driver.done(task, m.RETRYABLE, b"e")
@@ -188,7 +188,7 @@ def test_an_exception_is_retried_only_where_the_worker_says_so(driver: Driver) -
 
 
 @pytest.mark.parametrize("how", ["result", "cancelled", "retryable", "death", "give-back"])
-def test_a_cancelled_task_ends_whatever_its_worker_says(driver: Driver, how: str) -> None:
+def test_cancelled_task_resolves_with_any_outcome_from_its_worker(driver: Driver, how: str) -> None:
     task = driver.submit()
     driver.steal()
     driver.core.unresolved.cancel(task, driver.now, force=True)
@@ -212,7 +212,7 @@ def test_a_cancelled_task_ends_whatever_its_worker_says(driver: Driver, how: str
     assert driver.said(W) == []
 
 
-def test_cancel_all_ends_what_is_queued_and_what_waits(driver: Driver) -> None:
+def test_cancel_all_cancels_queued_and_dependent_tasks(driver: Driver) -> None:
     first = driver.submit()
     second = driver.submit(inputs=Inputs([first]))
     many = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
@@ -222,7 +222,7 @@ def test_cancel_all_ends_what_is_queued_and_what_waits(driver: Driver) -> None:
         assert entry.value[0] == "TaskCancelledError"
 
 
-def test_a_dependent_starts_when_its_input_is_there_and_fails_with_it(driver: Driver) -> None:
+def test_dependent_task_waits_for_its_inputs_and_inherits_their_failure(driver: Driver) -> None:
     good, bad = driver.submit(), driver.submit()
     after_good, after_bad = driver.submit(inputs=Inputs([good, good])), driver.submit(inputs=Inputs([good, bad]))
     third = driver.submit(inputs=Inputs([after_bad]))
@@ -235,7 +235,7 @@ def test_a_dependent_starts_when_its_input_is_there_and_fails_with_it(driver: Dr
     assert driver.submit(inputs=Inputs([bad])).status == m.FAILED
 
 
-def test_inputs_travel_with_the_task_and_are_let_go_after_it(driver: Driver) -> None:
+def test_arguments_are_sent_with_the_task_and_freed_once_unpinned(driver: Driver) -> None:
     stored = driver.core.references.put(m.STORED, (5, 100, D), [])
     inline = driver.core.references.put(m.INLINE, b"v", [])
     task = driver.submit(inputs=Inputs([stored, inline]))
@@ -250,7 +250,7 @@ def test_inputs_travel_with_the_task_and_are_let_go_after_it(driver: Driver) -> 
     driver.hear(W, m.Unpin([(stored.seq, 0)]))
 
 
-def test_a_dead_reader_makes_its_segment_unclean(driver: Driver) -> None:
+def test_segment_is_not_reused_after_its_reader_dies(driver: Driver) -> None:
     stored = driver.core.references.put(m.STORED, (5, 100, D), [])
     task = driver.submit(inputs=Inputs([stored]))
     driver.core.references.drop(stored)
@@ -261,7 +261,7 @@ def test_a_dead_reader_makes_its_segment_unclean(driver: Driver) -> None:
     assert m.FreeSegments([(D, 5, False)]) in driver.said(NODE)
 
 
-def test_large_arguments_travel_as_their_place(driver: Driver) -> None:
+def test_large_arguments_are_sent_by_location(driver: Driver) -> None:
     large = driver.core.references.put(m.STORED, (5, 100, D), [])
     large.refs = 0
     task = driver.submit(inputs=Inputs(held=[large]), args=(5, 100, D, large.seq))
@@ -291,7 +291,7 @@ def item(driver: Driver, task: Task, index: int, status: int = m.INLINE, value: 
     driver.done(task, m.ITEM, (index, status, value, []))
 
 
-def test_a_function_that_cannot_be_called_again_is_forgotten_by_all(driver: Driver) -> None:
+def test_unreferenced_function_is_dropped_by_client_and_workers(driver: Driver) -> None:
     driver.steal()
     gone = driver.core.new_spec(D, "old", CPU, digest=b"old")
     task = driver.submit(gone)
@@ -333,7 +333,7 @@ def test_an_error_in_a_stream_is_its_next_item(driver: Driver) -> None:
     assert [output.status for output in task.outputs] == [m.INLINE, m.FAILED]
 
 
-def test_an_abandoned_stream_frees_what_was_not_taken_and_what_comes(driver: Driver) -> None:
+def test_abandoned_stream_frees_unread_and_future_items(driver: Driver) -> None:
     task = stream(driver, options={"backpressure": 2})
     item(driver, task, 0)
     item(driver, task, 1, m.STORED, (7, 9, W))
@@ -345,7 +345,7 @@ def test_an_abandoned_stream_frees_what_was_not_taken_and_what_comes(driver: Dri
     assert driver.said(NODE) == [m.FreeSegments([(W, 8, True)])]
 
 
-def test_references_inside_a_result_are_claimed_before_the_thief_lets_go(driver: Driver) -> None:
+def test_owner_holds_nested_references_before_the_worker_releases_them(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     oid = object_id(W, 3)
@@ -358,7 +358,7 @@ def test_references_inside_a_result_are_claimed_before_the_thief_lets_go(driver:
     assert driver.said(NODE) == [m.Release([(oid, 1, True)])]
 
 
-def test_a_result_with_references_that_comes_too_late_is_given_back(driver: Driver) -> None:
+def test_late_result_with_nested_references_is_acknowledged_without_holding_them(driver: Driver) -> None:
     driver.hear(W, m.Done([(99, 0, m.INLINE, b"r", [object_id(W, 3)])], [], []))
     (hold,) = driver.said(NODE)
     assert hold.holders == []
@@ -366,24 +366,24 @@ def test_a_result_with_references_that_comes_too_late_is_given_back(driver: Driv
     assert driver.said(W) == [m.Taken(99)]
 
 
-def test_items_of_a_stream_are_taken_one_by_one_in_their_order(driver: Driver) -> None:
+def test_references_in_stream_items_are_released_in_order(driver: Driver) -> None:
     sender = Worker()
     sender.attach()
     refs = sender.core.references
-    made = [sender.core.references.put(m.INLINE, b"v", []) for _ in range(2)]
-    for entry in made:
+    entries = [sender.core.references.put(m.INLINE, b"v", []) for _ in range(2)]
+    for entry in entries:
         sender.core.nested.promote([entry])
         sender.core.nested.give(D, 4, [entry])
         refs.drop(entry)
     sender.said()
     sender.hear(D, m.Taken(4))
-    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(made[0])]
+    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(entries[0])]
     sender.hear(D, m.Taken(4))
     sender.hear(D, m.Taken(4))
-    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(made[1])]
+    assert [message.objects[0][0] for message in sender.said(NODE)] == [refs.oid(entries[1])]
 
 
-def test_a_borrowed_entry_is_not_taken_for_an_own_one_of_the_same_number(driver: Driver) -> None:
+def test_borrowed_object_is_not_confused_with_an_own_task_of_the_same_seq(driver: Driver) -> None:
     many = driver.submit(driver.core.new_spec(D, "g", CPU, num_returns=2))
     assert many.outputs is not None
     assert driver.core.tasks.maker_of(many.outputs[1]) is many
@@ -392,7 +392,7 @@ def test_a_borrowed_entry_is_not_taken_for_an_own_one_of_the_same_number(driver:
     assert "another process" in driver.core.reasons.of(borrowed)
 
 
-def test_the_time_of_a_task_starts_when_it_is_sent_and_kills_until_it_ends(driver: Driver) -> None:
+def test_timeout_starts_at_dispatch_and_kill_is_repeated_until_the_task_ends(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.pass_time(5.0)
     driver.steal()
@@ -405,8 +405,8 @@ def test_the_time_of_a_task_starts_when_it_is_sent_and_kills_until_it_ends(drive
     assert not [message for message in driver.said(NODE) if isinstance(message, m.Kill)]
 
 
-def test_a_thief_that_withdrew_and_gives_back_all_it_had_is_forgotten(driver: Driver) -> None:
-    """Work crossed its Unsteal: no Done follows a GiveBack if nothing ran. Who stays counts as busy for ever."""
+def test_detached_worker_is_forgotten_after_returning_all_its_tasks(driver: Driver) -> None:
+    """Work and Unsteal cross in flight. No Done follows, so a leftover record would count as busy forever."""
     driver.steal()
     task = driver.submit()
     driver.hear(W, m.Unsteal(1))
@@ -419,7 +419,7 @@ def test_a_thief_that_withdrew_and_gives_back_all_it_had_is_forgotten(driver: Dr
 
 
 @pytest.mark.parametrize("options", [{"max_retries": 0}, {"timeout_s": 5.0}, {}], ids=["once", "limited", "not timed"])
-def test_what_travels_alone_does_not_follow_a_task_whose_arguments_travel(driver: Driver, options: Any) -> None:
+def test_unbatchable_task_is_not_queued_behind_an_argument_transfer(driver: Driver, options: Any) -> None:
     far = b"f" * 8 + b"worker.."
     driver.core.victim.totals = [CPU]
     driver.steal(far)
@@ -434,7 +434,7 @@ def test_what_travels_alone_does_not_follow_a_task_whose_arguments_travel(driver
     driver.core.check()
 
 
-def test_the_limit_of_a_task_given_back_starts_anew(driver: Driver) -> None:
+def test_timeout_is_cancelled_when_a_worker_returns_the_task(driver: Driver) -> None:
     task = driver.submit(driver.core.new_spec(D, "g", CPU, timeout_s=1.0))
     driver.steal()
     driver.hear(W, m.GiveBack([(task.seq, 0), (77, 0)]))
@@ -443,7 +443,7 @@ def test_the_limit_of_a_task_given_back_starts_anew(driver: Driver) -> None:
     driver.hear(W2, m.GiveBack([]))
 
 
-def test_work_no_node_can_run_fails_after_a_grace_also_when_it_comes_later(driver: Driver) -> None:
+def test_current_and_later_infeasible_tasks_fail_after_the_grace_period(driver: Driver) -> None:
     task = driver.submit()
     driver.hear(NODE, m.Infeasible(CPU, "no CPU at all"))
     assert "no CPU at all" in driver.core.reasons.of(task)
@@ -454,20 +454,20 @@ def test_work_no_node_can_run_fails_after_a_grace_also_when_it_comes_later(drive
     assert later.value[0] == "TaskUnschedulableError"
 
 
-def test_wishes_that_no_node_meets_are_given_up_one_after_the_other(driver: Driver) -> None:
-    wishes = [CPU | {f"label:zone={zone}": 1} for zone in "abc"]
-    spec = driver.core.new_spec(D, "g", wishes[0], fallbacks=wishes[1:])
+def test_fallback_label_selectors_are_tried_in_order(driver: Driver) -> None:
+    shapes = [CPU | {f"label:zone={zone}": 1} for zone in "abc"]
+    spec = driver.core.new_spec(D, "g", shapes[0], fallbacks=shapes[1:])
     tasks = [driver.submit(spec), driver.submit(spec)]
-    for wish in wishes:
-        assert spec.shape == wish
-        driver.hear(NODE, m.Infeasible(wish, "no node has that"))
+    for shape in shapes:
+        assert spec.shape == shape
+        driver.hear(NODE, m.Infeasible(shape, "no node has that"))
         assert tasks[1].status == m.PENDING
         driver.pass_time(INFEASIBLE_GRACE_S)
     assert [task.value[0] for task in tasks] == ["TaskUnschedulableError"] * 2
 
 
-def test_a_node_that_is_gone_is_asked_for_anew_though_it_was_asked_for_before(driver: Driver) -> None:
-    """The last Demand was for as many workers, and nobody looks at it again."""
+def test_demand_is_resent_after_a_node_leaves(driver: Driver) -> None:
+    """The previous Demand was for the same number of workers, and the node would not re-evaluate it."""
     driver.hear(NODE, m.MembersChanged([CPU, CPU]))
     task = driver.submit()
     driver.steal()
@@ -476,7 +476,7 @@ def test_a_node_that_is_gone_is_asked_for_anew_though_it_was_asked_for_before(dr
     driver.said()
     driver.hear(NODE, m.MembersChanged([CPU]))
     driver.submit()
-    assert [word.workers for word in driver.said(NODE) if isinstance(word, m.Demand)] == [0, 1]
+    assert [message.workers for message in driver.said(NODE) if isinstance(message, m.Demand)] == [0, 1]
 
 
 def test_when_the_node_is_lost_everything_fails_and_nothing_hangs(driver: Driver) -> None:
@@ -498,7 +498,7 @@ def test_when_the_node_is_lost_everything_fails_and_nothing_hangs(driver: Driver
     assert late.status == m.ERROR
 
 
-def test_a_waiting_thread_is_told_once_per_message(driver: Driver) -> None:
+def test_waiting_thread_is_woken_once_per_message(driver: Driver) -> None:
     driver.core.victim.timed({0: driver.spec}, [(0, 0.0001)])
     tasks = [driver.submit() for _ in range(4)][:2]
     for task in tasks:
@@ -516,7 +516,7 @@ def test_logs_are_shown_with_name_and_pid(driver: Driver) -> None:
     assert driver.said(NODE) == [Shown(W, 2)]
 
 
-def test_output_that_came_before_a_result_is_asked_for_at_its_node(driver: Driver) -> None:
+def test_output_written_before_a_result_is_flushed_at_the_writers_node(driver: Driver) -> None:
     far = b"far-node" + W[8:]
     driver.hear(W, Wrote([W, far]))
     assert driver.core.writers.unseen
@@ -538,7 +538,7 @@ def test_trim_and_recycle_reach_the_store(driver: Driver) -> None:
     assert driver.did(Recycle) == [Recycle([]), Recycle([4])]
 
 
-def test_an_answer_that_is_not_awaited_is_ignored(driver: Driver) -> None:
+def test_unexpected_reply_is_ignored(driver: Driver) -> None:
     driver.hear(NODE, m.StatusReply(99, {}))
     driver.hear(NODE, m.Fetched([(object_id(W, 9), m.INLINE, b"v")]))
     assert driver.core.effects == []
@@ -547,7 +547,7 @@ def test_an_answer_that_is_not_awaited_is_ignored(driver: Driver) -> None:
 # References.
 
 
-def test_promotion_names_what_a_value_contains_and_is_done_once(driver: Driver) -> None:
+def test_object_is_registered_with_its_node_once_and_lists_nested_references(driver: Driver) -> None:
     inner = driver.core.references.put(m.INLINE, b"i", [])
     driver.core.nested.promote([inner])
     outer = driver.core.references.put(m.INLINE, b"o", [inner])
@@ -570,7 +570,7 @@ def test_promotion_names_what_a_value_contains_and_is_done_once(driver: Driver) 
     assert refs.borrow(refs.oid(inner)) is inner
 
 
-def test_a_promoted_task_tells_the_node_its_result_also_without_a_reference_here(driver: Driver) -> None:
+def test_result_of_a_shared_task_reaches_the_node_without_a_local_reference(driver: Driver) -> None:
     task = driver.submit()
     driver.core.nested.promote([task])
     driver.core.references.drop(task)
@@ -595,14 +595,14 @@ def test_a_borrowed_object_is_fetched_once_and_gates_a_task(driver: Driver) -> N
     driver.said()
 
 
-def test_what_a_thief_keeps_of_others_is_counted_for_it_by_the_node(driver: Driver) -> None:
+def test_reference_retained_by_a_worker_is_counted_at_the_node(driver: Driver) -> None:
     task = driver.submit()
     driver.steal()
     driver.hear(W, m.Done([(task.seq, 0, m.INLINE, b"r")], [], [object_id(W2, 9)]))
     assert driver.said(NODE)[0] == m.Hold(0, [(object_id(W2, 9), W)])
 
 
-def test_views_hold_an_object_as_refs_do(driver: Driver) -> None:
+def test_array_view_keeps_an_object_alive_like_a_ref(driver: Driver) -> None:
     refs = driver.core.references
     entry = driver.core.references.put(m.STORED, (5, 100, D), [])
     refs.pin(entry)
@@ -637,7 +637,7 @@ class Worker(Side):
         self.core.finished(m.INLINE, b"r", [], size, self.now)
 
 
-def test_a_worker_says_that_something_was_written_before_the_result(worker: Worker) -> None:
+def test_worker_reports_written_output_before_the_result(worker: Worker) -> None:
     worker.said()
     worker.work(2)
     worker.run()
@@ -658,7 +658,7 @@ def worker() -> Worker:
     return worker
 
 
-def test_results_of_short_tasks_leave_together(worker: Worker) -> None:
+def test_results_of_short_tasks_are_batched(worker: Worker) -> None:
     worker.work(10)
     worker.run()
     assert worker.said() == []
@@ -671,7 +671,7 @@ def test_results_of_short_tasks_leave_together(worker: Worker) -> None:
 
 
 @pytest.mark.parametrize("why", ["age", "count", "bytes", "unknown"])
-def test_results_do_not_wait_for_company_for_long(worker: Worker, why: str) -> None:
+def test_result_batches_are_flushed_at_their_limits(worker: Worker, why: str) -> None:
     worker.work(400)
     if why == "unknown":
         worker.hear(D, m.Work([(1, D, "g", 1, {}, b"other", b"blob")], [(900, 0, 1, 0, b"x")]))
@@ -683,7 +683,7 @@ def test_results_do_not_wait_for_company_for_long(worker: Worker, why: str) -> N
     assert ran - 1 <= {"age": 4, "count": 129, "bytes": 5, "unknown": 401}[why]
 
 
-def test_a_worker_lets_go_of_functions_that_no_queued_task_and_no_other_spec_has(worker: Worker) -> None:
+def test_worker_drops_functions_that_no_queued_task_or_spec_uses(worker: Worker) -> None:
     worker.work(1)
     worker.hear(D, m.Work([(1, D, "g", 1, {}, b"digest", b""), (2, D, "h", 1, {}, b"other", b"")], []))
     worker.hear(D, m.Work([(0,), (1,), (2,), (3,)], []))
@@ -693,7 +693,7 @@ def test_a_worker_lets_go_of_functions_that_no_queued_task_and_no_other_spec_has
     assert [spec.name for spec in worker.core.thief.take_forgotten()] == ["f"]
 
 
-def test_neighbours_of_a_long_task_are_given_back(worker: Worker) -> None:
+def test_tasks_queued_behind_a_long_task_are_returned(worker: Worker) -> None:
     worker.work(3)
     worker.core.next(worker.now)
     due = worker.core.thief.stalled(worker.now + 0.001)
@@ -711,7 +711,7 @@ def test_neighbours_of_a_long_task_are_given_back(worker: Worker) -> None:
     assert worker.core.next(worker.now + 1.0) is not None
 
 
-def test_a_blocked_task_gives_back_work_and_cpu_and_takes_up_again(worker: Worker) -> None:
+def test_blocked_task_returns_queued_tasks_and_releases_its_cpu_until_it_resumes(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
     worker.core.blocking.begin(worker.now)
@@ -727,7 +727,7 @@ def test_a_blocked_task_gives_back_work_and_cpu_and_takes_up_again(worker: Worke
     assert worker.core.timers.next_deadline() is None
 
 
-def test_detach_gives_back_finishes_and_frees_in_this_order(worker: Worker) -> None:
+def test_detaching_worker_returns_queued_tasks_and_finishes_before_reporting_free(worker: Worker) -> None:
     worker.work(3)
     worker.core.next(0.0)
     worker.hear(NODE, m.Detach(D, 1))
@@ -746,7 +746,7 @@ def test_detach_gives_back_finishes_and_frees_in_this_order(worker: Worker) -> N
     assert worker.said() == []
 
 
-def test_a_dead_victims_results_are_dropped_and_its_link_closed(worker: Worker) -> None:
+def test_worker_drops_results_and_disconnects_when_its_client_dies(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
     worker.hear(NODE, m.Detach(D, 1, True))
@@ -755,7 +755,7 @@ def test_a_dead_victims_results_are_dropped_and_its_link_closed(worker: Worker) 
     assert worker.said() == [m.WorkerFree(1)]
 
 
-def test_a_cancelled_task_is_dropped_interrupted_or_unknown(worker: Worker) -> None:
+def test_cancel_drops_a_queued_task_interrupts_a_running_one_and_ignores_others(worker: Worker) -> None:
     worker.work(2)
     worker.core.next(0.0)
     worker.hear(D, m.Cancel(2, 0, False))
@@ -791,7 +791,7 @@ def test_a_stream_waits_for_its_reader(worker: Worker) -> None:
     assert worker.core.thief.running.may_yield()
 
 
-def test_max_calls_ends_the_worker_after_its_results_left(worker: Worker) -> None:
+def test_max_calls_exits_the_worker_after_its_results_are_sent(worker: Worker) -> None:
     worker.work(3, options={"max_calls": 2})
     worker.run()
     worker.run()
@@ -814,8 +814,8 @@ def test_max_calls_does_not_end_a_worker_whose_children_still_run(worker: Worker
     assert worker.did(Exit) == [Exit()]
 
 
-def test_an_actor_that_ended_leaves_with_the_actors_it_made(worker: Worker) -> None:
-    """Also if a thread of it, or a global variable, still has their handles."""
+def test_child_actors_do_not_keep_a_dead_actors_process_alive(worker: Worker) -> None:
+    """This holds even if a thread or a global variable still has their handles."""
     worker.work(1, options={"max_calls": 1})
     worker.core.next(0.0)
     worker.core.serve({"": 1}, {}, b"", 0.0)
@@ -828,7 +828,7 @@ def test_an_actor_that_ended_leaves_with_the_actors_it_made(worker: Worker) -> N
 
 
 def _threaded(worker: Worker, seqs: list[int], options: dict[str, Any] | None = None) -> list[Any]:
-    """Make it an actor that runs these calls of ours at once; returns them."""
+    """Turn the worker into a threaded actor that runs these calls concurrently, and return them."""
     worker.work(1, options={"max_calls": 1})
     worker.core.next(0.0)
     worker.core.serve({"": 4}, {}, b"", 0.0, lambda: worker.thread_runs)
@@ -841,7 +841,7 @@ def _threaded(worker: Worker, seqs: list[int], options: dict[str, Any] | None = 
 OVER = (m.ERROR, ("ActorDiedError", "it called exit_actor()", {}))
 
 
-def test_what_calls_submitted_is_cancelled_with_the_call_whose_thread_submitted_it(worker: Worker) -> None:
+def test_cancelling_a_threaded_call_cancels_only_its_own_children(worker: Worker) -> None:
     _threaded(worker, [1, 2])
     spec = worker.core.new_spec(D, "child", CPU)
     children = []
@@ -854,7 +854,7 @@ def test_what_calls_submitted_is_cancelled_with_the_call_whose_thread_submitted_
     assert [child.status for child in children] == [m.ERROR, m.PENDING, m.PENDING]
 
 
-def test_an_actor_that_ended_submits_nothing_more_and_leaves_when_its_threads_let_go(worker: Worker) -> None:
+def test_dead_actor_refuses_submissions_and_exits_once_its_references_are_dropped(worker: Worker) -> None:
     running = _threaded(worker, [1, 2, 3])
     spec = worker.core.new_spec(D, "child", CPU)
     worker.thread_runs = (D, 1)
@@ -867,9 +867,9 @@ def test_an_actor_that_ended_submits_nothing_more_and_leaves_when_its_threads_le
     (done,) = [message for message in worker.said(D) if isinstance(message, m.Done)]
     assert [result[:3] for result in done.results] == [(seq, 0, m.ERROR) for seq in (1, 2, 3)]
     assert worker.core.submission.submit(spec, b"", None, 1, 0.0).value == OVER[1]
-    made = worker.core.submission.new_actor(spec, b"", None, 1, name="A", ordered=True)
-    worker.core.submission.start_actor(made, 0.0)
-    assert made.actor.failure[1][0] == "ActorDiedError"
+    handle = worker.core.submission.new_actor(spec, b"", None, 1, name="A", ordered=True)
+    worker.core.submission.start_actor(handle, 0.0)
+    assert handle.actor.failure[1][0] == "ActorDiedError"
     for call, status, value, inside in (
         (running[0], m.INLINE, b"r", [b"o"]),
         (running[1], m.MANY, [(m.INLINE, b"r", [b"o"]), (m.INLINE, b"r", [])], []),
@@ -901,7 +901,7 @@ def test_an_actor_asks_its_owner_for_its_own_handle(worker: Worker) -> None:
         assert entry.share.holds >= 1
 
 
-def test_what_a_dead_caller_was_given_is_not_taken_back_twice(worker: Worker) -> None:
+def test_references_in_a_result_for_a_dead_caller_are_released_only_once(worker: Worker) -> None:
     (call,) = _threaded(worker, [1])
     value = worker.core.references.put(m.INLINE, b"x", [])
     worker.core.give(call, [value])
@@ -913,8 +913,8 @@ def test_what_a_dead_caller_was_given_is_not_taken_back_twice(worker: Worker) ->
 
 
 @pytest.mark.parametrize("owner", [D, W2], ids=["program", "actor"])
-def test_an_actor_of_an_actor_hears_from_its_owner_that_no_call_will_follow(owner: bytes) -> None:
-    """When the program ends, both are told at once, and calls may be on their way."""
+def test_child_actor_waits_for_its_owner_to_retire_it_at_program_exit(owner: bytes) -> None:
+    """Both get Stop at the same time, while calls may still be in flight."""
     worker = Worker()
     worker.attach(victim=owner)
     worker.hear(owner, m.Work([(0, D, "A", 1, {"max_calls": 1, "actor": {}}, b"", b"")], [(1, 0, 0, 0, b"x")]))
@@ -943,7 +943,7 @@ def test_stop_is_refused_by_a_worker_that_owns_something(worker: Worker) -> None
     assert worker.did(Exit) == [Exit()]
 
 
-def test_views_that_outlive_their_task_are_kept_and_told_when_they_end(worker: Worker) -> None:
+def test_array_views_that_outlive_their_task_are_reported_and_later_released(worker: Worker) -> None:
     refs = worker.core.references
     worker.work(1)
     worker.core.next(0.0)
@@ -962,7 +962,7 @@ def test_views_that_outlive_their_task_are_kept_and_told_when_they_end(worker: W
     assert released == [(object_id(W2, 9), 1, True), (object_id(W2, 5), 1, True)]
 
 
-def test_views_of_a_dead_victim_end_without_a_message(worker: Worker) -> None:
+def test_closing_a_view_of_a_dead_clients_object_sends_nothing(worker: Worker) -> None:
     key = worker.core.borrowed.view_opened(D, (4, 0))
     assert worker.core.borrowed.keys_for(D) == [(4, 0)]
     assert worker.core.borrowed.watched == [D]
@@ -973,7 +973,7 @@ def test_views_of_a_dead_victim_end_without_a_message(worker: Worker) -> None:
     assert worker.said() == []
 
 
-def test_links_are_few(worker: Worker) -> None:
+def test_worker_closes_its_oldest_connections_above_the_limit(worker: Worker) -> None:
     for n in range(LINKS_MAX + 1):
         worker.hear(NODE, m.Detach(worker.core.thief.victim, n + 1))
         worker.hear(worker.core.thief.victim, m.Unstolen(n + 1))
@@ -982,8 +982,8 @@ def test_links_are_few(worker: Worker) -> None:
     assert [e.peer for e in worker.core.effects if isinstance(e, Disconnect)] == [D, N + bytes(8)]
 
 
-def test_a_result_for_a_victim_that_died_meanwhile_keeps_no_references(worker: Worker) -> None:
-    """They were promoted as Detach came: nobody will say that they are taken."""
+def test_result_for_a_dead_client_keeps_no_references(worker: Worker) -> None:
+    """Detach arrives while the references are being promoted, so Taken will never come."""
     worker.work(1)
     running = worker.core.next(0.0)
     assert running is not None
@@ -1000,26 +1000,26 @@ def test_a_result_for_a_victim_that_died_meanwhile_keeps_no_references(worker: W
     assert worker.did(Exit)
 
 
-def test_a_core_that_was_renamed_goes_by_no_other_name() -> None:
-    """One is made for all workers of a node, before they are forked."""
+def test_renamed_core_keeps_no_trace_of_its_old_peer_id() -> None:
+    """The fork server creates one core that all workers inherit."""
     core = WorkerCore(W, [], Timers(), describe, lambda attach: None)
     core.rename(W2)
     seen: dict[int, Any] = {}
     todo: list[Any] = [core]
     while todo:
-        one = todo.pop()
-        if id(one) not in seen and not isinstance(one, type | types.ModuleType | types.CodeType):
-            seen[id(one)] = one
+        obj = todo.pop()
+        if id(obj) not in seen and not isinstance(obj, type | types.ModuleType | types.CodeType):
+            seen[id(obj)] = obj
             todo += (
-                [*(one.__closure__ or ())] if isinstance(one, types.FunctionType) else gc.get_referents(one)
+                [*(obj.__closure__ or ())] if isinstance(obj, types.FunctionType) else gc.get_referents(obj)
             )  # not the globals
-    names = [one for one in seen.values() if isinstance(one, bytes)]
+    names = [obj for obj in seen.values() if isinstance(obj, bytes)]
     assert W2 in names
     assert W not in names
 
 
-def test_a_task_whose_host_was_stopped_runs_elsewhere_as_often_as_that_happens(driver: Driver) -> None:
-    """Hosts that a cloud takes away are not the fault of the task; one that must not run twice fails all the same."""
+def test_graceful_node_shutdown_does_not_use_up_retries(driver: Driver) -> None:
+    """A reclaimed cloud host is not the task's fault. A task with max_retries=0 still fails."""
     task, once = (driver.submit(driver.core.new_spec(D, "f", CPU, max_retries=retries)) for retries in (1, 0))
     for number in range(5):
         node = b"far%05d" % number

@@ -1,4 +1,4 @@
-"""The node's role: who is greeted, who is told of a death, what is refused."""
+"""The node core: client registration, worker assignment, death notifications and rejected messages."""
 
 import random
 from typing import Any
@@ -28,7 +28,7 @@ CPU = {"CPU": m.UNIT}
 
 
 class Host:
-    """A node core with its effects, boxes and workers in view."""
+    """A node core under test, with access to its effects, black boxes and workers."""
 
     def __init__(self, cpus: int = 2, gpus: int = 1, **limits: Any) -> None:
         self.effects: list[Effect] = []
@@ -55,13 +55,13 @@ class Host:
 
     def said(self, to: bytes | None = None) -> list[Any]:
         """Return and forget the messages (to one peer)."""
-        found = [e.message for e in self.effects if isinstance(e, Send) and to in (None, e.to)]
+        messages = [e.message for e in self.effects if isinstance(e, Send) and to in (None, e.to)]
         self.effects.clear()
         self.core.check()
-        return found
+        return messages
 
     def born(self) -> list[bytes]:
-        """Let every worker asked for come to life; returns them."""
+        """Start and register all workers that the core has requested, and return them."""
         spawned = [effect for effect in self.effects if isinstance(effect, Spawn)]
         self.effects.clear()
         for effect in spawned:
@@ -102,7 +102,7 @@ def test_only_as_many_workers_are_forked_as_the_cpus_allow(host: Host) -> None:
     assert len(host.born()) == 2
 
 
-def test_many_small_workers_start_a_few_at_a_time_and_none_is_asked_of_other_hosts():
+def test_small_workers_start_in_batches_without_announcing_a_backlog():
     host = Host(cpus=2, starting_extra=3)
     host.driver()
     host.demand(40, {"CPU": m.UNIT // 20})
@@ -123,13 +123,13 @@ def test_a_workers_second_attachment_carries_no_config(host: Host) -> None:
     assert attach.epoch > detach.epoch
 
 
-def test_a_free_of_an_old_attachment_is_ignored(host: Host) -> None:
+def test_worker_free_with_a_stale_epoch_is_ignored(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.WorkerFree(99), host.now)
     assert host.core.status.all()["workers"][0]["state"] == "attached"
 
 
-def test_an_unknown_kind_a_strange_worker_and_another_major_are_refused() -> None:
+def test_hello_with_unknown_kind_worker_id_or_protocol_version_is_refused() -> None:
     host = Host()
     for hello in (m.Hello("spy", 1), m.Hello("worker", 1), m.Hello("driver", 1, {}, 99)):
         host.core.receive(OTHER, hello, 0.0)
@@ -144,7 +144,7 @@ def test_a_message_that_is_not_for_a_node_is_dropped_with_a_warning(host: Host) 
     assert [type(effect) for effect in host.effects] == [Warn]
 
 
-def test_a_death_is_told_to_each_client_that_the_worker_ever_served(host: Host) -> None:
+def test_worker_death_is_reported_to_the_clients_it_served(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 12, 1, DRIVER)
     host.core.worker_ended(worker, 9, host.now, "last words", "")
@@ -191,8 +191,8 @@ def test_blocked_workers_lend_their_cpu_and_take_it_back(host: Host) -> None:
     assert states == ["attached"] * 3
 
 
-def test_a_worker_that_came_for_the_program_as_its_parent_task_waited_goes_to_that() -> None:
-    """Blocked may come before the Demand it is about. Then nothing else happened, and the task waited for ever."""
+def test_new_worker_is_reassigned_from_the_driver_to_a_blocked_parent_task() -> None:
+    """Blocked may arrive before the parent's Demand. No later event triggers matching, so a timer must."""
     host = Host(cpus=1)
     host.driver()
     (parent,) = attached(host)
@@ -205,7 +205,7 @@ def test_a_worker_that_came_for_the_program_as_its_parent_task_waited_goes_to_th
     assert [type(message) for message in host.said(other)] == [m.Detach]
 
 
-def test_those_that_run_more_than_there_is_after_waits_come_back_when_their_tasks_are_over(host: Host) -> None:
+def test_newest_workers_are_detached_when_resumed_tasks_oversubscribe_the_node(host: Host) -> None:
     parents = attached(host, 2)
     host.demand(4)
     for parent in parents:
@@ -225,7 +225,7 @@ def test_those_that_run_more_than_there_is_after_waits_come_back_when_their_task
     assert host.said() == [], "they are on their way"
 
 
-def test_a_worker_without_work_is_not_one_too_many(host: Host) -> None:
+def test_idle_worker_does_not_count_as_oversubscription(host: Host) -> None:
     parents = attached(host, 2)
     host.demand(3)
     host.core.receive(parents[0], m.Blocked(), host.now)
@@ -237,10 +237,10 @@ def test_a_worker_without_work_is_not_one_too_many(host: Host) -> None:
     assert host.said(child) == []
 
 
-def test_a_worker_that_is_one_too_many_after_its_wait_is_detached_in_the_end(host: Host) -> None:
+def test_worker_that_is_surplus_after_unblocking_is_eventually_detached(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(worker, m.Blocked(), host.now)
-    host.demand(0)  # as a lease that was handed back while the worker did not count
+    host.demand(0)  # like a lease that was returned while the worker was blocked
     host.core.receive(worker, m.Unblocked(), host.now)
     host.said()
     host.boxes.clear()
@@ -256,7 +256,7 @@ def test_logs_go_to_the_driver_of_the_workers_job(host: Host) -> None:
     assert host.said() == []
 
 
-def test_a_program_has_the_output_read_of_its_own_workers_only(host: Host) -> None:
+def test_program_can_flush_only_its_own_workers_output(host: Host) -> None:
     host.driver(OTHER)
     (worker,) = attached(host)
     host.core.receive(DRIVER, Flush(7, []), host.now)
@@ -270,7 +270,7 @@ def test_a_program_has_the_output_read_of_its_own_workers_only(host: Host) -> No
     ]
 
 
-def test_a_slow_reader_holds_up_its_workers_until_it_has_read_or_is_gone(host: Host) -> None:
+def test_output_reading_resumes_when_the_driver_catches_up_or_exits(host: Host) -> None:
     (worker,) = attached(host)
     host.core.receive(DRIVER, Shown(worker, 2), host.now)
     host.core.client_ended(DRIVER, host.now)
@@ -280,11 +280,11 @@ def test_a_slow_reader_holds_up_its_workers_until_it_has_read_or_is_gone(host: H
     ]
 
 
-def test_an_infeasible_demand_is_told_at_once_and_never_served(host: Host) -> None:
+def test_infeasible_demand_is_rejected_immediately(host: Host) -> None:
     host.demand(1, {"CPU": 3 * m.UNIT})
-    (told,) = host.said(DRIVER)
-    assert isinstance(told, m.Infeasible)
-    assert "CPU 3" in told.text
+    (reply,) = host.said(DRIVER)
+    assert isinstance(reply, m.Infeasible)
+    assert "CPU 3" in reply.text
 
 
 def test_a_brief_status_has_the_resources_and_no_tables(host):
@@ -331,7 +331,7 @@ def test_an_idle_worker_stops_and_one_that_refuses_is_used_again(host: Host) -> 
 
 
 def test_a_worker_whose_job_is_over_cannot_refuse_to_stop(host: Host) -> None:
-    """It was asked again at once, and refused again, thousands of times a second for ever."""
+    """Otherwise Stop and WorkerFree would alternate forever, thousands of times per second."""
     (worker,) = attached(host)
     host.core.client_ended(DRIVER, host.now)
     (detach,) = [said for said in host.said(worker) if isinstance(said, m.Detach)]
@@ -339,8 +339,8 @@ def test_a_worker_whose_job_is_over_cannot_refuse_to_stop(host: Host) -> None:
     assert host.said(worker) == [m.Stop(over=True)]
 
 
-def test_a_program_that_is_over_hears_when_its_workers_have_ended(host: Host) -> None:
-    """One that runs a task is killed if that cannot be interrupted, and an idle one if it takes long."""
+def test_end_job_is_acknowledged_after_all_workers_exit(host: Host) -> None:
+    """A worker with an uninterruptible task is killed first, and an idle one after a longer timeout."""
     busy, idle = attached(host, 2)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.core.receive(DRIVER, EndJob(7), host.now)
@@ -356,8 +356,8 @@ def test_a_program_that_is_over_hears_when_its_workers_have_ended(host: Host) ->
     host.core.check()
 
 
-def test_a_worker_that_leaves_its_victim_as_the_program_ends_stops_then(host: Host) -> None:
-    """It idled, and the program waited for it until it was killed."""
+def test_worker_that_detaches_during_program_shutdown_is_stopped(host: Host) -> None:
+    """Otherwise it would stay idle, and the program would wait until it was killed."""
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
@@ -368,7 +368,7 @@ def test_a_worker_that_leaves_its_victim_as_the_program_ends_stops_then(host: Ho
     assert host.said(worker) == [m.Stop(over=True)]
 
 
-def test_a_surplus_worker_that_runs_something_is_looked_at_again(host: Host) -> None:
+def test_busy_surplus_worker_is_detached_after_its_task_finishes(host: Host) -> None:
     (worker,) = attached(host)
     host.boxes[0] = Executing(DRIVER, 1, 0, DRIVER)
     host.demand(0)
@@ -399,7 +399,7 @@ def test_workers_that_cannot_start_are_not_forked_for_ever() -> None:
     assert len(host.born()) == 1
 
 
-def test_at_the_limit_of_workers_an_idle_one_of_another_job_makes_room() -> None:
+def test_idle_worker_of_another_job_is_stopped_at_the_worker_limit() -> None:
     host = Host(workers_max=1)
     host.driver()
     (worker,) = attached(host)
@@ -423,7 +423,7 @@ def test_tasks_without_resources_have_a_limit_of_their_own() -> None:
     assert "without resources" in host.core.status.all()["demands"][0]["waits_for"]
 
 
-def test_a_parked_worker_of_the_same_job_is_taken_before_one_is_forked() -> None:
+def test_idle_attached_worker_of_the_same_job_is_reused_before_forking() -> None:
     host = Host(cpus=4)
     host.driver()
     (first,) = attached(host)
@@ -432,12 +432,12 @@ def test_a_parked_worker_of_the_same_job_is_taken_before_one_is_forked() -> None
     assert [type(message) for message in host.said()] == [m.Detach]
 
 
-def test_a_goodbye_does_what_a_death_does(host: Host) -> None:
+def test_goodbye_deregisters_the_client(host: Host) -> None:
     host.core.receive(DRIVER, m.Goodbye(), 0.0)
     assert host.core.status.all()["clients"] == []
 
 
-def test_what_a_dead_worker_held_goes_when_its_victims_have_handled_its_death(host: Host) -> None:
+def test_dead_workers_references_are_released_after_its_clients_handle_the_death(host: Host) -> None:
     (worker,) = attached(host)
     oid = worker + bytes(12)
     host.core.receive(worker, m.Promote(1, [(oid, m.INLINE, b"v", [])]), 0.0)
@@ -451,7 +451,7 @@ def test_what_a_dead_worker_held_goes_when_its_victims_have_handled_its_death(ho
     host.core.receive(DRIVER, m.DeathHandled(worker), 0.0)
 
 
-def test_the_death_of_a_borrower_counts_as_its_answer(host: Host) -> None:
+def test_dead_borrower_need_not_acknowledge_a_workers_death(host: Host) -> None:
     (worker,) = attached(host)
     oid = worker + bytes(12)
     host.core.receive(worker, m.Promote(1, [(oid, m.INLINE, b"v", [])]), 0.0)
@@ -460,7 +460,7 @@ def test_the_death_of_a_borrower_counts_as_its_answer(host: Host) -> None:
     assert host.core.status.all()["objects"] == 0
 
 
-def test_a_demand_of_another_node_is_refused_as_that_leases_what_it_wants(host: Host) -> None:
+def test_demand_from_a_remote_node_is_dropped(host: Host) -> None:
     far = node_peer(b"f" * 8)
     host.core.member_up(b"f" * 8, CPU, host.now)
     host.effects.clear()
@@ -468,7 +468,7 @@ def test_a_demand_of_another_node_is_refused_as_that_leases_what_it_wants(host: 
     assert host.effects == [Warn(f"Demand from {far.hex()} is not for a node: dropped")]
 
 
-def test_a_program_on_another_python_is_refused_as_its_functions_need_not_load() -> None:
+def test_driver_with_another_python_version_is_refused() -> None:
     host = Host()
     for python, refused in (("3.11", False), ("", False), ("3.12", True)):
         host.core.receive(DRIVER, m.Hello("driver", 5, {"python": python}), 0.0)
@@ -485,49 +485,49 @@ def test_no_tasks_go_between_nodes_on_different_pythons(host: Host) -> None:
     many = {"CPU": 8 * m.UNIT}
     host.core.member_up(far, many, 0.0, "3.12")
     host.demand(1, many)
-    assert any(isinstance(word, m.Infeasible) for word in host.said(DRIVER)), "only that one has so many"
+    assert any(isinstance(message, m.Infeasible) for message in host.said(DRIVER)), "only that one has so many"
     host.demand(5)
     host.said()
     host.core.receive(far + bytes(8), m.FreeResources(many), 0.0)
     host.core.foreign_work.load_changed(far, {"backlog": [(CPU, 3, b"")]}, 0.0)
-    assert not [word for word in host.said() if isinstance(word, m.NodeLease | m.FreeResources)]
+    assert not [message for message in host.said() if isinstance(message, m.NodeLease | m.FreeResources)]
     host.core.link_ended(far, "it took us for dead", 0.0)
     host.core.member_up(near, many, 0.0, "3.11")
     host.core.receive(near + bytes(8), m.FreeResources(many), 0.0)
-    (lease,) = [word for word in host.said() if isinstance(word, m.NodeLease)]
+    (lease,) = [message for message in host.said() if isinstance(message, m.NodeLease)]
     assert lease.workers == 3
     host.core.member_down(far, "killed", 0.0)
     host.core.check()
 
 
-def test_a_task_for_a_node_on_another_python_is_told_why_it_cannot_run(host: Host) -> None:
+def test_task_pinned_to_a_node_with_another_python_gets_an_explanation(host: Host) -> None:
     far = b"f" * 8
-    there = f"node:{far.hex()}"
-    host.demand(1, CPU | {there: 1})
+    affinity = f"node:{far.hex()}"
+    host.demand(1, CPU | {affinity: 1})
     assert "is not a member" in host.said(DRIVER)[-1].text
-    host.core.member_up(far, {"CPU": m.UNIT, there: 1 << 40}, 0.0, "3.12")
-    host.demand(1, CPU | {there: 1})
-    told = host.said(DRIVER)[-1]
-    assert isinstance(told, m.Infeasible)
-    assert all(part in told.text for part in (far.hex(), "Python 3.12"))
+    host.core.member_up(far, {"CPU": m.UNIT, affinity: 1 << 40}, 0.0, "3.12")
+    host.demand(1, CPU | {affinity: 1})
+    reply = host.said(DRIVER)[-1]
+    assert isinstance(reply, m.Infeasible)
+    assert all(part in reply.text for part in (far.hex(), "Python 3.12"))
     host.demand(1, {"CPU": 9 * m.UNIT})
     assert "CPU 9" in host.said(DRIVER)[-1].text
 
 
-def test_a_spread_counts_only_members_that_can_take_part(host: Host) -> None:
+def test_spread_ignores_nodes_with_another_python_version(host: Host) -> None:
     for number in range(8):
         host.core.member_up(b"far%05d" % number, {"CPU": m.UNIT, "spread": 1 << 40}, 0.0, "3.12")
     host.demand(2, CPU | {"spread": 1})
     assert len(host.born()) == 2
 
 
-def test_room_is_made_only_by_workers_that_have_what_is_lacking() -> None:
+def test_only_workers_that_hold_the_needed_resource_are_preempted() -> None:
     host = Host(cpus=2)
     host.driver()
     host.demand(1, {"GPU": m.UNIT})
-    (spares,) = host.born()
+    (gpu_worker,) = host.born()
     host.demand(1)
-    (gives,) = host.born()
+    (cpu_worker,) = host.born()
     host.said()
     for slot in range(2):
         host.boxes[slot] = Executing(DRIVER, slot + 1, 0, DRIVER)
@@ -535,18 +535,20 @@ def test_room_is_made_only_by_workers_that_have_what_is_lacking() -> None:
     group = NODE + b"group..."
     host.core.receive(DRIVER, CreateGroup(1, group, DRIVER, "", "PACK", [{"CPU": 2 * m.UNIT}]), host.now)
     host.pass_time(0.0)
-    asked = [effect.to for effect in host.effects if isinstance(effect, Send) and isinstance(effect.message, m.Detach)]
-    assert asked == [gives]
-    assert spares in host.core.matchmaking.workers
+    detached = [
+        effect.to for effect in host.effects if isinstance(effect, Send) and isinstance(effect.message, m.Detach)
+    ]
+    assert detached == [cpu_worker]
+    assert gpu_worker in host.core.matchmaking.workers
 
 
 def spawned(host: Host) -> int:
-    """Return how many workers were asked for since the last look, and let them come to life."""
+    """Start the workers requested since the last call, and return their number."""
     return len(host.born())
 
 
-def test_workers_are_ready_for_the_next_actors_while_these_are_made(host: Host) -> None:
-    """Resources for two at a time: the next two workers are forked meanwhile, and wait for them."""
+def test_workers_are_forked_in_advance_during_a_burst_of_actor_creations(host: Host) -> None:
+    """Two actors can be created at a time. The next two workers are forked meanwhile, and wait for resources."""
     host.demand(2)
     first, second = host.born()
     host.effects.clear()
@@ -562,7 +564,7 @@ def test_workers_are_ready_for_the_next_actors_while_these_are_made(host: Host) 
     assert attached == [ahead]
 
 
-def test_actors_made_now_and_then_have_no_worker_forked_ahead(host: Host) -> None:
+def test_no_worker_is_forked_in_advance_for_occasional_actors(host: Host) -> None:
     host.demand(1)
     for _ in range(3):
         (worker,) = host.born()
@@ -571,8 +573,8 @@ def test_actors_made_now_and_then_have_no_worker_forked_ahead(host: Host) -> Non
         host.pass_time(AHEAD_S)
 
 
-def test_a_worker_hears_of_the_end_of_a_client_it_served_before(host: Host) -> None:
-    """What it gave in its last result it holds until that client says Taken, or is dead."""
+def test_worker_is_notified_when_a_former_client_dies(host: Host) -> None:
+    """It holds the references in its last result until that client sends Taken or dies."""
     (worker,) = attached(host)
     host.demand(0)
     host.pass_time(3.0)
@@ -583,7 +585,7 @@ def test_a_worker_hears_of_the_end_of_a_client_it_served_before(host: Host) -> N
     assert m.Detach(DRIVER, 0, dead=True) in host.said(worker)
 
 
-def test_a_process_that_breaks_the_protocol_is_told_so_and_is_no_client_any_longer(host: Host) -> None:
+def test_client_that_violates_the_protocol_is_expelled_with_a_reason(host: Host) -> None:
     [worker] = attached(host)
     host.core.expel(OTHER, "a stranger", host.now)
     assert [type(effect) for effect in host.effects] == [Warn]
@@ -597,14 +599,14 @@ def test_a_process_that_breaks_the_protocol_is_told_so_and_is_no_client_any_long
     assert host.core.clients.pid_of(DRIVER) == 0
 
 
-def test_a_worker_is_no_driver_and_a_driver_no_worker(host: Host) -> None:
+def test_worker_cannot_register_as_a_driver(host: Host) -> None:
     [worker] = attached(host)
     host.core.receive(worker, m.Hello("driver", 7, {}), host.now)
     [welcome] = host.said(worker)
     assert welcome.refused == "this node did not start a worker with that ID"
 
 
-def test_the_job_of_a_demand_stays_what_it_was(host: Host) -> None:
+def test_job_of_an_existing_demand_cannot_change(host: Host) -> None:
     attached(host)
     host.core.receive(DRIVER, m.Demand(OTHER, CPU, 1), host.now)
     host.core.check()
@@ -612,13 +614,13 @@ def test_the_job_of_a_demand_stays_what_it_was(host: Host) -> None:
 
 
 def templates(host: Host) -> list[Any]:
-    """Return the templates of the workers asked for, which come to life."""
-    found = [effect.template for effect in host.effects if isinstance(effect, Spawn)]
+    """Start the requested workers, and return their templates."""
+    requested = [effect.template for effect in host.effects if isinstance(effect, Spawn)]
     host.born()
-    return found
+    return requested
 
 
-def test_workers_have_the_modules_of_a_demand_from_their_start(host: Host) -> None:
+def test_workers_preload_the_modules_of_their_demand(host: Host) -> None:
     host.demand(1, {"CPU": 2 * m.UNIT}, modules=["torch"])
     (template,) = templates(host)
     assert (template.job, template.cpus, template.modules, template.config["cwd"]) == (DRIVER, 2, ["torch"], "/here")
@@ -633,7 +635,7 @@ def test_a_worker_with_the_modules_of_one_job_serves_no_other(host: Host) -> Non
     assert [worker.job for worker in host.core.matchmaking.workers.values()] == [DRIVER, OTHER]
 
 
-def test_what_a_program_preloads_is_imported_before_it_has_tasks() -> None:
+def test_preloaded_modules_are_imported_before_the_first_task() -> None:
     host = Host()
     host.core.receive(DRIVER, m.Hello("driver", 5, {"preload": ["torch"]}), host.now)
     (prepare,) = [effect for effect in host.effects if isinstance(effect, Prepare)]
@@ -643,12 +645,12 @@ def test_what_a_program_preloads_is_imported_before_it_has_tasks() -> None:
     assert [template.modules for template in templates(host)] == [["torch", "pandas"]]
 
 
-def test_tasks_with_an_environment_of_their_own_import_in_it(host: Host) -> None:
+def test_modules_are_not_preloaded_for_tasks_with_a_runtime_env(host: Host) -> None:
     host.demand(1, CPU | {f"{ENVIRONMENT}abc": m.UNIT}, modules=["torch"])
     assert templates(host) == [None]
 
 
-def test_a_worker_that_outlives_its_program_is_killed_neither_with_it_nor_by_it(host: Host) -> None:
+def test_owner_of_detached_actors_survives_its_programs_kill_and_exit(host: Host) -> None:
     owner, plain = attached(host, 2)
     workers = host.core.matchmaking.workers
     for seq, worker in enumerate((owner, plain)):
@@ -669,7 +671,7 @@ def test_a_worker_that_outlives_its_program_is_killed_neither_with_it_nor_by_it(
     host.said()
 
 
-def test_processes_hear_that_their_host_leaves_and_those_that_come_later_too(host: Host) -> None:
+def test_current_and_new_clients_are_notified_of_host_shutdown(host: Host) -> None:
     host.core.leave(20.0, host.now)
     assert host.said(DRIVER) == [HostLeaves(20.0)]
     host.pass_time(5.0)

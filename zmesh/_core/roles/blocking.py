@@ -1,4 +1,4 @@
-"""Releases the CPU of a task that waits for others, after a delay, as most waits are shorter than two messages."""
+"""Releases the CPU of a task that waits for others. Most waits are too short for that, so there is a delay."""
 
 from zmesh._core.actors.caller import ActorCalls
 from zmesh._core.actors.server import ActorServer
@@ -6,14 +6,14 @@ from zmesh._core.tasks.thief import ThiefHalf
 from zmesh._core.tasks.victim import Victim
 from zmesh._core.timers import Timers
 
-BLOCK_AFTER_S = 0.002  # a wait longer than this gives the CPU back: shorter ones are not worth two messages
+BLOCK_AFTER_S = 0.002  # a longer wait releases the CPU; a shorter one is not worth the Blocked and Unblocked messages
 # The same for a task that only calls actors. More workers would slow the calls down, and so make more tasks wait.
 CALL_WAIT_S = 0.01
 POLLING_S = 0.05  # after a wait has timed out, the next one may follow within this time
 
 
 class Blocking:
-    """The waits of what one worker runs."""
+    """Tracks whether a worker's task or actor is blocked in a wait."""
 
     def __init__(
         self, timers: Timers, thief: ThiefHalf, server: ActorServer, victim: Victim, actors: ActorCalls
@@ -27,11 +27,11 @@ class Blocking:
         self._timer = 0
 
     def begin(self, now: float) -> None:
-        """The task waits for others: its results go out, and soon its CPU is given back."""
+        """Begin a wait: flush buffered results, and start the timer that releases the CPU."""
         self._stop_polling()
         self._thief.flush()
         self._server.flush()
-        has_nothing = self._server.groups and not self._thief.shape  # an actor may have given all back already
+        has_nothing = self._server.groups and not self._thief.shape  # an actor may hold no resources to release
         if not (self._timer or has_nothing or self._thief.blocked):
             self._timer = self._timers.set(now + self._delay_s(), self._block)
 
@@ -64,7 +64,7 @@ class Blocking:
             self.polling_timer = 0
 
     def end(self) -> None:
-        """The task goes on."""
+        """End the wait, and reclaim the CPU if it was released."""
         self._stop_polling()
         if self._timer:
             self._timers.cancel(self._timer)

@@ -1,7 +1,7 @@
 """The core of a client, a process that submits tasks. Connects the components that drivers and workers share.
 
-The runtime calls the inputs under one lock, and carries out the effects before it releases the lock. What concerns one
-part alone the runtime asks of that part. The only rule here is which part hears of which message.
+The runtime calls the core under one lock, and performs the effects before it releases the lock. It calls a component
+directly if an operation involves only that one. This module only dispatches messages and events to the components.
 """
 
 from collections.abc import Callable
@@ -43,11 +43,11 @@ from zmesh._wire.messages.store import Unmap
 from zmesh._wire.messages.tasks import CancelObject
 from zmesh._wire.runs import short_name
 
-Input = Callable[[Any, PeerID, Any, float], None]  # (role or part of it, sender, message, now)
+Input = Callable[[Any, PeerID, Any, float], None]  # (role or component, sender, message, now)
 
 
 def routes(**parts: Handles) -> dict[type[Any], tuple[str, Input]]:
-    """Return {message type: (name of the part that it is for, what that does with it)}; "" is the role itself."""
+    """Return {message type: (attribute name of the component, handler)}. The name "" means the role itself."""
     return {message: (part, handle) for part, handles in parts.items() for message, handle in handles.items()}
 
 
@@ -56,7 +56,7 @@ class ClientCore:
 
     Args:
         me: PeerID of this process.
-        effects: where effects are appended, in order; the shell empties it.
+        effects: the list to which effects are appended, in order; the runtime drains it.
         describe_status: turns a waitpid status into (exit code, signal name, text).
         parent: see Submission.
     """
@@ -75,8 +75,8 @@ class ClientCore:
         self.effects = effects
         self.timers = timers
         self.welcome: Welcome | None = None
-        self.lost: Any = None  # the failure of everything once the node is gone
-        self.leaves_s: float | None = None  # when this host leaves the mesh at the latest
+        self.lost: Any = None  # once the node is gone, the error with which everything fails
+        self.leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
         self.others_lack_files = False  # see MembersChanged
         self.specs = Specs()
         self.pulls = Pulls(node, effects)
@@ -91,7 +91,7 @@ class ClientCore:
             timers,
             self.tickets,
             self.pulls,
-            freed=lambda entry, place: self.lineage.freed(entry, place),
+            freed=lambda entry, location: self.lineage.freed(entry, location),
             unheld=lambda oid, own: self.actors.no_handles(oid, own=own),
             failure_dropped=lambda entry: self.tasks.unseen.dropped(entry),
         )
@@ -104,11 +104,11 @@ class ClientCore:
             self.tickets,
             self.references,
             self.pulls,
-            remake=lambda entry, place, why, then: self.lineage.remake(entry, place, why, then),
+            remake=lambda entry, location, why, then: self.lineage.remake(entry, location, why, then),
         )
         self.rescue = ClientEvacuation(effects, self.references, self.places, self.direct_links)
         self.victim = Victim(node, effects, timers, self.references, lambda task, now: self.tasks.limit_time(task, now))
-        push = self._push  # one object for all of them
+        push = self._push  # share one bound method among the components
         self.tasks = OwnedTasks(
             effects,
             timers,
@@ -148,14 +148,14 @@ class ClientCore:
             tickets=self.tickets,
             lineage=self.lineage,
         )
-        self._make_sides(describe_status, parent)
+        self._create_interfaces(describe_status, parent)
 
-    def _make_sides(
+    def _create_interfaces(
         self,
         describe_status: Callable[[int], tuple[int | None, str | None, str]],
         parent: Callable[[], tuple[PeerID, int] | None] | None,
     ) -> None:
-        """Make what the user's threads, the workers and those that wait meet."""
+        """Create the components for submission, workers' replies, monitoring and stall reports."""
         effects, timers, tasks, victim, actors = self.effects, self.timers, self.tasks, self.victim, self.actors
         references, unschedulable = self.references, self.unschedulable
         times = SubmissionTimes()
@@ -215,7 +215,7 @@ class ClientCore:
         )
 
     def rename(self, me: PeerID) -> None:
-        """Give this core to another process: a worker is forked with a core that its forkserver has made."""
+        """Change this core's PeerID. A worker inherits a core that the fork server has created in advance."""
         for part in (self, self.writers, self.direct_links, self.references, self.spreading, self.reasons, self.looks):
             part.me = me
 
@@ -231,26 +231,26 @@ class ClientCore:
         return spec
 
     def ask_status(self, node: NodeID | None = None, *, brief: bool = False) -> Entry:
-        """Ask our node, or another member, what is going on; the entry resolves with a dict."""
+        """Request the status of the local node or another member. The returned entry resolves to a dict."""
         ticket = self.tickets.ask()
         self.effects.append(Send(self.node if node is None else node_peer(node), StatusRequest(ticket.seq, brief)))
         return ticket
 
     def fetch(self, entry: Entry) -> None:
-        """A thread waits for an entry: ask for its value if it is borrowed."""
+        """Request the value of an entry that a thread is waiting for, if it is borrowed."""
         self.references.fetch(entry)
         if self.lost is not None:
-            self._fail_answers(self.lost)
+            self._fail_pending_requests(self.lost)
 
     # Inputs from the network.
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
-        """Take one message from the node or a worker. What makes no sense here is dropped with a warning."""
-        found = self._routes.get(type(message))
-        if found is None:
+        """Dispatch a message from the node or a worker. An unexpected type is dropped with a warning."""
+        route = self._routes.get(type(message))
+        if route is None:
             self.effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a client: dropped"))
             return
-        part, handle = found
+        part, handle = route
         handle(getattr(self, part) if part else self, peer, message, now)
 
     def node_lost(self, text: str, now: float) -> None:
@@ -268,14 +268,14 @@ class ClientCore:
             if task.state != RESOLVED:
                 self.tasks.resolve(task, ERROR, self.lost)
             self.tasks.entry_resolved(task, now)
-        for entry in self._fail_answers(self.lost):
+        for entry in self._fail_pending_requests(self.lost):
             self.tasks.entry_resolved(entry, now)
         self.lineage.lose_node(self.lost, now)
         self.pulls.lose_node(self.lost)
         self.groups.lose(self.lost, now)
 
-    def _fail_answers(self, failure: Any) -> list[Entry]:
-        """No question will be answered, and no borrowed value will come; returns the entries that failed."""
+    def _fail_pending_requests(self, failure: Any) -> list[Entry]:
+        """Fail all pending requests and unresolved borrowed objects, and return their entries."""
         self.nested.lose()
         return [*self.tickets.lose(failure), *self.references.lose(failure)]
 
@@ -286,8 +286,8 @@ class ClientCore:
             self.victim.know([message.total])
         self.victim.serve(now)
 
-    def _mesh(self, peer: PeerID, message: MembersChanged, now: float) -> None:
-        """Members came or went: what was impossible may be possible now, and more workers may be of use."""
+    def _members_changed(self, peer: PeerID, message: MembersChanged, now: float) -> None:
+        """Re-evaluate infeasible tasks and the demand for workers after a membership change."""
         del peer
         before, self.others_lack_files = self.victim.totals, message.others_lack_files
         self.victim.know(message.totals)
@@ -299,7 +299,7 @@ class ClientCore:
             self.victim.serve(now)
 
     def _node_gone(self, peer: PeerID, message: NodeGone, now: float) -> None:
-        """A member is gone: what it had of ours runs elsewhere, what it had for us is lost."""
+        """Handle a member's death: retry our tasks that ran there, and treat what it stored as lost."""
         del peer
         self.tasks.streams.node_gone(message.node)
         self.groups.node_gone(message.node, message.why, now)
@@ -341,10 +341,10 @@ class ClientCore:
         self.lineage.make_room()
         self.effects.append(Recycle([]))
 
-    # How the parts meet.
+    # Callbacks between components.
 
     def _push(self, task: Task, now: float, front: bool) -> None:
-        """Queue a task or call whose inputs are there."""
+        """Queue a task or call whose dependencies are ready."""
         if type(task) is MethodCall:
             self.actors.outgoing.push(task, now, front=front)
             return
@@ -360,7 +360,7 @@ class ClientCore:
             self.unschedulable.queued(task, now)
 
     def _forget(self, task: Task) -> None:
-        """A queued task or call was cancelled."""
+        """Remove a cancelled task or call from its queue."""
         if type(task) is MethodCall:
             self.actors.outgoing.forget(task)
         else:
@@ -382,7 +382,7 @@ class ClientCore:
         unresolved = self.unresolved.all()
         assert len(unresolved) == self.tasks.open, (len(unresolved), self.tasks.open)
 
-    # Of the class, as tables of bound methods would be private memory of each worker.
+    # A class attribute, because a table of bound methods would use private memory in every worker.
     _routes: ClassVar[dict[type[Any], tuple[str, Input]]] = routes(
         actors=ActorCalls.handles,
         nested=NestedReferences.handles,
@@ -403,7 +403,7 @@ class ClientCore:
         unschedulable=Unschedulable.handles,
     ) | {
         Welcome: ("", _welcome),
-        MembersChanged: ("", _mesh),
+        MembersChanged: ("", _members_changed),
         NodeGone: ("", _node_gone),
         HostLeaves: ("", _host_leaves),
         Fetched: ("", _fetched),

@@ -14,15 +14,15 @@ from zmesh._wire.messages import PROTOCOL_MAJOR, Hello, MembersChanged, Welcome
 from zmesh._wire.messages.nodes import HostLeaves
 from zmesh._wire.versions import incompatible
 
-MEMBERS_WINDOW_S = 0.05  # clients hear of members that come and go within this time in one message, as it tells of all
+MEMBERS_WINDOW_S = 0.05  # membership changes within this time share one message, because it lists all members
 
 
 class Clients:
     """The clients of one node.
 
     Attributes:
-        here: {client of this host: what it is}.
-        dead_elsewhere: {client of another member that is dead, and that its node has not released: True}.
+        here: The registered local clients.
+        dead_elsewhere: The set of remote clients that are dead, but whose node has not yet sent PeersGone.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class Clients:
     ) -> None:
         self.here: dict[PeerID, Client] = {}
         self.dead_elsewhere: dict[PeerID, bool] = {}
-        self._far_configs: dict[PeerID, dict[str, Any]] = {}  # {job of another host: the settings of its workers here}
+        self._far_configs: dict[PeerID, dict[str, Any]] = {}  # {remote job: the configuration of its workers here}
         self.others_lack_files = False  # see MembersChanged
         self._node = node
         self._host = host
@@ -44,13 +44,13 @@ class Clients:
         self._timers = timers
         self._resources = resources
         self._remote_nodes = remote_nodes
-        self._timer = 0  # set while clients are about to hear of members
-        self._leaves_s: float | None = None  # when this host leaves at the latest
+        self._timer = 0  # set while a MembersChanged is scheduled
+        self._leaves_s: float | None = None  # the deadline of this host's graceful shutdown, if it has begun
 
-    # Looking.
+    # Queries.
 
     def alive(self, peer: PeerID) -> bool:
-        """Whether a client lives, here or, as far as is known, on another host."""
+        """Whether a client is alive. A remote one is presumed alive until reported dead, and is watched from now on."""
         if peer[:NODE_ID_BYTES] == self._node:
             return peer in self.here
         return peer not in self.dead_elsewhere and self._remote_nodes.alive(peer)
@@ -60,31 +60,31 @@ class Clients:
         return peer in self.here and self.here[peer].kind == "owner"
 
     def pid_of(self, peer: PeerID) -> int:
-        """Return the pid of a client, 0 if it is none."""
+        """Return the pid of a local client, or 0 if it is unknown."""
         return self.here[peer].pid if peer in self.here else 0
 
     def config_of(self, job: PeerID) -> dict[str, Any]:
-        """Return the settings that the workers of a program take over."""
+        """Return the configuration that a program's workers inherit."""
         return self.here[job].config if job in self.here else self._far_configs.get(job, {})
 
     # Changes.
 
     def set_config(self, job: PeerID, config: dict[str, Any]) -> None:
-        """A program of another host has workers here."""
+        """Store the configuration of a remote program that has workers here."""
         self._far_configs[job] = config
 
     def job_ended(self, job: PeerID) -> None:
-        """A program of any host has ended."""
+        """Drop the stored configuration of a program that has exited."""
         self._far_configs.pop(job, None)
 
     def greet(self, peer: PeerID, message: Hello, worker: Worker | None, now: float) -> bool:
-        """Take on a process, or tell it why not; returns whether it is a client now. `worker` if it was forked here."""
+        """Reply to a Hello, and return whether the client was accepted. `worker` is set if this node forked it."""
         refused = self._refusal(message, worker)
         if self._remote_nodes.totals and not refused:
             self._effects.append(Send(peer, self._members()))
         if self._leaves_s is not None and not refused:
             self._effects.append(Send(peer, HostLeaves(max(0.0, self._leaves_s - now))))
-        # The last message, since its program goes on with that.
+        # Welcome comes last, because the program proceeds as soon as it arrives.
         welcome = Welcome(self._node, self._host.pid, dict(self._resources.total), refused)
         self._effects.append(Send(peer, welcome))
         if refused:
@@ -95,7 +95,7 @@ class Clients:
         return True
 
     def _refusal(self, message: Hello, worker: Worker | None) -> str:
-        """Say why a process cannot be a client; "" if it can."""
+        """Return why a process cannot become a client, or "" if it can."""
         if message.major != PROTOCOL_MAJOR:
             both = incompatible("this program", message.version, "the node")
             return f"{both}: install the node's version, or restart the node with `zmesh down` and `zmesh up`"
@@ -111,24 +111,25 @@ class Clients:
         return ""
 
     def become_owner(self, worker: Worker, config: dict[str, Any]) -> None:
-        """An actor owns others that are to outlive its program: its process is a program itself from now on."""
+        """Make a worker a job of its own, so that the detached actors that it owns outlive the original program."""
         self.here[worker.peer] = Client("owner", worker.pid, dict(config or self.config_of(worker.job)))
         worker.job = worker.victim = worker.peer
-        self._effects.append(ReadOutput(worker.peer, 0))  # the program that was to show what it wrote may be gone
+        # Stop waiting for the original program to print its output, because that program may exit.
+        self._effects.append(ReadOutput(worker.peer, 0))
 
     def host_leaves(self, seconds: float, now: float) -> None:
-        """This host leaves, in so many seconds at the latest: its processes may save what they have."""
+        """Notify local clients that this host leaves within `seconds`, so that they can save their state."""
         self._leaves_s = now + seconds
         self._effects += [Send(peer, HostLeaves(seconds)) for peer in self.here]
 
     # Members.
 
     def members_changed(self, now: float) -> None:
-        """Members came or went: clients hear of it soon."""
+        """Schedule a MembersChanged for all local clients."""
         if not self._timer:
-            self._timer = self._timers.set(now + MEMBERS_WINDOW_S, self._tell_members)
+            self._timer = self._timers.set(now + MEMBERS_WINDOW_S, self._send_members)
 
-    def _tell_members(self, now: float) -> None:
+    def _send_members(self, now: float) -> None:
         del now
         self._timer = 0
         self._effects += [Send(peer, self._members()) for peer in self.here]

@@ -21,10 +21,10 @@ from zmesh._wire.messages.nodes import StateSaved
 
 
 class ForeignWork:
-    """What one node does for others, and they for it.
+    """Coordinates one node's offers, node leases and backlog announcements.
 
     Attributes:
-        draining: this node is about to leave, and takes on nothing more.
+        draining: This node is shutting down, and accepts no more remote work.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ForeignWork:
         self._status = status
         self._announced: dict[Any, bool] = {}  # {(job, shape): True} of the backlog that was announced last
         self.draining = False
-        self._saving: dict[PeerID, bool] = {}  # {actor here that has not said yet that its state is saved: True}
+        self._saving: dict[PeerID, bool] = {}  # the set of local actors that have not yet sent StateSaved
         self.of_nodes: dict[type[Any], Callable[[NodeID, Any, float], None]] = {
             FreeResources: self._free_resources,
             NodeLease: self._lease,
@@ -67,7 +67,7 @@ class ForeignWork:
         }
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
-        """Gossip says how busy a member is."""
+        """Handle a member's gossiped load."""
         if node in self._remote_nodes.totals and node not in self._remote_nodes.foreign:
             self._groups.load_changed(node, load, now)
             if self._offers.backlog(node, load.get("backlog", ()), now):
@@ -108,7 +108,7 @@ class ForeignWork:
             self._matchmaking.match(now)
 
     def matched(self, now: float) -> None:
-        """Workers and demands were matched: what is left over on either side concerns other nodes."""
+        """After a round of matching, lease unmet demand to other nodes and offer them the spare resources."""
         if not self._remote_nodes.totals:
             return
         self._node_leases.lend()
@@ -133,9 +133,9 @@ class ForeignWork:
             self._offers.withdraw()
 
     def drain(self, now: float) -> None:
-        """Take no further work of other hosts, and give back what has not started."""
+        """Stop accepting remote work, and return the tasks that have not started."""
         self.draining = True
-        self._saving = {one.peer: True for one in self._matchmaking.workers.values() if one.state == SERVING}
+        self._saving = {worker.peer: True for worker in self._matchmaking.workers.values() if worker.state == SERVING}
         self._offers.withdraw()
         self._matchmaking.drain()
         self.matched(now)
@@ -147,6 +147,6 @@ class ForeignWork:
 
     @property
     def drained(self) -> bool:
-        """Whether nothing of other hosts runs here any more, and actors have saved what they can."""
+        """Whether no worker serves a remote client any more, and all actors have saved their state."""
         saving = self.busy_actors
         return not saving and not any(demand.far and demand.attached for demand in self._matchmaking.demands.values())

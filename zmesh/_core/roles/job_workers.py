@@ -34,8 +34,9 @@ class JobWorkers:
         self._clients = clients
         self._matchmaking = matchmaking
         self._memory_monitor = memory_monitor
-        self._ended: dict[PeerID, list[PeerID]] = {}  # {living job: its workers that ended: they may have made objects}
-        self._ending: dict[PeerID, int] = {}  # {job that is over, and waits for its workers to end: its request}
+        # {live job: its exited workers, whose segments may still hold objects}
+        self._ended: dict[PeerID, list[PeerID]] = {}
+        self._ending: dict[PeerID, int] = {}  # {job that is waiting for its workers to exit: ID of its EndJob request}
         self.of_clients: dict[type[Any], Callable[[PeerID, Any, float], None]] = {
             WorkerFree: self._free,
             Blocked: self._blocked,
@@ -44,15 +45,15 @@ class JobWorkers:
             EndJob: self._end_job,
         }
 
-    # What workers and their victims say.
+    # Messages from workers and clients.
 
     def _free(self, peer: PeerID, message: WorkerFree, now: float) -> None:
         worker = self._matchmaking.workers.get(peer)
         if worker is not None:
             self._matchmaking.free(worker, message.epoch, now)
             over = worker.job in self._ending or (worker.job and not self._clients.alive(worker.job))
-            if worker.state == IDLE and over:  # it may have come to a program's worker as the program ended
-                self._matchmaking.stop(worker, over=True)  # what it shared lives on here
+            if worker.state == IDLE and over:  # it may have been detaching when its program ended
+                self._matchmaking.stop(worker, over=True)  # the node keeps the objects that it shared
 
     def _blocked(self, peer: PeerID, message: Blocked, now: float) -> None:
         del message
@@ -67,34 +68,34 @@ class JobWorkers:
             self._matchmaking.unblocked(worker, now)
 
     def _kill(self, peer: PeerID, message: Kill, now: float) -> None:
-        """Kill a worker that still executes that very attempt; else its result or its death is on the way."""
+        """Kill a worker if it is still running the named attempt. Otherwise its result or death is being reported."""
         del now
         worker = self._matchmaking.workers.get(message.worker)
         box = self._host.executing(worker.slot) if worker is not None else None
         if worker is None or box is None or (box.owner, box.seq, box.attempt) != (peer, message.seq, message.attempt):
             return
-        if worker.victim == peer:  # else it outlives the program that made it
+        if worker.victim == peer:  # otherwise it owns detached actors, and outlives its creator
             worker.reason = message.reason
             self._effects.append(KillProcess(worker.peer))
 
-    # What the host says.
+    # Events from the runtime.
 
     def started(self, peer: PeerID, pid: int) -> None:
-        """The forkserver forked a worker; it will say Hello itself."""
+        """Record the pid of a worker that the fork server has forked. The worker registers later, with Hello."""
         worker = self._matchmaking.workers.get(peer)
         if worker is not None:
             worker.pid = pid
 
     def short_of_files(self, why: str, now: float) -> None:
-        """This process should open only the files that it must, and `why`; or "", if it may open others again."""
+        """Record a shortage of file descriptors, described by `why`, or its end if `why` is ""."""
         before = self._memory_monitor.limit_files(why)
         if why and not before:
             self._effects.append(Warn(f"no more workers are started, as {why}"))
         elif before and not why:
             self._matchmaking.match(now)
 
-    def memory(self, used: float, told: Callable[[int, int], tuple[int, str, bool]], now: float) -> None:
-        """So much of the memory is in use, 0 to 1. `told`: see MemoryMonitor.victim."""
+    def memory(self, used: float, inspect: Callable[[int, int], tuple[int, str, bool]], now: float) -> None:
+        """Handle a sample of the fraction of memory in use. For `inspect`, see MemoryMonitor.victim."""
         if self._memory_monitor.sample(used):
             self._matchmaking.match(now)
         if used < min(self._memory_monitor.steady_at, self._memory_monitor.kill_at):
@@ -104,20 +105,24 @@ class JobWorkers:
         # A worker without a task is spared if it owns tasks or actors, which would be lost with it.
         owners = dict.fromkeys([demand.client for demand in matchmaking.demands.values()], True)
         owners |= {worker.victim: True for worker in matchmaking.workers.values()}
-        workers = [one for one in matchmaking.workers.values() if matchmaking.executes(one) or one.peer not in owners]
-        victim = self._memory_monitor.victim(workers, self._host.executing, told, now)
+        workers = [
+            candidate
+            for candidate in matchmaking.workers.values()
+            if matchmaking.executes(candidate) or candidate.peer not in owners
+        ]
+        victim = self._memory_monitor.victim(workers, self._host.executing, inspect, now)
         if victim is not None:
             self._effects.append(KillProcess(victim))
         others_wait = any(demand.lacks > 0 for demand in matchmaking.demands.values())
         for worker in workers:
             is_idle = worker.state == IDLE and worker.job and not worker.reason
-            if is_idle and (others_wait or told(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
+            if is_idle and (others_wait or inspect(worker.pid, worker.slot)[0] > IDLE_BYTES_MIN):
                 matchmaking.stop(worker)
 
-    # The end of a program.
+    # Program shutdown.
 
     def _end_job(self, peer: PeerID, message: EndJob, now: float) -> None:
-        """A program is over, and lives on until its workers have ended."""
+        """Stop the workers of a program that is shutting down. It waits for an Ack, sent once they have exited."""
         self._ending[peer] = message.request
         workers = self._workers_of(peer)
         for client in (peer, *(worker.peer for worker in workers if worker.state != SERVING)):
@@ -125,10 +130,10 @@ class JobWorkers:
         self._effects += [Send(worker.peer, Stop(over=True)) for worker in workers]
         self._timers.set(now + TASKS_END_S, lambda then: self._kill_late(peer, actors=False))
         self._timers.set(now + END_S, lambda then: self._kill_late(peer, actors=True))
-        self._answer(peer)
+        self._ack_if_done(peer)
 
     def _kill_late(self, job: PeerID, *, actors: bool) -> None:
-        """Kill what still runs for a program that is over: tasks that cannot be interrupted, later also actors."""
+        """Kill an exiting program's workers that still run tasks or, with `actors`, all of its remaining workers."""
         if job in self._ending:
             late = [worker for worker in self._workers_of(job) if actors or self._runs_task(worker)]
             for worker in late:
@@ -145,26 +150,26 @@ class JobWorkers:
         """Return the workers that have run something for a program."""
         return [worker for worker in self._matchmaking.workers.values() if worker.job == job and worker.epoch]
 
-    def _answer(self, job: PeerID) -> None:
-        """Answer a program that is over once its workers have ended."""
+    def _ack_if_done(self, job: PeerID) -> None:
+        """Acknowledge a program's EndJob if all of its workers have exited."""
         if job in self._ending and not self._workers_of(job):
             self._effects.append(Send(job, Ack(self._ending.pop(job))))
 
     def is_ending(self, job: PeerID) -> bool:
-        """Whether a program is over, and waits for its workers."""
+        """Whether a program is shutting down and waiting for its workers to exit."""
         return job in self._ending
 
     def worker_ended(self, worker: Worker) -> None:
-        """A worker is gone. What it made stays as long as its program lives."""
+        """Handle a worker's exit. Its segments are kept as long as its program is alive."""
         if worker.job and self._clients.alive(worker.job):
             ended = self._ended.setdefault(worker.job, [])
             ended[:] = [*filter(self._host.has_segments, ended), worker.peer]
         else:
             self._effects.append(DropUnused([worker.peer]))
-        self._answer(worker.job)
+        self._ack_if_done(worker.job)
 
     def job_ended(self, job: PeerID) -> None:
-        """A program of any host is gone: its workers stop, and what they made goes unless it is shared."""
+        """Stop the workers of an exited local or remote program, and free their objects unless they are shared."""
         self._clients.job_ended(job)
         self._ending.pop(job, None)
         ended = self._ended.pop(job, [])

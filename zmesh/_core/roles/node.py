@@ -1,7 +1,7 @@
 """The core of a node. Connects resources, scheduling, objects, copies and leases, and notifies them of deaths.
 
-Every input carries the time. Effects say what to send, fork, kill or forget. What concerns one part alone the runtime
-asks of that part.
+Every input carries the current time, and the outputs are effects: messages to send, processes to fork or kill, segments
+to drop. The runtime calls a component directly if an operation involves only that one.
 """
 
 import random
@@ -82,10 +82,10 @@ class NodeCore:
     """The state of one node.
 
     Args:
-        node: its ID.
-        total: what it has, in units of 1/10,000. A guest has nothing: it runs nothing, and keeps nothing for others.
-        rng: the only source of chance.
-        host: answers what the core asks of its process.
+        node: This node's ID.
+        total: Its resources, in units of 1/10,000. Empty for a guest, which runs and stores nothing for others.
+        rng: The only source of randomness.
+        host: The queries that the core can make to the runtime.
     """
 
     def __init__(
@@ -252,7 +252,7 @@ class NodeCore:
             timers,
             shared=self.directory.counted,
             copies=self.copies.here,
-            clients=lambda: {peer: one.pid for peer, one in clients.here.items() if one.kind != "observer"},
+            clients=lambda: {peer: client.pid for peer, client in clients.here.items() if client.kind != "observer"},
             state=self.host.segment_state,
         )
 
@@ -266,13 +266,13 @@ class NodeCore:
             alive=self.clients.alive,
             members=lambda: list(others),
             held=lambda oid: oid in self.directory,
-            nameless=self._nameless,
+            nameless=self._name_lost,
             homes=lambda: [*own, *hosts],
         )
 
     def _handlers_of_nodes(self) -> dict[type[Any], Callable[[NodeID, Any, float], None]]:
         return {
-            WatchPeers: lambda node, m, now: self.remote_nodes.watch(node, m.peers, self._counts),
+            WatchPeers: lambda node, m, now: self.remote_nodes.watch(node, m.peers, self._is_counted_holder),
             PeersGone: self._peers_gone,
             PeersDied: self._peers_died,
             Leaving: lambda node, m, now: self.evacuation.leaving(node, self.directory.lying_on(node)),
@@ -327,24 +327,24 @@ class NodeCore:
     # Messages.
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
-        """Take one message. What makes no sense is dropped with a warning."""
+        """Dispatch one message. An unexpected type is dropped with a warning."""
         node = peer[:NODE_ID_BYTES]
-        far = node != self.node
-        if far and node not in self.remote_nodes.totals:
-            return  # the last messages of a member that is gone
+        is_remote = node != self.node
+        if is_remote and node not in self.remote_nodes.totals:
+            return  # a late message from a dead member
         handle = self._of_clients.get(type(message))
-        between = self._of_nodes.get(type(message)) if far and peer == node_peer(node) else None
-        if between is not None:
-            between(node, message, now)
-        elif handle is None or (far and type(message) in (Hello, Demand)):
+        node_handler = self._of_nodes.get(type(message)) if is_remote and peer == node_peer(node) else None
+        if node_handler is not None:
+            node_handler(node, message, now)
+        elif handle is None or (is_remote and type(message) in (Hello, Demand)):
             self._effects.append(Warn(f"{type(message).__name__} from {peer.hex()} is not for a node: dropped"))
-        elif not far and peer not in self.clients.here and type(message) is not Hello:
-            return  # the last messages of a process whose death is known already
+        elif not is_remote and peer not in self.clients.here and type(message) is not Hello:
+            return  # a late message from a dead process
         else:
             handle(peer, message, now)
 
     def forward(self, source: PeerID, to: PeerID, frame: bytes, now: float) -> None:
-        """Pass a frame on to a peer on another host."""
+        """Forward a frame to a peer on another host."""
         node = to[:NODE_ID_BYTES]
         if node in self.remote_nodes.totals:
             if source in self.clients.here:
@@ -386,7 +386,7 @@ class NodeCore:
             self.clients.become_owner(worker, message.config)
 
     def _cancel_object(self, peer: PeerID, message: CancelObject, now: float) -> None:
-        """Pass a cancellation on to the owner, with which the sender may have no link."""
+        """Forward a cancellation to the owner, to which the sender may have no connection."""
         del peer, now
         owner = message.object[:PEER_ID_BYTES]
         if owner in self.clients.here:
@@ -398,15 +398,15 @@ class NodeCore:
             self.kept_segments.free(segment)
         self.directory.free_segments(message.segments)
 
-    # Clients that end.
+    # Client exits.
 
     def worker_ended(self, peer: PeerID, status: int, now: float, tail: str, reason: str) -> None:
-        """A worker was reaped. Its black box must still be as it left it.
+        """Handle a reaped worker. Its black box must not have been reused or cleared yet.
 
         Args:
-            status: what waitpid gave.
-            tail: the last of its stderr.
-            reason: "oom" if the kernel killed it for want of memory; else ours counts.
+            status: The status from waitpid.
+            tail: The end of its stderr.
+            reason: "oom" if the kernel's OOM killer killed it. If this node killed it, that reason takes precedence.
         """
         worker = self.matchmaking.workers.get(peer)
         if worker is None:
@@ -436,7 +436,7 @@ class NodeCore:
         self.client_ended(peer, now)
 
     def client_ended(self, peer: PeerID, now: float) -> None:
-        """A driver or observer is gone, or said goodbye."""
+        """Clean up after a driver or observer that has died or sent Goodbye."""
         if self.clients.here.pop(peer, None) is None:
             return
         self.dead_holders.client_died(peer, self._client_died(peer, {}), self.remote_nodes.watchers(peer))
@@ -446,15 +446,15 @@ class NodeCore:
         self._effects.append(DropUnused([peer]))
         self.matchmaking.match(now)
 
-    def _far_client_gone(self, peer: PeerID, now: float) -> dict[PeerID, int]:
-        """A client of another member is dead; returns those of ours that may have borrowed from it."""
+    def _remote_client_gone(self, peer: PeerID, now: float) -> dict[PeerID, int]:
+        """Handle a remote client's death, and return the local clients that may have borrowed from it."""
         borrowers = self._client_died(peer, {})
         self.job_workers.job_ended(peer)
         self.groups.client_gone(peer, now)
         return borrowers
 
     def _client_died(self, peer: PeerID, borrowers: dict[PeerID, int]) -> dict[PeerID, int]:
-        """Tell all that the death of a client concerns; returns how often each of ours will say DeathHandled."""
+        """Notify everything affected by a client's death. Return how many DeathHandled each borrower will send."""
         self.evacuation.client_gone(peer)
         self.node_leases.client_gone(peer)
         self.offered_links.client_gone(peer)
@@ -462,7 +462,7 @@ class NodeCore:
         for worker in self.matchmaking.client_gone(peer):
             box = self.host.executing(worker.slot)
             if worker.state == SERVING and (box is None or self.job_workers.is_ending(worker.job)):
-                self._effects.append(Send(worker.peer, Stop(over=True)))  # an actor that ends in good order
+                self._effects.append(Send(worker.peer, Stop(over=True)))  # let the actor exit gracefully
             elif (box is not None and box.owner == peer) or worker.state == SERVING:
                 self._effects.append(KillProcess(worker.peer))
             if worker.state in (ATTACHED, DETACHING):
@@ -470,7 +470,7 @@ class NodeCore:
             lent.append(worker.peer)
         for worker in self.matchmaking.workers.values():
             if worker.state != SERVING and worker.victim != peer and worker.victims.pop(peer, False):
-                # It served that client before, and may hold what it gave it until that says Taken.
+                # It served that client earlier, and may be holding the references in a result until it gets Taken.
                 self._effects.append(Send(worker.peer, Detach(peer, 0, dead=True)))
                 lent.append(worker.peer)
         self.directory.owner_died(peer)
@@ -480,9 +480,11 @@ class NodeCore:
         return borrowers
 
     def _release_dead_holder(self, peer: PeerID) -> None:
-        """What a dead client held may go. First this node holds what its values contain, whatever it could say of that.
+        """Release the references that a dead client held.
 
-        Its own messages may be lost with it, but the homes hear of its end from us, and after this.
+        The client's values may contain references to remote objects, and its messages to their home nodes may have been
+        lost with it. So this node first takes holds on those objects itself. The home nodes learn of the release from
+        this node, over the same FIFO link, so the holds arrive before it.
         """
         if peer[:NODE_ID_BYTES] == self.node:
             self.remote_references.vouch(self.directory.contained_in(peer))
@@ -490,9 +492,9 @@ class NodeCore:
         self.remote_nodes.client_ended(peer)
 
     def expel(self, peer: PeerID, why: str, now: float) -> None:
-        """A process of this host broke the rules of the protocol: it is told so, and is a client no longer.
+        """Disconnect a local process that violated the protocol, and send it the reason.
 
-        What it said before counts, as if it had died then. A worker is killed.
+        Its earlier messages stay in effect, as if it had died at this point. A worker is killed.
         """
         self._effects.append(Warn(f"{peer.hex()} is dropped: {why}"))
         if peer in self.matchmaking.workers:
@@ -501,20 +503,20 @@ class NodeCore:
             self._effects.append(Send(peer, Expelled(why)))
             self.client_ended(peer, now)
 
-    # Members that come and go.
+    # Membership changes.
 
     def leave(self, seconds: float, now: float) -> None:
-        """This node is about to leave: tasks of other hosts have so long to end, and nothing new is taken on."""
+        """Begin a graceful shutdown: accept no more remote work, and give running tasks `seconds` to finish."""
         self.clients.host_leaves(seconds, now)
         self.foreign_work.drain(now)
         self.pools.leave()
 
     def member_up(self, node: NodeID, total: Shape, now: float, python: str = "") -> None:
-        """A member is there, or says that it has other resources than before."""
+        """Handle a member that has joined, returned or changed its resources."""
         foreign = python if self.host.is_foreign(python) else ""
         if node != self.node and self.remote_nodes.up(node, total, foreign=foreign):
             if self.links.came_back(node):
-                # It may not know that we took it for dead: the first message on the new link says so.
+                # It may not know that we declared it dead. Any message reveals the link's new epoch.
                 self._effects.append(Send(node_peer(node), WatchPeers([])))
                 self.actors.names.met(now)
             self.dead_holders.node_came_back(node)
@@ -522,17 +524,17 @@ class NodeCore:
             self.actors.names.members_changed(now)
             self.clients.members_changed(now)
             self.groups.coordinator.retry_waiting(now)
-            self.pools.tell_others()  # at once: else its tasks could fail for want of a host that a pool can start
+            self.pools.tell_others()  # immediately, or the member could fail tasks as infeasible that a pool can run
 
     def member_down(self, node: NodeID, why: str, now: float) -> None:
-        """A member is dead or has left: so are its clients, and our link to it."""
+        """Handle a member that has died or left: close its link, and treat its clients as dead."""
         if node in self.remote_nodes.totals:
             self.links.died(node)
             self.detours.forget(node)
             self._forget_member(node, why, now)
 
     def _cannot_reach(self, node: NodeID, now: float) -> None:
-        """No route leads to a member that gossip keeps alive. Only gossip can tell it so."""
+        """Handle a live member that no route reaches. It can be informed only through gossip."""
         why = f"cannot connect to {self._address_of(node)}"
         self.status.cannot_reach(node, why, now)
         self._restart_link(node, f"this host {why}", now)
@@ -554,13 +556,15 @@ class NodeCore:
             self._notify_programs(f"on node {self.node.hex()}, {why}")
 
     def _notify_programs(self, text: str) -> None:
-        self._effects += [Send(peer, Notice(text)) for peer, one in self.clients.here.items() if one.kind == "driver"]
+        self._effects += [
+            Send(peer, Notice(text)) for peer, client in self.clients.here.items() if client.kind == "driver"
+        ]
 
     def _address_of(self, node: NodeID) -> str:
         return next((row["address"] for row in self.host.members() if row["node"] == node.hex()), node.hex())
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
-        """Gossip has brought the load of a member."""
+        """Handle a member's gossiped load, including the connectivity problems that it reports."""
         if self.node in load.get("unreachable", ()) and self.detours.is_new_complaint(node, now):
             self._restart_link(node, f"it cannot connect to {self._address_of(self.node)}", now)
         if load.get("problem", "").startswith(NO_TRAFFIC):  # a program prints equal notices once
@@ -568,7 +572,7 @@ class NodeCore:
         self.foreign_work.load_changed(node, load, now)
 
     def link_ended(self, node: NodeID, why: str, now: float) -> None:
-        """That member took us for dead: nothing agreed with it counts any more, but it is there."""
+        """Handle a live member that had declared this node dead: discard all shared state, and add it again."""
         total, foreign = self.remote_nodes.totals.get(node), self.remote_nodes.foreign.get(node, "")
         if total is not None:
             self._forget_member(node, why, now)
@@ -581,11 +585,11 @@ class NodeCore:
         borrowers = {}
         for peer in self.remote_nodes.down(node):
             known = self.clients.dead_elsewhere.pop(peer, False)
-            borrowers[peer] = {} if known else self._far_client_gone(peer, now)
+            borrowers[peer] = {} if known else self._remote_client_gone(peer, now)
         self.groups.node_gone(node, now)
         self.directory.node_died(node)
         holders = self.directory.holders_on(node)
-        if node_peer(node) in holders:  # for values that are gone
+        if node_peer(node) in holders:  # the node's own holds, for references inside values that died with it
             holders.remove(node_peer(node))
             self.directory.holder_died(node_peer(node))
         self.dead_holders.node_died(node, borrowers, holders)
@@ -602,14 +606,14 @@ class NodeCore:
         self.matchmaking.match(now)
 
     def _peers_died(self, node: NodeID, message: PeersDied, now: float) -> None:
-        """Clients of that member are dead, or it has missed another with all its clients."""
+        """Handle a member's report that its own clients have died, or that it has lost a third node and its clients."""
         for peer in message.peers:
             if peer[:NODE_ID_BYTES] != node:
                 self.dead_holders.request(peer, node, back=message.back)
             elif peer not in self.clients.dead_elsewhere and not message.back:
-                if self.remote_nodes.known(peer):  # its node will say PeersGone of it
+                if self.remote_nodes.known(peer):  # its node will follow up with PeersGone
                     self.clients.dead_elsewhere[peer] = True
-                self.dead_holders.far_client_died(peer, self._far_client_gone(peer, now))
+                self.dead_holders.far_client_died(peer, self._remote_client_gone(peer, now))
         self.matchmaking.match(now)
 
     def _peers_gone(self, node: NodeID, message: PeersGone, now: float) -> None:
@@ -617,23 +621,26 @@ class NodeCore:
         del node
         for peer in self.remote_nodes.forget(message.peers):
             if not self.clients.dead_elsewhere.pop(peer, False):
-                self._far_client_gone(peer, now)
+                self._remote_client_gone(peer, now)
             self.dead_holders.released(peer)
             self.directory.holder_died(peer)
         self.matchmaking.match(now)
 
-    # How the parts meet.
+    # Callbacks between components.
 
     def _matched(self, now: float) -> None:
         self.stalled_programs.watch(now)
         self.foreign_work.matched(now)
 
-    def _counts(self, peer: PeerID) -> bool:
-        """Whether a client of this host lives, or what it held is still counted; or it is this node itself."""
+    def _is_counted_holder(self, peer: PeerID) -> bool:
+        """Whether a peer is a live local client, a dead one whose references are still counted, or this node."""
         return peer in self.clients.here or peer in self.dead_holders or peer == node_peer(self.node)
 
-    def _nameless(self, namespace: str, name: str, what: ObjectID) -> None:
-        """One of ours has lost its name while members took us for dead; what is detached can never be found again."""
+    def _name_lost(self, namespace: str, name: str, what: ObjectID) -> None:
+        """Handle an actor or group whose name was reassigned while this node was considered dead.
+
+        A detached one could never be looked up again, so it is stopped.
+        """
         if namespace == GROUPS:
             self._timers.set(0.0, lambda now: self.groups.coordinator.nameless(what, now))
         elif self.clients.is_owner(what[:PEER_ID_BYTES]):
@@ -650,16 +657,16 @@ class NodeCore:
             self.evacuation.copied(oid, error)
 
     def _watched(self) -> dict[PeerID, int]:
-        """Return the clients that may have tasks or calls, with their pids. Idle workers are not woken for it."""
+        """Return {client: pid} of those that may have tasks or calls. Omits idle workers, to avoid waking them."""
         workers, executes = self.matchmaking.workers, self.matchmaking.executes
         return {
-            peer: one.pid
-            for peer, one in self.clients.here.items()
-            if one.kind != "observer" and (peer not in workers or executes(workers[peer]))
+            peer: client.pid
+            for peer, client in self.clients.here.items()
+            if client.kind != "observer" and (peer not in workers or executes(workers[peer]))
         }
 
     def segments_in_use(self) -> list[int]:
-        """Return the segments that shared objects lie in."""
+        """Return the segments that store shared objects."""
         return [*self.directory.segments_in_use(), *self.kept_segments]
 
     def check(self) -> None:

@@ -1,4 +1,4 @@
-"""A node's reports: its load, which is gossiped, and its status on request. Amounts are in natural units."""
+"""A node's reports: its load, which is gossiped, and its status on request. Amounts are in the user's units."""
 
 from collections.abc import Callable
 from typing import Any
@@ -34,20 +34,21 @@ from zmesh._wire.messages.actors import SUPERVISORS
 from zmesh._wire.messages.nodes import HostAvoided
 from zmesh._wire.messages.waiting import AskBooked, Booked
 
-BACKLOG_SHAPES_MAX = 16  # announced by gossip
-WORK_MAX_S = 1e8  # of one shape
-WORK_SHAPES_MAX = 4  # the same, for which hosts may be started
-REPLACED = "_"  # begins the namespaces of actors whose work goes on elsewhere without them
+BACKLOG_SHAPES_MAX = 16  # shapes in a gossiped backlog
+WORK_MAX_S = 1e8  # cap on the reported seconds of work per shape
+WORK_SHAPES_MAX = 4  # shapes of queued work that are gossiped for the autoscaler
+REPLACED = "_"  # namespace prefix of replaceable actors, whose work continues elsewhere if this node leaves
 PROBLEM_BYTES_MAX = 200
 UNREACHABLE_MAX = 16
 NO_TRAFFIC = "no data is exchanged with"
 STALL_SHOWN_S = 10.0  # a stall is reported again within this time if it lasts
-UNREACHABLE_S = 15.0  # less than GIVE_UP_S of detours.py, within which a member takes the complaint for the same one
-NAMES_MAX = 8  # named of what ends with a node
+# How long an unreachable member is gossiped; below GIVE_UP_S of detours.py, so that it sees only one report.
+UNREACHABLE_S = 15.0
+NAMES_MAX = 8  # detached actors or groups that a shutdown warning names
 
 
 class NodeStatus:
-    """What one node tells of itself, and of those that use it."""
+    """Builds the reports about one node and its clients."""
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class NodeStatus:
         }
 
     def store_changed(self, used: int, capacity: int, spilled: int) -> None:
-        """Note how full the store is and how much lies on disk, in bytes."""
+        """Record the object store's used, total and spilled bytes."""
         self._store = (used, capacity, spilled)
 
     def _set_avoided(self, reason: str, seconds: float, now: float) -> None:
@@ -130,7 +131,10 @@ class NodeStatus:
         return "".join(filter(str.isprintable, text.encode()[:PROBLEM_BYTES_MAX].decode(errors="ignore")))
 
     def load(self) -> dict[str, Any]:
-        """Return what gossip tells: overflows of groups first, as few nodes can serve them, then the largest."""
+        """Return the load to gossip.
+
+        The backlog lists placement groups first, because few nodes can serve them, and then the largest overflows.
+        """
         groups: dict[bytes, int] = {}
         others: dict[tuple[ShapeKey, PeerID], int] = {}
         for demand in self._matchmaking.own():
@@ -143,44 +147,48 @@ class NodeStatus:
         backlog = [({f"{BUNDLE}@{group.hex()}": 1}, overflow, b"") for group, overflow in groups.items()]
         largest_first = sorted(others.items(), key=lambda item: -item[1])
         backlog += [(dict(needs), min(overflow, COUNT_MAX), job) for (needs, job), overflow in largest_first]
-        guests = list(self._host.guests().values())  # for their work, too, hosts of pools are started
-        stalled = self._stalled([one for load in guests for one in load.get("stalled", ())])
-        rare = {
+        guests = list(self._host.guests().values())  # the autoscaler also starts hosts for guests' work
+        stalled = self._stalled([entry for load in guests for entry in load.get("stalled", ())])
+        optional = {
             "stalled": stalled,
             "kept": natural(self._kept()),
             "pools": self._has_pools(),
             "problem": self._problem(),
         }
-        rare["unreachable"] = list(self._unreachable)[-UNREACHABLE_MAX:]
-        return {name: value for name, value in rare.items() if value} | {
+        optional["unreachable"] = list(self._unreachable)[-UNREACHABLE_MAX:]
+        return {name: value for name, value in optional.items() if value} | {
             "backlog": backlog[:BACKLOG_SHAPES_MAX],
             "available": natural(self._resources.available),
             "held": natural(self._resources.held),
             "workers": len(self._matchmaking.workers),
             "store": list(self._store[:2]),
-            "work": self._work([one for load in guests for one in load.get("work", ())]),
+            "work": self._work([entry for load in guests for entry in load.get("work", ())]),
             "groups": [
                 *self._groups.coordinator.waiting(),
-                *(one for load in guests for one in load.get("groups", ())),
+                *(entry for load in guests for entry in load.get("groups", ())),
             ],
             "busy": self._in_use(),
         }
 
     def _work(self, others: list[list[Any]]) -> list[list[Any]]:
-        """Return [needs, tasks, seconds of work] for the shapes of which most is queued here, or is in `others`."""
-        own = [one for one in self._matchmaking.own() if one.tasks and not group_of(one.shape)]
+        """Return [needs, tasks, seconds] for the shapes with the most queued work, here and in `others`."""
+        own = [queued for queued in self._matchmaking.own() if queued.tasks and not group_of(queued.shape)]
         sums: dict[Any, list[Any]] = {}
-        for needs, tasks, seconds in (*((one.needs, one.tasks, one.seconds) for one in own), *others):
-            one = sums.setdefault(shape_key(needs), [dict(needs), 0, 0.0])
-            one[1] += tasks
-            one[2] = min(one[2] + seconds, WORK_MAX_S)
-        return sorted(sums.values(), key=lambda one: -one[2])[:WORK_SHAPES_MAX]
+        for needs, tasks, seconds in (*((queued.needs, queued.tasks, queued.seconds) for queued in own), *others):
+            queued = sums.setdefault(shape_key(needs), [dict(needs), 0, 0.0])
+            queued[1] += tasks
+            queued[2] = min(queued[2] + seconds, WORK_MAX_S)
+        return sorted(sums.values(), key=lambda queued: -queued[2])[:WORK_SHAPES_MAX]
 
     def _stalled(self, others: list[list[Any]]) -> list[list[Any]]:
         """Return [needs, seconds, actors] for the queues that have been stalled longest, here or in `others`."""
-        own = [one for one in self._matchmaking.own() if one.stalled_s and one.workers and not group_of(one.shape)]
-        found = [[dict(one.needs), int(min(one.stalled_s, WORK_MAX_S)), one.actors] for one in own]
-        return sorted([*found, *others], key=lambda one: -one[1])[:WORK_SHAPES_MAX]
+        own = [
+            queue
+            for queue in self._matchmaking.own()
+            if queue.stalled_s and queue.workers and not group_of(queue.shape)
+        ]
+        local = [[dict(queue.needs), int(min(queue.stalled_s, WORK_MAX_S)), queue.actors] for queue in own]
+        return sorted([*local, *others], key=lambda queue: -queue[1])[:WORK_SHAPES_MAX]
 
     def _kept(self) -> Shape:
         """Return the resources that actors and bundles hold: queued tasks cannot count on these."""
@@ -191,7 +199,7 @@ class NodeStatus:
         return {name: amount for name, amount in kept.items() if amount}
 
     def _in_use(self) -> int:
-        """Return how many programs, tasks, actors and bundles there are here: a host with none may go."""
+        """Count the programs, booked workers and bundles here. The autoscaler may stop a host that has none."""
         spared = self._spared()
         programs = sum(
             one.kind in ("driver", "owner") and peer not in spared for peer, one in self._clients.here.items()
@@ -202,8 +210,8 @@ class NodeStatus:
         return programs + workers + len(self._resources.bundles)
 
     def _spared(self) -> dict[PeerID, bool]:
-        """Return the owners here that have no actors, or only such that others replace when this node leaves."""
-        spared = {peer: True for peer, one in self._clients.here.items() if one.kind == "owner"}
+        """Return the local owners of detached actors that have no actors, or only replaceable ones."""
+        spared = {peer: True for peer, client in self._clients.here.items() if client.kind == "owner"}
         for namespace, _, actor, _ in self._actors.names.of_actors():
             if not namespace.startswith(REPLACED):
                 spared.pop(actor[:PEER_ID_BYTES], None)
@@ -230,7 +238,8 @@ class NodeStatus:
         matchmaking = self._matchmaking
         return self.brief() | {
             "clients": [
-                {"peer": peer.hex(), "kind": one.kind, "pid": one.pid} for peer, one in self._clients.here.items()
+                {"peer": peer.hex(), "kind": client.kind, "pid": client.pid}
+                for peer, client in self._clients.here.items()
             ],
             "workers": [_worker(worker, matchmaking.executes(worker)) for worker in matchmaking.workers.values()],
             "demands": [_demand(demand) for demand in matchmaking.demands.values()],
@@ -244,24 +253,24 @@ class NodeStatus:
         }
 
     def detached(self) -> list[dict[str, Any]]:
-        """Return rows about detached actors whose names are of this node."""
-        told = []
+        """Return a row for each detached actor whose name this node registered."""
+        actors = []
         for namespace, name, actor, description in self._actors.names.of_actors():
             owner, class_name = actor[:PEER_ID_BYTES], description.partition(b"\0")[0].decode(errors="replace")
             if self._clients.is_owner(owner) and namespace != SUPERVISORS:
                 state, node = self._actors.directory.describe(actor)
                 row = {"name": name, "namespace": namespace, "class_name": class_name, "actor_id": actor.hex()}
-                told.append(row | {"state": state, "node": node.hex(), "owner": owner.hex()})
-        return told
+                actors.append(row | {"state": state, "node": node.hex(), "owner": owner.hex()})
+        return actors
 
     def ending(self, *, is_last: bool = True) -> list[str]:
-        """Return sentences about what outlives its program and ends with this node, maybe the last host."""
-        actors = [one for one in self.detached() if not one["namespace"].startswith(REPLACED)]
-        actors = [one for one in actors if is_last or not is_durable(bytes.fromhex(one["actor_id"]))]
+        """Return warnings about detached actors and groups that stop with this node; durable ones only if `is_last`."""
+        actors = [actor for actor in self.detached() if not actor["namespace"].startswith(REPLACED)]
+        actors = [actor for actor in actors if is_last or not is_durable(bytes.fromhex(actor["actor_id"]))]
         return ending(actors, self._groups.coordinator.detached(durable=is_last))
 
     def _ask_booked(self, peer: PeerID, m: AskBooked, now: float) -> None:
-        """Tasks of a client wait: say which others have what they need, and what else keeps them."""
+        """Explain why a client's tasks wait: reply with the users of their resources, and any other obstacle."""
         if m.process:
             pid = self._clients.pid_of(m.process)
             why = suspended_text(m.process, pid) if pid and self._host.is_stopped(pid) else ""
@@ -269,13 +278,13 @@ class NodeStatus:
             return
         workers, bundles = self._matchmaking.workers.values(), self._resources.bundles.values()
         host, shape = self._host, without_environment(m.shape)
-        found = rows(shape, workers, bundles, host.executing, host.label, self._clients.here, now)
+        users = rows(shape, workers, bundles, host.executing, host.label, self._clients.here, now)
         demand = self._matchmaking.demands.get((peer, shape_key(m.shape)))
         why = demand.waits_for if demand is not None and demand.waits_for != IN_USE else ""
         obstacle = self._matchmaking.start_problem or self._memory_monitor.short
         if obstacle and not why and self._resources.room_for(shape, {}, 1):
             why = f"on node {self._node.hex()}, {obstacle}"
-        self._effects.append(Send(peer, Booked(m.request, found, why)))
+        self._effects.append(Send(peer, Booked(m.request, users, why)))
 
 
 def _worker(worker: Worker, executing: bool) -> dict[str, Any]:
@@ -305,21 +314,21 @@ def _demand(demand: ClientDemand) -> dict[str, Any]:
 
 
 def ending(actors: list[dict[str, Any]], groups: list[str]) -> list[str]:
-    """Return sentences about what outlives its program and ends with this node: detached actors, and groups by name."""
-    told = []
-    for kind, names in (("actor(s)", [one["name"] for one in actors]), ("placement group(s)", groups)):
+    """Return warnings that name the detached actors and placement groups that will stop with this node."""
+    warnings = []
+    for kind, names in (("actor(s)", [actor["name"] for actor in actors]), ("placement group(s)", groups)):
         if names:
-            some = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
-            told.append(f"{len(names)} detached {kind} will stop with this node: {some}")
-    return told
+            listed = ", ".join(names[:NAMES_MAX]) + (", ..." if len(names) > NAMES_MAX else "")
+            warnings.append(f"{len(names)} detached {kind} will stop with this node: {listed}")
+    return warnings
 
 
 def natural(shape: Shape) -> dict[str, float]:
-    """Return amounts as users give them, without constraints and what bundles have."""
+    """Return amounts in the user's units, omitting constraints and bundle resources."""
     return {name: amount / UNIT for name, amount in shape.items() if not is_constraint(name) and not in_group(name)}
 
 
 def labels(shape: Shape) -> dict[str, str]:
-    """Return the labels of a node, {key: value}, whose constraints are among its resources."""
+    """Extract a node's labels, {key: value}, from the constraints among its resources."""
     pairs = [name.removeprefix(LABEL).partition("=") for name in shape if name.startswith(LABEL)]
     return {key: value for key, equals, value in pairs if equals}

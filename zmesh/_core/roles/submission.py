@@ -18,8 +18,8 @@ class Submission:
     """The submissions of one client.
 
     Args:
-        parent: in a worker, returns (owner, seq) of the task or call that submits something now.
-        times: notes when what was submitted.
+        parent: In a worker, returns (owner, seq) of the task or call that is submitting.
+        times: Records submission times.
     """
 
     def __init__(
@@ -41,11 +41,11 @@ class Submission:
         self._seqs = references.seqs
         self._parent = parent
         self._times = times
-        self._refusal: Any = None  # the failure of every new task and call
-        self._plain = parent is None  # a task without inputs is queued, and that is all
+        self._refusal: Any = None  # if set, every new task and call fails with this error
+        self._plain = parent is None  # whether tasks without dependencies may take the fast path
 
     def submit(self, spec: Spec, args: Any, inputs: Inputs | None, depth: int, now: float) -> Task:
-        """Make a task of a call; returns it with one reference counted for each of its results."""
+        """Create and submit a task. Each of its results starts with one reference."""
         task = Task(next(self._seqs), spec, args, depth)
         if now >= self._times.due_s:
             self._times.note(task.seq, now)
@@ -62,7 +62,7 @@ class Submission:
         return task
 
     def refuse(self, failure: Any) -> None:
-        """From now on all fails at once: our node is gone, or the actor that this process was has ended."""
+        """Fail all further submissions, because the node is gone or this process's actor has exited."""
         self._refusal = failure
         self._plain = False
 
@@ -86,7 +86,7 @@ class Submission:
         return self._actors.create(creation, self._references.me, name, ordered=ordered)
 
     def start_actor(self, handle: Handle, now: float) -> None:
-        """Make the actor, unless it was killed already."""
+        """Submit an actor's creation task, unless the actor was already killed."""
         creation = handle.actor.creation
         assert creation is not None
         self._times.note(next(self._seqs) if detached_key(handle.actor.oid) else creation.seq, now)

@@ -36,7 +36,7 @@ from zmesh._wire.messages import (
     WorkerDied,
 )
 
-DRAIN_S = 0.05  # after a worker's death, what it had sent may still arrive for so long
+DRAIN_S = 0.05  # how long a dead worker's last messages are awaited
 # {WorkerDied.reason that may be the host's fault: its description}
 _HOST_CAUSES = {"": "", "oom": "it ran out of memory", "timeout": "it exceeded its timeout"}
 
@@ -77,14 +77,14 @@ class TaskLeases:
         self._host_failures = host_failures
         self._push = push
         self._describe_status = describe_status
-        # {worker whose crash is not counted yet: thieves that its host has attached since}. They wait for the count, or
-        # a broken host would fail many more tasks during DRAIN_S.
+        # {worker whose crash is not yet counted against its host: thieves attached from that host since}. They get no
+        # tasks until it is counted, or a broken host would fail many more tasks during DRAIN_S.
         self._crashed: dict[PeerID, list[Thief]] = {}
 
-    # What workers say.
+    # Messages from workers.
 
     def steal(self, peer: PeerID, message: Steal, now: float) -> None:
-        """A worker wants tasks of a shape."""
+        """Handle a worker's request for tasks of a shape."""
         key = shape_key(message.shape)
         queue = self._victim.queues.get(key)
         if queue is None:
@@ -97,7 +97,7 @@ class TaskLeases:
         self._victim.refill(thief, now)
 
     def done(self, peer: PeerID, message: Done, now: float) -> None:
-        """Take in the results of a worker: the hot path."""
+        """Handle a batch of results from a worker. This is the hot path."""
         if message.kept:
             self._nested.kept(peer, message.kept, self._needed_by(peer))
         if peer in self._actors.serving and self._actors.done(peer, message.results, now):
@@ -168,12 +168,12 @@ class TaskLeases:
         self._nested.take(thief.peer, result)
 
     def _needed_by(self, peer: PeerID) -> list[Entry]:
-        """Return what those tasks and calls of ours need that a process has."""
+        """Return the objects needed by the tasks and calls that are in flight to a process."""
         thief, actor = self._victim.thieves.get(peer), self._actors.serving.get(peer)
-        under_way: list[Task] = [*thief.leased.values()] if thief is not None else []
-        under_way += actor.sent.values() if actor is not None else ()
-        inputs = [task.inputs for task in under_way if task.inputs is not None]
-        return [entry for one in inputs for entry in (*one.deps, *one.held)]
+        in_flight: list[Task] = [*thief.leased.values()] if thief is not None else []
+        in_flight += actor.sent.values() if actor is not None else ()
+        inputs = [task.inputs for task in in_flight if task.inputs is not None]
+        return [entry for task_inputs in inputs for entry in (*task_inputs.deps, *task_inputs.held)]
 
     def give_back(self, peer: PeerID, message: GiveBack, now: float) -> None:
         """A worker returns tasks that it has not started."""
@@ -185,7 +185,7 @@ class TaskLeases:
         thief.idlers.pop(peer, None)
         self._requeue(thief, [thief.leased[seq] for seq, attempt in message.tasks if seq in thief.leased], now)
         if thief.closing and not thief.leased:
-            self._victim.thief_gone(thief, now)  # Work crossed its Unsteal
+            self._victim.thief_gone(thief, now)  # our Work and its Unsteal crossed in flight
         self._victim.serve(now, thief.queue)
 
     def _requeue(self, thief: Thief, tasks: list[Task], now: float) -> None:
@@ -206,7 +206,7 @@ class TaskLeases:
             self._push(task, now, True)
 
     def unsteal(self, peer: PeerID, message: Unsteal, now: float) -> None:
-        """A worker takes no further tasks."""
+        """Handle a worker's withdrawal of its request for tasks."""
         thief = self._victim.thieves.get(peer)
         if thief is not None and thief.epoch == message.epoch:
             self._victim.close(thief)
@@ -217,7 +217,7 @@ class TaskLeases:
     # Deaths.
 
     def worker_died(self, peer: PeerID, message: WorkerDied, now: float) -> None:
-        """Wait a moment for what the worker sent before it died, then charge one task and requeue the rest."""
+        """Await a dead worker's last results, then charge an attempt to its running task and requeue the rest."""
         del peer
         thief = self._victim.thieves.get(message.worker)
         if thief is not None:
@@ -229,7 +229,7 @@ class TaskLeases:
         self._timers.set(now + DRAIN_S, lambda then: self._drained(message, then))
 
     def _drained(self, message: WorkerDied, now: float) -> None:
-        """Nothing more comes of a dead worker."""
+        """Finish handling a worker's death, once DRAIN_S has passed."""
         self._settle_death(message, now)
         for thief in self._crashed.pop(message.worker, ()):
             self._victim.refill(thief, now)
@@ -238,18 +238,18 @@ class TaskLeases:
         self._references.readers_died(message.worker)
         self._nested.victim_died(message.worker)
         self._nested.death_handled(message.worker)
-        self._effects.append(Disconnect(message.worker))  # what is known of how to answer it
+        self._effects.append(Disconnect(message.worker))  # drop the reply route to it
         thief = self._victim.thieves.get(message.worker)
         if thief is None:
             self._actors.lost(message.worker)
             return
         charged = thief.leased.get(message.seq) if message.owner == self._references.me else None
         if type(charged) is Creation and message.over and charged.outputs:
-            self._victim.returned(thief, charged)  # the actor ended in good order, only its last message is lost
+            self._victim.returned(thief, charged)  # the actor exited cleanly; only its last message is lost
             self._tasks.resolve(charged, INLINE, None)
             charged = None
         elif message.over and charged is not None and charged.spec.max_retries:
-            charged = None  # it did finish, only its result is lost: running it again is not its fault
+            charged = None  # it finished and only the result is lost, so the rerun does not use up a retry
         self._requeue(thief, [task for task in thief.leased.values() if task is not charged], now)
         if charged is not None:
             self._victim.returned(thief, charged)
@@ -264,13 +264,13 @@ class TaskLeases:
         self._victim.serve(now)
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """A member is gone, and its workers: nothing will say what they did."""
+        """Retry the tasks leased to a dead node's workers. No report of what they were running will arrive."""
         gone = [thief for thief in self._victim.thieves.values() if thief.peer[:NODE_ID_BYTES] == node]
         for thief in gone:
             self._victim.close(thief)
         for thief in gone:
             self._nested.victim_died(thief.peer)
-            # What it was sent first it most likely ran: that one is charged, as it may be what killed the host.
+            # The oldest lease was probably running, and may have killed the host, so only it is charged an attempt.
             started = next(iter(thief.leased.values()), None)
             self._requeue(thief, [task for task in thief.leased.values() if task is not started], now)
             if started is not None:

@@ -8,7 +8,7 @@ from zmesh._core.tasks.victim import Victim
 
 
 class Unresolved:
-    """The unresolved tasks, calls and actors of one client. After each change the node is told what is wanted now."""
+    """The unresolved tasks, calls and actors of one client. Cancelling them also updates the demand for workers."""
 
     def __init__(self, tasks: OwnedTasks, victim: Victim, actors: ActorCalls) -> None:
         self._tasks = tasks
@@ -33,7 +33,7 @@ class Unresolved:
             self._victim.serve(now, queue)
 
     def kill(self, actor: Actor, now: float, *, no_restart: bool) -> None:
-        """End an actor at once; see ActorCalls.kill."""
+        """Kill an actor immediately; see ActorCalls.kill."""
         self._actors.kill(actor, now, no_restart=no_restart)
         self._victim.serve(now)
 
@@ -42,22 +42,22 @@ class Unresolved:
         self._cancel([task for task in self.all() if type(task) is not Creation], now)
 
     def drop_tasks(self, now: float) -> list[Task]:
-        """Cancel every task: the program is over. Returns those whose results nothing ever asked for."""
+        """Cancel the tasks of an exiting program. Return those whose results were never requested."""
         tasks = [task for task in self.all() if type(task) is Task]
         lost = [
             task
             for task in tasks
             if task.waiter is None and task.spec.num_returns >= 0 and not (held(task) or task.cancelled)
         ]
-        # A thread that waits for one just now hears that the program ended, not that its task was cancelled.
+        # Skip tasks that a thread is waiting for: it should see that the program ended, not a cancellation.
         self._cancel([task for task in tasks if task.waiter is None or task.waiter is WAITED], now)
         return lost
 
     def retire_actors(self, now: float, *, interrupt: bool = False) -> list[Creation]:
-        """The program is over: have its own actors end, unless they have calls. Returns the tasks that those are.
+        """Stop an exiting program's actors that have no pending calls. Return the creation tasks of all live ones.
 
         Args:
-            interrupt: cancel the calls, and have the actors end that run them, too.
+            interrupt: Cancel pending calls, and stop their actors too.
         """
         if interrupt:
             self._cancel([call for call in self.calls() if not call.cancelled], now)
@@ -65,7 +65,7 @@ class Unresolved:
         for actor in self._actors.known.values():
             creation = actor.creation
             if creation is None or creation.seq not in self._tasks.many:
-                continue  # another's, or it has ended, or was never started
+                continue  # owned by another process, already dead, or never started
             living.append(creation)
             if not actor.retiring and (interrupt or not actor.open):
                 actor.retiring = True
@@ -75,6 +75,6 @@ class Unresolved:
 
     def _cancel(self, tasks: list[Task], now: float) -> None:
         for task in tasks:
-            if task.state != RESOLVED:  # as it waited for one of the others
+            if task.state != RESOLVED:  # cancelling one of its dependencies may have resolved it
                 self._tasks.cancel(task, now, force=False, recursive=True)
         self._victim.serve(now)

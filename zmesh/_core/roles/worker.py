@@ -32,7 +32,7 @@ class WorkerCore(ClientCore):
     """A client that also runs tasks.
 
     Args:
-        attached: called with each Attach before work comes: resources and settings of the process.
+        attached: Called with each Attach, before any task arrives, to apply its resources and configuration.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class WorkerCore(ClientCore):
         )
 
     def record_with(self, record: Callable[[Running, int, Any, float], None]) -> None:
-        """Have each run that is over written down: (run, status and value of its outcome, now)."""
+        """Set the callback for finished tasks and calls. It receives (running, status, value, now)."""
         self._record = record
 
     def _parent(self) -> tuple[PeerID, int] | None:
@@ -77,7 +77,7 @@ class WorkerCore(ClientCore):
         return self._current if self._current_here is None else self._current_here()
 
     def _keeps(self, victim: PeerID) -> list[Any]:
-        """Results are about to leave: say first which workers wrote something, and return what Done.kept lists."""
+        """Before results are sent, report which workers have written output, and return the list for Done.kept."""
         if self.writers.wrote or self.writers.number:
             wrote = self.writers.news_for(victim)
             if wrote:
@@ -89,7 +89,7 @@ class WorkerCore(ClientCore):
     def next(self, now: float) -> Running | None:
         """Return the task to run now, or None if there is none yet."""
         if self.end.begun:
-            self.end.look(now)  # a thread that runs on may have let go of the last thing that others need
+            self.end.look(now)  # a background thread may have dropped the last reference that delays the exit
             return None
         running = self.thief.next(now)
         if running is not None:
@@ -103,11 +103,11 @@ class WorkerCore(ClientCore):
         self._current = None
         if self.blocking.polling_timer:
             self.blocking.end()
-        if not self.server.groups:  # else it was the actor of this process, which is over
+        if not self.server.groups:  # otherwise this is the actor's creation task, which `serve` has recorded
             self._record(running, status, value, now)
         self.thief.finished(status, value, inside, size, now)
         if not self.borrowed.nothing:
-            self.thief.flush()  # what the task keeps must be told before the victim lets go of its arguments
+            self.thief.flush()  # report retained references before the owner releases the task's arguments
         if self.victim.queues:
             self.victim.release_idle(now)
         calls_max = running.spec.options.get("max_calls", 0)
@@ -116,7 +116,7 @@ class WorkerCore(ClientCore):
             self.end.begin(now)
 
     def item(self, running: Running, status: int, value: Any, inside: list[bytes], now: float) -> None:
-        """A stream, of a task or a call, yielded."""
+        """Send an item that a streaming task or call has yielded."""
         if running is self.thief.running:
             self.thief.item(status, value, inside, now)
         else:
@@ -126,9 +126,7 @@ class WorkerCore(ClientCore):
 
     def give(self, running: Running, entries: list[Entry]) -> None:
         """A result of this task or call contains these references; see NestedReferences.give."""
-        if (
-            running is not self.thief.running or not self.thief.victim_dead
-        ):  # nothing else would say that they are taken
+        if running is not self.thief.running or not self.thief.victim_dead:  # a dead client would never send Taken
             self.nested.give(running.victim, running.seq, entries)
 
     # From an actor's threads.
@@ -141,10 +139,10 @@ class WorkerCore(ClientCore):
         now: float,
         current_here: Callable[[], tuple[PeerID, int] | None] | None = None,
     ) -> None:
-        """The running task has made an actor, which is called from now on.
+        """Start serving calls, now that the running task has constructed an actor.
 
         Args:
-            lent: what it needs no longer.
+            lent: the resources that only the creation needed, which are released.
             current_here: returns (caller, seq) of the call that the calling thread runs, if there are several at once.
         """
         self._current, self._current_here = None, current_here
@@ -166,7 +164,7 @@ class WorkerCore(ClientCore):
     def call_finished(
         self, running: Running, status: int, value: Any, inside: list[bytes], size: int, now: float
     ) -> None:
-        """A call is over; see ActorServer.finished."""
+        """Handle a finished call; see ActorServer.finished."""
         self._current = None
         self._record(running, status, value, now)
         self.server.finished(running, status, value, inside, size, now)
@@ -175,19 +173,19 @@ class WorkerCore(ClientCore):
         if self.dead_callers.waiting:
             self.dead_callers.count()
         if self.server.failure is not None:
-            self._unsend(running, [one[2] for one in value] if status == MANY else [inside])
+            self._unsend(running, [result[2] for result in value] if status == MANY else [inside])
         if not self.borrowed.nothing:
-            self.server.flush()  # what the call keeps must be told before the caller lets go of its arguments
+            self.server.flush()  # report retained references before the caller releases the call's arguments
 
-    def _unsend(self, running: Running, given: list[list[bytes]]) -> None:
-        """The actor has ended, which has answered its calls: the references in what this one gives now go nowhere."""
-        for _ in filter(None, given):
+    def _unsend(self, running: Running, nested_refs: list[list[bytes]]) -> None:
+        """Release the references in a result that will not be sent, because the actor's exit has failed the call."""
+        for _ in filter(None, nested_refs):
             self.nested.take_back(running.victim, running.seq)
 
     def actor_ended(self, failure: tuple[int, Any], now: float) -> None:
-        """The actor is over; see ActorServer.end. What its calls that still run have submitted is cancelled.
+        """Shut down the actor, and cancel the children of its running calls; see ActorServer.end.
 
-        What their threads submit from now on fails at once, or this process would never end.
+        Further submissions from their threads fail immediately. Otherwise this process might never exit.
         """
         self.submission.refuse(failure[1])
         for call in self.server.running:
@@ -198,7 +196,7 @@ class WorkerCore(ClientCore):
     # From the network.
 
     def receive(self, peer: PeerID, message: Any, now: float) -> None:
-        """Take one message; see ClientCore.receive."""
+        """Dispatch one message; see ClientCore.receive."""
         super().receive(peer, message, now)
         if self.end.begun:
             self.end.look(now)
@@ -267,6 +265,6 @@ class WorkerCore(ClientCore):
             OfferDirectLink: (
                 "",
                 lambda self, peer, message, now: None,
-            ),  # for an owner of detached actors, which calls little
+            ),  # offered to owners of detached actors, which make too few calls to need one
         }
     )

@@ -15,7 +15,7 @@ from zmesh._wire.messages import Stop, WorkerFree
 
 
 class WorkerExit:
-    """The end of one worker.
+    """The shutdown state of one worker.
 
     Attributes:
         begun: it takes no further tasks.
@@ -44,37 +44,37 @@ class WorkerExit:
         self._unresolved = unresolved
         self.begun = False
         self.job_over = False
-        self._asked = False  # to end
+        self._exit_requested = False  # the Exit effect has been emitted
 
     def begin(self, now: float) -> None:
-        """Take no further tasks, and end as soon as that can be."""
+        """Stop taking tasks, and exit as soon as possible."""
         self.begun = True
         self.look(now)
 
     def look(self, now: float) -> None:
-        """End, if the end has begun and nothing needs what this process owns."""
+        """Exit if shutdown has begun and nothing needs what this process owns."""
         if not self.begun:
             return
         if self.job_over:
             self._unresolved.retire_actors(now)
         elif self._server.groups:
-            self._actors.dismiss(now)  # what the actor that was has in its variables holds nothing any more
-        if not (self._asked or self._tasks.open) and (self.job_over or self._nested.idle):
-            self._asked = True
+            self._actors.dismiss(now)  # handles left in the dead actor's variables no longer keep other actors alive
+        if not (self._exit_requested or self._tasks.open) and (self.job_over or self._nested.idle):
+            self._exit_requested = True
             self._effects.append(Exit())
 
     def stop(self, peer: PeerID, message: Stop, now: float) -> None:
-        """The node wants this worker to end: if others need what it owns, say that it is still there."""
+        """Handle Stop. A worker that is still needed refuses with WorkerFree."""
         del peer
         if message.over:
             self._job_ends(now)
         elif self._thief.state in (FREE, CLOSING) and not self._tasks.open and self._nested.idle:
-            self.begin(now)  # if it is closing, its program does not respond, and others need its GPUs
+            self.begin(now)  # a worker that is still CLOSING has an unresponsive program, and others need its GPUs
         elif self._thief.state != CLOSING:
             self._effects.append(Send(self._node, WorkerFree(self._thief.epoch)))
 
     def _job_ends(self, now: float) -> None:
-        """The program is over: an actor first does what it was asked to, but no result of a task is waited for."""
+        """Handle the program's exit: an actor first finishes its pending calls, but a task is interrupted."""
         running = self._thief.running
         again, self.job_over = self.job_over, True
         if running is None or "actor" not in running.spec.options:
@@ -86,6 +86,7 @@ class WorkerExit:
             self.look(now)
         elif again or running.victim == running.spec.job or node_peer(running.victim[:NODE_ID_BYTES]) != self._node:
             self._server.retire()
-        # Else its owner here ends as well, and retires it behind its last calls. If the owner dies, Stop comes again.
+        # Otherwise the actor's owner is a local worker that is also exiting, and will retire the actor after sending
+        # its last calls. If the owner dies first, the node sends Stop again.
 
     handles: ClassVar[Handles] = {Stop: stop}
