@@ -1,4 +1,4 @@
-"""What a node hears is whole down to the last field, or is refused."""
+"""A node validates every field of a message that it receives, and rejects malformed messages."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ PEER, OID = b"p" * 16, b"o" * 28
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_what_is_well_made_is_taken(message: Any) -> None:
+def test_well_formed_message_is_accepted(message: Any) -> None:
     assert type(checked(encode(message))) is type(message)
 
 
@@ -51,11 +51,11 @@ def test_what_is_well_made_is_taken(message: Any) -> None:
     ],
     ids=str,
 )
-def test_what_is_not_is_refused_with_the_name_of_the_field(message: Any, where: str) -> None:
+def test_malformed_message_is_rejected_with_the_field_name(message: Any, where: str) -> None:
     with pytest.raises(RemoteProtocolError, match=f"{where} is malformed"):
         checked(encode(message))
 
 
-def test_what_a_newer_version_may_say_is_told_from_what_no_version_may() -> None:
+def test_unknown_message_code_raises_a_distinct_error() -> None:
     with pytest.raises(UnknownWordError):
         checked(msgpack.packb([999]))

@@ -1,4 +1,4 @@
-"""Messages survive the wire, and nothing else gets in."""
+"""Messages survive encoding and decoding, and invalid frames are rejected."""
 
 import dataclasses
 from typing import Any
@@ -31,21 +31,21 @@ def tuples(value: Any) -> Any:
 
 @pytest.mark.parametrize("cls", m.MESSAGES.values(), ids=lambda cls: cls.__name__)
 @given(data=st.data())
-def test_every_message_comes_back_as_it_was(cls: type[Any], data: st.DataObject) -> None:
-    message = cls(*(data.draw(VALUES[plain_type(one.type)]) for one in dataclasses.fields(cls)))
-    found = decode(encode(message))
-    assert type(found) is cls
-    for one in dataclasses.fields(cls):
-        assert getattr(found, one.name) == tuples(getattr(message, one.name))
+def test_every_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
+    message = cls(*(data.draw(VALUES[plain_type(field.type)]) for field in dataclasses.fields(cls)))
+    decoded = decode(encode(message))
+    assert type(decoded) is cls
+    for field in dataclasses.fields(cls):
+        assert getattr(decoded, field.name) == tuples(getattr(message, field.name))
 
 
 @given(st.binary(max_size=200))
 def test_random_bytes_are_refused_or_are_a_message(frame: bytes) -> None:
     try:
-        found = decode(frame)
+        decoded = decode(frame)
     except RemoteProtocolError:
         return
-    assert type(found) in m.MESSAGES.values()
+    assert type(decoded) in m.MESSAGES.values()
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_random_bytes_are_refused_or_are_a_message(frame: bytes) -> None:
         (7, "not a message"),
     ],
 )
-def test_what_is_no_message_is_refused_with_the_reason(fields: Any, why: str) -> None:
+def test_invalid_frame_is_rejected_with_the_reason(fields: Any, why: str) -> None:
     with pytest.raises(RemoteProtocolError, match=why):
         decode(msgpack.packb(fields))
 
@@ -72,7 +72,7 @@ def test_fields_of_a_newer_version_are_ignored_and_missing_ones_take_their_defau
     assert decode(msgpack.packb([code, b"v", 3])) == m.Detach(b"v", 3, False)
 
 
-def test_a_whole_number_is_a_float_too() -> None:
+def test_integer_is_accepted_in_a_float_field() -> None:
     code = m.Steal.CODE
     assert decode(msgpack.packb([code, 1, {}, 2])).credit_s == 2
 

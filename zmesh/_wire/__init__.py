@@ -1,1 +1,1 @@
-"""The messages that processes exchange: their classes, their bytes, and what a field may hold."""
+"""The messages that processes exchange: their classes, encoding and validation."""

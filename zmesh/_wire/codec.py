@@ -1,7 +1,7 @@
-"""Messages to frames and back: a frame is one msgpack array, [code, field, ...]. Knows shapes, not meaning.
+"""Encodes and decodes messages without interpreting them. A frame is one msgpack array, [code, field, ...].
 
-One frame a message, also for a batch of 256 tasks: packing a list of small arguments costs 0.2 us each, a frame
-of its own more than 1 us. Large values never travel here, only their place in shared memory.
+Each message is one frame, even a batch of 256 tasks: a small argument costs 0.2 us to pack in a list, but more than 1
+us as a separate frame. Messages never contain large values, only their locations in shared memory.
 """
 
 from collections.abc import Callable
@@ -20,7 +20,7 @@ _pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def plain_type(kind: Any) -> type[Any]:
-    """Return the type that a field of that type has off the wire."""
+    """Return the runtime type that a field with this annotation has after decoding."""
     origin = get_origin(kind)
     if origin in (Annotated, Union, UnionType):
         return plain_type(get_args(kind)[0])
@@ -30,16 +30,16 @@ def plain_type(kind: Any) -> type[Any]:
 
 
 class Codec:
-    """The messages of one kind of link, {code: class}. What it needs of a class it works out when one comes or goes."""
+    """The codec for one kind of link, given its messages as {code: class}. Each class is inspected on first use."""
 
-    def __init__(self, words: dict[int, type[Any]]) -> None:
-        self._words = words
-        self._fields: dict[type[Any], Callable[[Any], Any]] = {}  # {class: what returns (code, *fields) of a message}
+    def __init__(self, classes: dict[int, type[Any]]) -> None:
+        self._classes = classes
+        self._fields: dict[type[Any], Callable[[Any], Any]] = {}  # {class: getter for (code, *fields) of a message}
         self._types: dict[type[Any], tuple[type[Any], ...]] = {}  # {class: the types of its fields}
 
     def learn_all(self) -> None:
-        """Work out all classes now, so that forks of this process share the result."""
-        for cls in self._words.values():
+        """Inspect all classes now, so that forks of this process share the result."""
+        for cls in self._classes.values():
             if cls not in self._fields:
                 self._learn(cls)
 
@@ -50,7 +50,7 @@ class Codec:
         self._fields[cls] = attrgetter("CODE", *names) if names else lambda message: (message.CODE,)
 
     def encode(self, message: Any) -> bytes:
-        """Return the frame of a message. Its fields hold only what msgpack knows: the caller's duty."""
+        """Return the frame of a message. The caller must ensure that msgpack can serialize its fields."""
         cls = type(message)
         try:
             fields = self._fields[cls]
@@ -63,7 +63,7 @@ class Codec:
     def decode(self, frame: bytes) -> Any:
         """Return the message of a frame.
 
-        Fields behind the known ones are ignored (a newer minor version sent them); missing ones take their default.
+        Extra trailing fields, which a newer minor version may send, are ignored. Missing ones take their defaults.
 
         Raises:
             UnknownWordError: an unknown code.
@@ -71,7 +71,7 @@ class Codec:
         """
         try:
             code, *values = msgpack.unpackb(frame, use_list=False, strict_map_key=False)
-            cls = self._words.get(code)
+            cls = self._classes.get(code)
         except Exception as error:  # msgpack raises ValueError, its own classes, RecursionError, UnicodeDecodeError
             raise RemoteProtocolError(f"frame of {len(frame)} bytes is not a message: {type(error).__name__}") from None
         if type(code) is not int:
@@ -79,11 +79,11 @@ class Codec:
         if cls is None:
             raise UnknownWordError(f"message code {code} is unknown")
         if tuple(map(type, values)) != self._types.get(cls):
-            self._fit(cls, values)
+            self._normalize_fields(cls, values)
         return cls(*values)
 
-    def _fit(self, cls: type[Any], values: list[Any]) -> None:
-        """Drop unknown fields, and raise if those left are too few, or of other types."""
+    def _normalize_fields(self, cls: type[Any], values: list[Any]) -> None:
+        """Drop unknown fields, and raise if the remaining ones are too few or have the wrong types."""
         if cls not in self._types:
             self._learn(cls)
         fields, types = fields_of(cls), self._types[cls]
@@ -93,14 +93,14 @@ class Codec:
             raise RemoteProtocolError(f"{cls.__name__} has {len(values)} fields, {required} are needed")
         for value, expected in zip(values, types, strict=False):
             if type(value) is not expected and (expected, type(value)) != (float, int):
-                told = "list" if expected is tuple else expected.__name__
-                raise RemoteProtocolError(f"{cls.__name__}: a field is {type(value).__name__}, not {told}")
+                type_name = "list" if expected is tuple else expected.__name__
+                raise RemoteProtocolError(f"{cls.__name__}: a field is {type(value).__name__}, not {type_name}")
 
     def checked(self, frame: bytes) -> Any:
-        """Return the message of a frame that may come from any process, checked down to its last field.
+        """Decode a frame that may come from any process, and validate all fields, including nested values.
 
         Raises:
-            UnknownWordError, RemoteProtocolError: as `decode`, and for a field that does not hold what its type says.
+            UnknownWordError, RemoteProtocolError: as in `decode`, and if a field does not match its annotation.
         """
         message = self.decode(frame)
         field = malformed(message)

@@ -1,9 +1,9 @@
-"""The messages by which nodes learn of each other: one class a message, and the row that describes a member.
+"""The gossip messages by which nodes discover each other, and the row that describes a member.
 
-*Published* messages (Heartbeat, News) go to all subscribers of the sender. *Told* ones (the rest, and News too) go to
-one node. Either may be lost silently. Each message begins with the mesh it belongs to and the node that sent it, so
-that a reused port or a foreign mesh is noticed. Rows and loads are checked here (`parse_row`, `parse_load`);
-_core/members/membership.py knows what they mean. docs/internals/membership.md explains the protocol.
+*Published* messages (Heartbeat, News) go to all subscribers of the sender. *Unicast* messages (all others, and also
+News) go to one node. Either kind may be lost silently. Each message begins with the IDs of its mesh and its sender, so
+that a reused port or a foreign mesh is detected. Rows and load reports are validated here (`parse_row`, `parse_load`)
+and interpreted in _core/members/membership.py. docs/internals/membership.md explains the protocol.
 """
 
 import dataclasses
@@ -15,31 +15,31 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID
 from zmesh._wire.schema import AMOUNT_MAX, COUNT_MAX, is_shape, message
 from zmesh._wire.versions import PROTOCOL_MAJOR
 
-GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes of another major are refused
-GOSSIP_MINOR = 0  # told for display only: what a newer minor adds is ignored by an older one
+GOSSIP_MAJOR = PROTOCOL_MAJOR  # nodes with another major version are rejected
+GOSSIP_MINOR = 0  # sent for display only: older minor versions ignore the additions of newer ones
 
 ALIVE, SUSPECT, DEAD, LEAVING, LEFT = 0, 1, 2, 3, 4
 
-INC_MAX = 2**32 - 2  # a member accused at the last u32 could not answer any more
+INC_MAX = 2**32 - 2  # a member suspected at the largest u32 could not increment its incarnation to refute that
 BUCKETS = 256
 FINGERPRINT_BYTES = 8
 TEXT_MAX = 255
-# So deep may plain data nest: what a packer of the sender took must not exhaust the stack of a reader.
+# The maximum nesting depth, so that data that the sender could pack cannot overflow the receiver's stack.
 DEPTH_MAX = 6
 _SEQ_MAX = 2**63
-_HOST_SIGNS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:_%[]"
+_HOST_CHARS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-:_%[]"
 
-GUEST_ADDRESS = ("guest", 1)  # stands in the row of a node that cannot be dialled
+GUEST_ADDRESS = ("guest", 1)  # the placeholder address of a node that accepts no connections
 
 # Rumours, the items of News.rumours: [kind, ...].
-ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser heard, whether a redial was refused]
-VOUCH = 1  # [VOUCH, NodeID, inc, seq, age in seconds]: the member was heard at this seq so long ago
+ROW = 0  # [ROW, packed Row, accuser NodeID or b"", last seq the accuser received, whether a reconnect was refused]
+VOUCH = 1  # [VOUCH, NodeID, inc, seq, age]: the member's publication `seq` was received `age` seconds ago
 LOAD = 2  # [LOAD, NodeID, seq, load, urgent]: a change, for nodes that do not subscribe to that member
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Row:
-    """All that is said of a member. Never changed, so it is shared; only the member itself makes a new `inc`."""
+    """An entry of the membership table. Immutable, so it can be shared. Only the member itself increments `inc`."""
 
     node: NodeID
     inc: int
@@ -47,21 +47,21 @@ class Row:
     name: str
     host: str
     port: int
-    meta: dict[str, Any]  # plain data that msgpack knows; "major" and "minor" are those of the gossip protocol
+    meta: dict[str, Any]  # plain msgpack data; "major" and "minor" are the version of the gossip protocol
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where its control socket is."""
+        """The address of the member's control socket."""
         return self.host, self.port
 
     @property
     def alive(self) -> bool:
-        """Whether it takes part: also while suspected, and while it leaves."""
+        """Whether the member is part of the mesh, which includes suspected and leaving members."""
         return self.state in (ALIVE, SUSPECT, LEAVING)
 
     @property
     def relay(self) -> bytes:
-        """Of a guest, which cannot be dialled, the member that passes on what is for it; b"" of all others."""
+        """The member that forwards traffic to this guest, which accepts no connections; b"" if it is not a guest."""
         relay: bytes = self.meta.get("relay", b"")
         return relay
 
@@ -112,7 +112,7 @@ class News:
     rumours: list[Any]
 
 
-# Told: to one node.
+# Unicast: to one node.
 
 
 @message(2, GOSSIP)
@@ -196,9 +196,9 @@ GOSSIP_CODEC = Codec(GOSSIP)
 
 
 def packed_bytes(value: Any, depth: int = DEPTH_MAX) -> int:
-    """Return how many bytes msgpack needs for plain data, or -1 if it is none.
+    """Return the size of a value's msgpack encoding, or -1 if the value is not plain data.
 
-    Plain: None, bool, int of 64 bits, finite float, str, bytes, and lists and dicts of these, nested `depth` deep.
+    Plain data is None, bool, 64-bit int, finite float, str, bytes, and lists and dicts of these, up to `depth` levels.
     """
     kind = type(value)
     if kind is int:
@@ -215,7 +215,7 @@ def packed_bytes(value: Any, depth: int = DEPTH_MAX) -> int:
             return -1
         return size + (1 if kind is str and size < 32 else 2 if size < 256 else 3 if size < 65536 else 5)
     if kind is float:
-        return 9 if value - value == 0.0 else -1  # NaN and the infinities are no quantities
+        return 9 if value - value == 0.0 else -1  # rejects NaN and the infinities
     if value is None or kind is bool:
         return 1
     if kind is not dict and kind is not list and kind is not tuple:
@@ -234,8 +234,8 @@ def packed_bytes(value: Any, depth: int = DEPTH_MAX) -> int:
     return total
 
 
-def _count(value: Any, most: int = _SEQ_MAX, least: int = 0) -> bool:
-    return type(value) is int and least <= value <= most
+def _count(value: Any, maximum: int = _SEQ_MAX, minimum: int = 0) -> bool:
+    return type(value) is int and minimum <= value <= maximum
 
 
 def _id(value: Any) -> bool:
@@ -247,22 +247,22 @@ def _sequence(value: Any) -> bool:
 
 
 def parse_address(raw: Any) -> tuple[str, int] | None:
-    """Return (host, port), or None if that is no place a node may be told to connect to."""
+    """Return (host, port), or None if the value is not a valid address to connect to."""
     if not _sequence(raw) or len(raw) != 2:
         return None
     host, port = raw
     if type(host) is not str or not 0 < len(host) <= TEXT_MAX or not _count(port, 65535, 1):
         return None
-    return None if host.strip(_HOST_SIGNS) or any(sign not in _HOST_SIGNS for sign in host) else (host, port)
+    return None if host.strip(_HOST_CHARS) or any(char not in _HOST_CHARS for char in host) else (host, port)
 
 
 def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = lambda node: None) -> Row | None:
-    """Return the row of its form on the wire, or None if a field makes no sense.
+    """Parse a row from its wire format. Returns None if a field is invalid.
 
     Args:
-        known: returns the last row of a member. Most rows repeat that, and need not be checked again.
+        known: returns a member's last known row. Most received rows repeat it, and need not be validated again.
     """
-    # Fields behind the known ones were added by a newer minor version.
+    # Ignore extra trailing fields, which a newer minor version may add.
     if not _sequence(raw) or len(raw) < 7:
         return None
     node, inc, state, name, host, port, meta = raw[:7]
@@ -270,17 +270,17 @@ def parse_row(raw: Any, bytes_max: int, known: Callable[[NodeID], Row | None] = 
     last = known(node) if good else None
     if last is not None and (name, host, port, meta) == (last.name, last.host, last.port, last.meta):
         return last.at(inc, state)
-    if not good or type(meta) is not dict or parse_address((host, port)) is None or not _fits(meta, _META):
+    if not good or type(meta) is not dict or parse_address((host, port)) is None or not _has_valid_values(meta, _META):
         return None
     return Row(node, inc, state, name, host, port, meta) if 0 < packed_bytes(raw[:7]) <= bytes_max else None
 
 
 def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
-    """Return a load as _core/roles/status.py made it, or None if a field makes no sense."""
-    if not 0 < packed_bytes(raw) <= bytes_max or not _fits(raw, _LOAD):
+    """Parse a load report, as built by _core/roles/status.py. Returns None if a field is invalid."""
+    if not 0 < packed_bytes(raw) <= bytes_max or not _has_valid_values(raw, _LOAD):
         return None
     load = dict(raw)
-    # Fields behind the known ones were added by a newer minor version here, too.
+    # Drop extra trailing fields, which a newer minor version may add.
     if "backlog" in raw:
         load["backlog"] = tuple(entry[:3] for entry in raw["backlog"])
     if "store" in raw:
@@ -288,9 +288,9 @@ def parse_load(raw: dict[str, Any], bytes_max: int) -> dict[str, Any] | None:
     return load
 
 
-def _fits(told: dict[Any, Any], checks: dict[str, Callable[[Any], bool]]) -> bool:
-    """Whether what is told of these names is well made. Names may be missing, and others are not looked at."""
-    return all(check(told[name]) for name, check in checks.items() if name in told)
+def _has_valid_values(values: dict[Any, Any], checks: dict[str, Callable[[Any], bool]]) -> bool:
+    """Whether each value passes the check for its key. Missing keys and keys without a check are ignored."""
+    return all(check(values[name]) for name, check in checks.items() if name in values)
 
 
 def _backlog(value: Any) -> bool:
@@ -313,44 +313,48 @@ def _amounts(value: Any) -> bool:
     )
 
 
-def _text(value: Any) -> bool:
+def _is_string(value: Any) -> bool:
     return type(value) is str
 
 
-# What a node of this version reads of a member's meta, and of its load.
+# Validators for the keys of a member's metadata and load report that this version reads.
 _META: dict[str, Callable[[Any], bool]] = {
     "total": is_shape,
-    "version": _text,
-    "python": _text,
-    "numpy": _text,
+    "version": _is_string,
+    "python": _is_string,
+    "numpy": _is_string,
     "pid": _count,
-    "key": _text,
+    "key": _is_string,
     "relay": lambda value: _id(value),
-    "keys": lambda value: _sequence(value) and all(map(_text, value)),
+    "keys": lambda value: _sequence(value) and all(map(_is_string, value)),
 }
 _LOAD: dict[str, Callable[[Any], bool]] = {
     "work": lambda value: (
         _sequence(value)
         and all(
-            _sequence(one) and len(one) == 3 and is_shape(one[0]) and _count(one[1]) and _seconds(one[2])
-            for one in value
+            _sequence(fields) and len(fields) == 3 and is_shape(fields[0]) and _count(fields[1]) and _seconds(fields[2])
+            for fields in value
         )
     ),
     "stalled": lambda value: (
         _sequence(value)
         and all(
-            _sequence(one) and len(one) == 3 and is_shape(one[0]) and _seconds(one[1]) and _count(one[2])
-            for one in value
+            _sequence(fields) and len(fields) == 3 and is_shape(fields[0]) and _seconds(fields[1]) and _count(fields[2])
+            for fields in value
         )
     ),
     "kept": _amounts,
     "unreachable": lambda value: _sequence(value) and all(map(_id, value)),
-    "problem": lambda value: _text(value),
+    "problem": lambda value: _is_string(value),
     "groups": lambda value: (
         _sequence(value)
         and all(
-            _sequence(one) and len(one) == 3 and _text(one[0]) and _text(one[1]) and _counted_shapes(one[2])
-            for one in value
+            _sequence(fields)
+            and len(fields) == 3
+            and _is_string(fields[0])
+            and _is_string(fields[1])
+            and _counted_shapes(fields[2])
+            for fields in value
         )
     ),
     "busy": lambda value: _count(value),
@@ -363,7 +367,7 @@ _LOAD: dict[str, Callable[[Any], bool]] = {
 
 
 def row_major(row: Row) -> Any:
-    """Return the protocol major of a member; one that does not say has the same as this node."""
+    """Return a member's major protocol version, which defaults to this node's."""
     return row.meta.get("major", GOSSIP_MAJOR)
 
 

@@ -1,10 +1,10 @@
-"""Identifiers. An ID names its owner, so that needs no look-up.
+"""Identifiers. An ID contains the ID of its owner, so finding the owner needs no lookup.
 
     NodeID    8 bytes, random per start of a node process, never used again
     PeerID   16 bytes: the NodeID of its host, then 8 of its own; a node's own PeerID has eight zeros there
     ObjectID 28 bytes: the owner's PeerID, a sequence number (8), the index among the task's results (4)
 
-A sequence number counts what one client has made, from 1: tasks and put objects share the count.
+Each client numbers its tasks and `put` objects with one sequence, which starts at 1.
 
 A detached actor has a random *key* instead of a sequence number. It keeps the key when it gets a new owner, and thus a
 new ID. The second half of a detached placement group's ID is such a key too.
@@ -18,10 +18,10 @@ PEER_ID_BYTES = 16
 TOKEN_BYTES = PEER_ID_BYTES - NODE_ID_BYTES
 OBJECT_ID_BYTES = 28
 ACTOR_INDEX = 1
-# How keys begin. A durable actor or group has a replicated record, from which another host can recreate it.
+# Key prefixes. A durable actor or group has a replicated record, from which another host can recreate it.
 DETACHED_MARK, DURABLE_MARK = b"\x3f\xd7\xa0", b"\x3f\xd7\xa1"
 
-# Bytes, of the length that a message may carry: zmesh/_wire/schema.py.
+# The annotation is the length that a message field must have; see zmesh/_wire/schema.py.
 NodeID = Annotated[bytes, NODE_ID_BYTES]
 PeerID = Annotated[bytes, PEER_ID_BYTES]
 ObjectID = Annotated[bytes, OBJECT_ID_BYTES]
@@ -31,18 +31,18 @@ _TAIL = struct.Struct(">QI")
 
 
 def node_peer(node: NodeID) -> PeerID:
-    """Return the PeerID under which a node itself speaks."""
+    """Return the PeerID of the node process itself."""
     return node + bytes(PEER_ID_BYTES - NODE_ID_BYTES)
 
 
-def home_of(one: ObjectID | PeerID) -> PeerID:
-    """Return the node that counts an object, or that of a process's host."""
-    return node_peer(one[:NODE_ID_BYTES])
+def home_of(identifier: ObjectID | PeerID) -> PeerID:
+    """Return the PeerID of an object's home node, or of the node on a process's host."""
+    return node_peer(identifier[:NODE_ID_BYTES])
 
 
-def local_peer(node: NodeID, chance: bytes) -> PeerID:
+def local_peer(node: NodeID, random_bytes: bytes) -> PeerID:
     """Return the PeerID of a process on a node's host, from 8 random bytes."""
-    return node + chance[:TOKEN_BYTES]
+    return node + random_bytes[:TOKEN_BYTES]
 
 
 def object_id(owner: PeerID, seq: int, index: int = 0) -> ObjectID:
@@ -51,9 +51,9 @@ def object_id(owner: PeerID, seq: int, index: int = 0) -> ObjectID:
 
 
 def actor_id(owner: PeerID, seq: int) -> ObjectID:
-    """Return the ID of the actor that the owner's task `seq` is: its handles are counted as an object's refs.
+    """Return the ID of the actor whose creation task is `seq`. Its handles are counted like references to an object.
 
-    The task's only item, which says that the actor is made, has index 0.
+    Index 0 is taken by the task's only stream item, which signals that the actor has been constructed.
     """
     return object_id(owner, seq, ACTOR_INDEX)
 
@@ -64,17 +64,21 @@ def split_object_id(oid: ObjectID) -> tuple[PeerID, int, int]:
     return oid[:PEER_ID_BYTES], seq, index
 
 
-def detached_key(one: bytes) -> bytes:
+def detached_key(identifier: bytes) -> bytes:
     """Return the key in the ID of a detached actor or placement group, and b"" for any other ID."""
-    key = one[NODE_ID_BYTES:] if len(one) == PEER_ID_BYTES else one[PEER_ID_BYTES : PEER_ID_BYTES + 8]
+    key = (
+        identifier[NODE_ID_BYTES:]
+        if len(identifier) == PEER_ID_BYTES
+        else identifier[PEER_ID_BYTES : PEER_ID_BYTES + 8]
+    )
     return key if key.startswith((DETACHED_MARK, DURABLE_MARK)) else b""
 
 
-def is_durable(one: bytes) -> bool:
+def is_durable(identifier: bytes) -> bool:
     """Return whether the actor or placement group with this ID may continue on another node when its own is gone."""
-    return detached_key(one).startswith(DURABLE_MARK)
+    return detached_key(identifier).startswith(DURABLE_MARK)
 
 
 def actor_identity(actor: ObjectID) -> bytes:
-    """Return what all IDs of an actor have in common."""
+    """Return the part of an actor's ID that stays the same when its owner changes."""
     return detached_key(actor) or actor

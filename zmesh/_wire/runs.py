@@ -1,37 +1,37 @@
-"""How a run of a task is written down: 64 bytes, in the memory of its worker's recorder and in `Seen` alike.
+"""The 64-byte record of one run of a task, used both in a worker's recorder and in `Seen` messages.
 
-    owner (16), seq, start, end, seconds in user code, count, place of its error, function, attempt, outcome, spare
+    owner (16), seq, start, end, seconds in user code, count, position of its error, function, attempt, outcome, spare
 
 Times are monotonic seconds of the host. `count` is above 1 for short runs of one function that were merged into one;
-`seq` is then that of the first. `function` is the number of its name in the recorder's table.
+`seq` is then that of the first. `function` is the index of its name in the recorder's table.
 """
 
 import struct
 
 RUN = struct.Struct("=16sQdddIIHHBBH")
 RUN_BYTES = RUN.size
-ENDED_AT = struct.Struct("=d")  # the time of its end
+ENDED_AT = struct.Struct("=d")  # the end time of a run
 ENDED_OFFSET, FUNCTION_OFFSET, OUTCOME_OFFSET = 32, 56, 60
 
-# Outcomes. RUNS: not over; such a run has no end, and no recorder holds it.
+# Outcomes. RUNS means still running: such a run has no end time, and is never stored in a recorder.
 FINISHED, FAILED, CANCELLED, DIED, RUNS = 0, 1, 2, 3, 4
 
-NAME_BYTES_MAX = 112  # of a function; a recorder has room for a little more
+NAME_BYTES_MAX = 112  # the longest function name; a recorder's field is slightly larger
 
 
 def error_parts(text: str) -> tuple[str, str, str, str]:
-    """Return (class, file:line, arguments, traceback) of an error as recorders note it, with zeros between."""
-    kind, where, given, traceback = (text.split("\0", 3) + 4 * [""])[:4]
-    return kind, where, given, traceback
+    """Split a recorder's NUL-separated error string into (class, file:line, arguments, traceback)."""
+    kind, location, arguments, traceback = (text.split("\0", 3) + 4 * [""])[:4]
+    return kind, location, arguments, traceback
 
 
 def is_of(name: str, function: str) -> bool:
-    """Return whether a function is the one asked for, or a method of the class asked for; "" asks for all."""
+    """Return whether `name` matches the filter `function`, or is a method of that class. "" matches everything."""
     return not function or name == function or name.startswith(f"{function}.")
 
 
 def short_name(name: str) -> str:
-    """Return what a function is called in messages and records: of a long name the beginning and the end."""
+    """Return a function's name for messages and records, with the middle elided if it is too long."""
     data = name.encode()
     if len(data) <= NAME_BYTES_MAX:
         return name

@@ -1,10 +1,10 @@
-"""Which releases can work together, and what to say about those that cannot. See docs/upgrading.md."""
+"""Protocol compatibility between releases, and the error messages for mismatches. See docs/upgrading.md."""
 
 from zmesh._version import __version__
 
 # Releases with the same major version of the protocol form a mesh and serve each other's programs.
 PROTOCOL_MAJOR = 2
-FIRST_VERSION = "0.1.0.dev0"  # of the releases that speak protocol 1, whose handshakes carry no version
+FIRST_VERSION = "0.1.0.dev0"  # assumed for releases that use protocol 1, whose handshakes carry no version
 
 
 def incompatible(one: str, its_version: str, other: str, other_version: str = __version__) -> str:

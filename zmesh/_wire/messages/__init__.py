@@ -1,13 +1,13 @@
-"""All messages between a node and its clients, between these, and between nodes; zmesh/_wire/codec.py packs them.
+"""All messages between nodes and clients, in any combination. zmesh/_wire/codec.py encodes them.
 
-Each stands in the module of its room, with its code and what its fields may hold; docs/internals/protocol.md prints
-them, and tells their story. Links on a host (every link is FIFO, and loses nothing while both ends live):
+Each is declared in the module for its subsystem, with its code and field types. docs/internals/protocol.md lists them
+and describes the exchanges. A host has two kinds of links. Both are FIFO, and lossless while both ends are alive:
 
-    client -> node    its DEALER to the node's ROUTER; the node answers on the same connection
-    thief  -> victim  the worker's DEALER to the client's ROUTER; the victim answers on the same connection
+    client -> node    its DEALER to the node's ROUTER; the node replies on the same connection
+    thief  -> victim  the worker's DEALER to the client's ROUTER; the victim replies on the same connection
 
-To a peer on another host, the same messages travel through the two nodes: a PeerID begins with the NodeID of its host,
-and between two nodes runs a reliable link (_core/links/reliable_link.py). So a thief may serve a victim far away.
+Messages for a peer on another host are routed through both nodes: a PeerID begins with the NodeID of its host, and
+nodes are connected by reliable links (_core/links/reliable_link.py). A thief can therefore serve a remote victim.
 
 A *client* is a process that may submit tasks: a driver or a worker. Fields are only ever appended, with a default, so
 that a process of an older minor version can still read the ones it knows.

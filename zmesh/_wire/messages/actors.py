@@ -6,10 +6,10 @@ from typing import Annotated, Any
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import Empty, Nothing, Resolved, Shape, message
 
-ACTOR_DEAD = 1 << 62  # the version of an actor that will not come back
+ACTOR_DEAD = 1 << 62  # the state version of an actor that is permanently dead
 NAME_TAKE, NAME_FIND, NAME_DROP, NAME_KEEP = range(4)
-GROUPS = ""  # the namespace of placement groups: no actor's is empty
-SUPERVISORS = "_supervisors"  # the namespace of the actors of zmesh/_detached/, which no list of names shows
+GROUPS = ""  # the namespace of placement groups; an actor's namespace is never empty
+SUPERVISORS = "_supervisors"  # the namespace of the actors in zmesh/_detached/, hidden from name listings
 SUPERSEDED = "another one took its place while its node was considered dead"  # why an actor or group ended
 
 NameEntry = tuple[str, str, bytes, bytes]  # (namespace, name, ActorID or GroupID, description for handles)

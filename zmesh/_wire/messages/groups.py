@@ -1,6 +1,6 @@
 """Placement groups: resources reserved together.
 
-A group's ID is the NodeID of its *coordinator*, the node of the client that made it, and 8 random bytes. A
+A group's ID is the NodeID of its *coordinator*, the node of the client that created it, and 8 random bytes. A
 *participant* is a node that holds bundles of it. A detached group keeps its ID when it gets another coordinator.
 """
 
@@ -9,7 +9,7 @@ from dataclasses import field
 from zmesh._wire.ids import NodeID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-GroupID = PeerID  # as long
+GroupID = PeerID  # both have the same length
 
 # Reasons for which a group is pending.
 NOT_FREE = "the nodes that could hold its bundles are busy or leaving"

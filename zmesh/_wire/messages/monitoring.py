@@ -36,7 +36,7 @@ def _is_number(value: Any) -> bool:
 
 def _are_filters(value: Any) -> bool:
     return type(value) is dict and all(
-        type(key) is str and type(one) in (str, int, float, bytes) for key, one in value.items()
+        type(key) is str and type(operand) in (str, int, float, bytes) for key, operand in value.items()
     )
 
 
@@ -45,7 +45,7 @@ Texts = Annotated[dict[int, str], _are_texts]
 Worker = tuple[NodeID, Count, PeerID, PeerID]  # (node, pid, itself, job)
 Origin = tuple[PeerID, Size]  # (owner, seq) of a task
 
-# {kind: what follows it in a row}; zmesh/_core/monitoring/rows.py says what they mean.
+# {kind: types of the remaining fields of a row}; zmesh/_core/monitoring/rows.py documents them.
 ROWS: dict[str, Any] = {
     "function": tuple[str, Size, Size, Size, Size, Time, Time, Size],
     "duration": tuple[Annotated[list[int], list[Size]]],

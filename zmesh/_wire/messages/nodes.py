@@ -8,7 +8,7 @@ from zmesh._wire.messages.monitoring import is_metric_row
 from zmesh._wire.schema import COUNT_MAX, Count, Empty, Shape, message
 from zmesh._wire.versions import PROTOCOL_MAJOR as PROTOCOL_MAJOR
 
-IT_LEFT = "it left"  # why a member is gone that was stopped in good order
+IT_LEFT = "it left"  # the reason that is reported for a member that shut down gracefully
 
 
 @message(0)
@@ -214,7 +214,7 @@ class StatusReply:
     status: dict[str, Any]
 
 
-# Between nodes, and what clients hear of other nodes.
+# Messages between nodes, and notifications to clients about other nodes.
 
 
 @message(37)

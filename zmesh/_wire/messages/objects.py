@@ -1,7 +1,7 @@
 """Reference counting, object locations, reconstruction and replication.
 
-An object is counted at its *home*, the node of the process that owns it, wherever its bytes lie. A *holder* is a
-process that is counted for it.
+An object's references are counted at its *home*, the node of the process that owns it, regardless of where its data is
+stored. A *holder* is a process whose references are counted there.
 """
 
 from typing import Annotated, Any
@@ -120,10 +120,10 @@ class Objects:
     """
 
     request: int
-    objects: Annotated[list[Any], list[_Listed]]  # those of a node are for clients
+    objects: Annotated[list[Any], list[_Listed]]  # a node's dicts go only to clients, which do not validate
 
 
-# Homes and holders compare what they count: _core/objects/reconciliation.py.
+# Reconciliation of reference counts between homes and holders: _core/objects/reconciliation.py.
 
 
 @message(91)

@@ -10,7 +10,7 @@ ORDERED: Final = "ordered"
 UP: Final = "up"
 LEAVING: Final = "leaving"
 STOPPING: Final = "stopping"
-# A host: (number, state, since when in seconds since 1970, its node, place, what its command said, stops that failed).
+# (number, state, Unix time of entering that state, node, value of {host}, command output, failed stop attempts)
 HostState = Literal["ordered", "up", "leaving", "stopping"]
 HostRow = tuple[Count, HostState, int, NodeID | Empty, str, str, Annotated[int, range(1000)]]
 

@@ -5,7 +5,7 @@ from typing import Any
 from zmesh._wire.ids import NodeID, ObjectID, PeerID
 from zmesh._wire.schema import Count, Segment, Size, message
 
-FULL, SPILL, GONE = "full", "spill", "lost"  # why a request is refused: no room, no room on disk, no such bytes
+FULL, SPILL, GONE = "full", "spill", "lost"  # why a request fails: store full, disk full, data not found
 
 
 @message(23)

@@ -6,11 +6,12 @@ from typing import Annotated, Any
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import RESOLVED, Count, Segment, Shape, are_ids, by_status, check_of, is_resolved, message
 
-# Only in Done.results, beside those of schema.py.
+# Statuses that occur only in Done.results, in addition to those in schema.py.
 CANCELLED, RETRYABLE, MANY, ITEM, END, LOST = 5, 6, 7, 8, 9, 10
 ABANDONED = -1  # only in Consumed.count
 
-Key = ObjectID | tuple[int, Count]  # of what a thief keeps: an ObjectID if the node counts it, else (seq, index)
+# Identifies an object that a thief retains: an ObjectID if the node counts its references, otherwise (seq, index).
+Key = ObjectID | tuple[int, Count]
 Attempt = tuple[int, Count]  # (seq, attempt)
 
 

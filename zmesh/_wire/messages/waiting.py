@@ -5,8 +5,8 @@ from typing import Annotated, Any
 from zmesh._wire.ids import ObjectID, PeerID
 from zmesh._wire.schema import Count, Empty, Shape, message
 
-# How something waits: it is under way; it cannot come soon; never, as all of a circle wait for each other, which the
-# process that asked first is to tell the user; never, and another process of the circle tells that.
+# The kinds of waits. RUNS: the work is in progress. STUCK: it cannot finish soon. CIRCLE: a deadlock, which the process
+# that started the query reports to the user. TOLD: a deadlock that another process in the cycle reports.
 RUNS, STUCK, CIRCLE, TOLD = 0, 1, 2, 3
 
 
