@@ -1,4 +1,4 @@
-"""A look at many nodes: passed on as a tree, added up on the way, and answered even if some are silent."""
+"""Monitoring queries are forwarded along a tree, merged on the way back, and tolerate unresponsive nodes."""
 
 import random
 from collections import deque
@@ -19,7 +19,7 @@ WALL = 1.8e9
 
 
 class Net:
-    """Nodes that only answer looks. Each has run `f` as often as its number says."""
+    """Nodes that only handle monitoring queries. Node number n reports n runs of `f`."""
 
     def __init__(self, count: int, dead: tuple[int, ...] = (), skew: dict[int, float] | None = None) -> None:
         self.nodes = [number.to_bytes(8, "big") for number in range(1, count + 1)]
@@ -51,15 +51,17 @@ class Net:
         return HostCalls(recorded=recorded, clock=lambda: WALL + skew)
 
     def look(self, limit: int = 10) -> Seen:
-        """Ask all as an observer does, which divides them in the same way."""
-        given, answers = shares(self.nodes), []
-        for first, *others in given:
+        """Query all nodes, dividing them into subtrees as an observer does."""
+        subtrees, answers = shares(self.nodes), []
+        for first, *others in subtrees:
             self.answer = None
             look = Look(1, ["function", "failure"], {}, 0.0, limit, WALL + self.now, others)
             self._run(first, look)
             answers.append(self.answer)
-        found = [answer for answer in answers if answer is not None]
-        return Seen(1, [row for one in found for row in one.rows], 0, [text for one in found for text in one.silent])
+        replies = [answer for answer in answers if answer is not None]
+        return Seen(
+            1, [row for reply in replies for row in reply.rows], 0, [text for reply in replies for text in reply.silent]
+        )
 
     def _run(self, first: bytes, look: Look) -> None:
         queue: deque[tuple[bytes, bytes, bytes]] = deque([(ASKER, first, encode(look))])
@@ -88,7 +90,7 @@ class Net:
                 effects.clear()
 
 
-def test_a_thousand_nodes_are_two_steps_and_none_talks_to_more_than_its_share() -> None:
+def test_query_reaches_a_thousand_nodes_in_two_hops_with_bounded_fan_out() -> None:
     net = Net(1000)
     seen = net.look()
     assert sum(row[2] for row in seen.rows if row[0] == "function") == sum(range(1, 1001))
@@ -99,50 +101,50 @@ def test_a_thousand_nodes_are_two_steps_and_none_talks_to_more_than_its_share() 
     assert seen.silent == []
 
 
-def test_silent_nodes_are_named_and_the_others_count() -> None:
+def test_unresponsive_nodes_are_reported_and_other_replies_are_merged() -> None:
     net = Net(100, dead=(40, 77))
     seen = net.look()
     assert sorted(seen.silent) == [f"node {node.hex()} did not respond in time" for node in net.dead]
     assert sum(row[2] for row in seen.rows if row[0] == "function") == sum(range(1, 101)) - 41 - 78
 
 
-def test_a_client_that_owes_an_answer_is_named_and_not_waited_for_again() -> None:
-    """Else a stopped program would cost each of the looks of a command its second, and hear of all when it goes on."""
+def test_client_that_timed_out_is_reported_and_skipped() -> None:
+    """Otherwise a suspended program would delay each query by a second, and receive them all when it resumes."""
     node, client = b"the node", b"client 16 bytes."
     effects: list[Any] = []
     timers = Timers()
     host = HostCalls(recorded=lambda look, clock, now: ([], 0), clock=lambda: WALL)
-    looks = NodeMonitoring(node, host, effects, timers, clients=lambda: {client: 7})
+    monitoring = NodeMonitoring(node, host, effects, timers, clients=lambda: {client: 7})
 
     def ask(now: float) -> list[Any]:
-        """Return the messages that leave at once."""
+        """Send a query, and return the messages that the node sends immediately."""
         effects.clear()
-        looks.request(ASKER, Look(1, ["open"], {}, 0.0, 10, WALL + now, []), now)
+        monitoring.request(ASKER, Look(1, ["open"], {}, 0.0, 10, WALL + now, []), now)
         return [(effect.to, effect.message) for effect in effects]
 
     (asked,) = ask(0.0)
     assert asked[0] == client
     timers.tick(ANSWER_S)
-    said = effects[-1].message.silent
-    assert said == [f"process 7 of node {node.hex()} did not respond in time"]
-    assert [(to, message.silent) for to, message in ask(2.0)] == [(ASKER, said)]
-    looks.answered(client, Seen(asked[1].request, []), 3.0)  # it goes on
+    warnings = effects[-1].message.silent
+    assert warnings == [f"process 7 of node {node.hex()} did not respond in time"]
+    assert [(to, message.silent) for to, message in ask(2.0)] == [(ASKER, warnings)]
+    monitoring.answered(client, Seen(asked[1].request, []), 3.0)  # the client resumes
     assert [to for to, _ in ask(3.0)] == [client]
     timers.tick(3.0 + ANSWER_S)
     assert [to for to, _ in ask(5.0 + AGAIN_S)] == [client]
 
 
-def test_a_suspended_client_is_named_at_once() -> None:
+def test_suspended_client_is_reported_immediately() -> None:
     node, effects = b"the node", list[Any]()
-    looks = NodeMonitoring(
+    monitoring = NodeMonitoring(
         node, HostCalls(is_stopped=lambda pid: pid == 7), effects, Timers(), clients=lambda: {ASKER: 7}
     )
-    looks.request(ASKER, Look(1, ["open"], {}, 0.0, 10, 0.0, []), 0.0)
+    monitoring.request(ASKER, Look(1, ["open"], {}, 0.0, 10, 0.0, []), 0.0)
     (answer,) = effects
     assert answer.message.silent == [f"process 7 of node {node.hex()} is suspended: `kill -CONT 7` resumes it"]
 
 
-def test_clocks_an_hour_apart_are_set_to_that_of_the_asker() -> None:
+def test_skewed_timestamps_are_converted_to_the_clock_of_the_requester() -> None:
     seen = Net(60, skew={number: random.Random(number).choice((-3600.0, 0.0, 3600.0)) for number in range(60)}).look()
     ends = [row[6] for row in seen.rows if row[0] == "failure"]
     assert ends == pytest.approx([WALL + 99.0] * len(ends), abs=0.5)
@@ -160,6 +162,6 @@ def test_clocks_an_hour_apart_are_set_to_that_of_the_asker() -> None:
         [["metric", "counter", "n", "", "", {}, "nan", 1.0]],
     ],
 )
-def test_rows_that_make_no_sense_are_refused_before_anything_is_added(rows: Any) -> None:
+def test_malformed_rows_are_rejected_before_merging(rows: Any) -> None:
     with pytest.raises(Exception, match="malformed"):
         checked(encode(Seen(1, rows)))

@@ -1,4 +1,4 @@
-"""Choosing and adding up rows, against the plain way to do it."""
+"""Selecting and merging monitoring rows, compared with a naive implementation."""
 
 import random
 
@@ -10,36 +10,36 @@ from zmesh._wire.runs import DIED, FAILED, FINISHED, RUN, RUN_BYTES
 
 
 def runs(rng: random.Random, count: int) -> list[tuple[int, int, int]]:
-    """Return (seq, function, outcome) of each."""
+    """Return random runs as (seq, function, outcome)."""
     return [(seq, rng.randrange(400), rng.choice((FINISHED, FINISHED, FAILED, DIED))) for seq in range(count)]
 
 
-def packed(some: list[tuple[int, int, int]]) -> bytes:
+def packed(records: list[tuple[int, int, int]]) -> bytes:
     return b"".join(RUN.pack(b"o" * 16, seq, seq, seq + 0.5, 0.5, 1, 0, function, 0, outcome, 0, 0)
-                    for seq, function, outcome in some)  # fmt: skip
+                    for seq, function, outcome in records)  # fmt: skip
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_pick_takes_failures_first_then_the_newest(seed: int) -> None:
     rng = random.Random(seed)
-    some, limit = runs(rng, rng.randrange(200)), rng.randrange(1, 60)
-    function, outcomes = rng.choice((-1, some[0][1] if some else 3)), rng.choice((b"", bytes([FAILED, DIED])))
-    wanted = [one for one in some if function in (-1, one[1]) and (not outcomes or one[2] in outcomes)]
-    kept = sorted(sorted(wanted, key=lambda one: (one[2] == FINISHED, -one[0]))[:limit])
-    data, more = pick(packed(some), limit, outcomes=outcomes, function=function)
+    records, limit = runs(rng, rng.randrange(200)), rng.randrange(1, 60)
+    function, outcomes = rng.choice((-1, records[0][1] if records else 3)), rng.choice((b"", bytes([FAILED, DIED])))
+    wanted = [run for run in records if function in (-1, run[1]) and (not outcomes or run[2] in outcomes)]
+    kept = sorted(sorted(wanted, key=lambda run: (run[2] == FINISHED, -run[0]))[:limit])
+    data, more = pick(packed(records), limit, outcomes=outcomes, function=function)
     assert data == packed(kept)
     assert more == len(wanted) - len(kept)
 
 
 def test_pick_finds_one_task() -> None:
-    some = runs(random.Random(1), 300)
+    records = runs(random.Random(1), 300)
     task = b"o" * 16 + (255).to_bytes(8, "little")
-    assert pick(packed(some), 10, task=task) == (packed([some[255]]), 0)
+    assert pick(packed(records), 10, task=task) == (packed([records[255]]), 0)
 
 
 def test_functions_beyond_the_limit_are_added_up_and_none_is_lost() -> None:
     rows = [["function", f"f{number}", 1, 0, 0, 0, float(number), 1.0, 0] for number in range(1000)]
-    for _ in range(3):  # as on each step of a tree
+    for _ in range(3):  # as at each level of a query tree
         rows, _ = merge(rows, 10)
     assert len(rows) == FUNCTIONS_MAX
     assert sum(row[2] for row in rows) == 1000
@@ -47,9 +47,9 @@ def test_functions_beyond_the_limit_are_added_up_and_none_is_lost() -> None:
     assert next(row for row in rows if row[1] == "f999")[6] == 999
 
 
-def test_runs_of_several_workers_are_cut_where_they_matter_least() -> None:
-    def worker(pid: int, clock: float, some: list[tuple[int, int, int]]) -> list[object]:
-        return ["runs", (b"n" * 8, pid, b"w" * 16, b"j" * 16), b"", clock, {}, packed(some), {}]
+def test_merging_runs_of_several_workers_keeps_failures_and_the_newest() -> None:
+    def worker(pid: int, clock: float, records: list[tuple[int, int, int]]) -> list[object]:
+        return ["runs", (b"n" * 8, pid, b"w" * 16, b"j" * 16), b"", clock, {}, packed(records), {}]
 
     old, new = [(seq, 0, FINISHED) for seq in range(10)], [(seq, 0, FINISHED) for seq in range(100, 110)]
     kept, more = merge([worker(1, 0.0, [*old, (11, 0, FAILED)]), worker(2, 0.0, new)], 5)
@@ -57,7 +57,7 @@ def test_runs_of_several_workers_are_cut_where_they_matter_least() -> None:
     assert more == 16
 
 
-def test_times_of_a_million_submissions_are_known_to_within_a_step_and_take_no_room() -> None:
+def test_a_million_submission_times_are_accurate_to_one_step_in_bounded_memory() -> None:
     times, now = SubmissionTimes(), 0.0
     for seq in range(1, 1_000_000, 50):
         if now >= times.due_s:
@@ -68,7 +68,7 @@ def test_times_of_a_million_submissions_are_known_to_within_a_step_and_take_no_r
     assert times.of(1) == 0.0
 
 
-def test_what_is_alike_is_added_up_and_the_telling_part_stays() -> None:
+def test_equivalent_rows_are_summed_and_keep_the_most_relevant_details() -> None:
     def failure(last: float, node: bytes, text: str) -> list[object]:
         return ["failure", "f", "ValueError", "f.py:1", 2, last - 1, last, [node], text, b"w" * 16, 1]
 
@@ -86,8 +86,8 @@ def test_what_is_alike_is_added_up_and_the_telling_part_stays() -> None:
         metric("gauge", 3.0, 2.0),
     ]
     rows += [["duration", [1, 2]], ["duration", [0, 5]]]
-    found = {(row[0], row[1] if row[0] == "metric" else ""): row for row in merge(rows, 10)[0]}
-    assert found["failure", ""] == [
+    merged = {(row[0], row[1] if row[0] == "metric" else ""): row for row in merge(rows, 10)[0]}
+    assert merged["failure", ""] == [
         *failure(9.0, b"n" * 8, "new")[:4],
         4,
         4.0,
@@ -97,6 +97,6 @@ def test_what_is_alike_is_added_up_and_the_telling_part_stays() -> None:
         b"w" * 16,
         1,
     ]
-    assert found["open", ""] == ["open", "f", "QUEUED", 6, "CPU 1", "no CPU is free", 1, 2.0, b"d" * 16, 6, 1.0]
-    assert (found["metric", "counter"][6], found["metric", "gauge"][6]) == (5.0, 3.0)
-    assert found["duration", ""] == ["duration", [1, 7]]
+    assert merged["open", ""] == ["open", "f", "QUEUED", 6, "CPU 1", "no CPU is free", 1, 2.0, b"d" * 16, 6, 1.0]
+    assert (merged["metric", "counter"][6], merged["metric", "gauge"][6]) == (5.0, 3.0)
+    assert merged["duration", ""] == ["duration", [1, 7]]

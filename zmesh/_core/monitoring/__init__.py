@@ -1,1 +1,1 @@
-"""What a process tells of what it runs and has, to those that watch: docs/internals/monitoring.md."""
+"""Handles monitoring queries about a process's tasks, actors and metrics. See docs/internals/monitoring.md."""

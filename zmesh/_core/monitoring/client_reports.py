@@ -1,7 +1,7 @@
-"""What a client says of its own to those that watch: tasks and calls without a result, why they wait, its actors.
+"""A client's replies to monitoring queries: its pending tasks and calls, why they wait, and its actors.
 
-Tasks that wait for the same thing are one row with a count. The reason is that of the first of them: others are asked
-for it, as `zmesh.explain` does, but only while something watches.
+Tasks that wait for the same thing form one row with a count. The row shows the reason for its first task. Finding that
+reason may involve other processes, as in `zmesh.explain`, so it is done only in response to a query.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -24,27 +24,27 @@ from zmesh._wire.ids import PEER_ID_BYTES, ObjectID, PeerID, split_object_id
 from zmesh._wire.messages.monitoring import Look, Seen
 from zmesh._wire.runs import is_of
 
-COUNTED_MAX = 10_000  # tasks of a queue; the functions of a longer one are estimated by its two ends
-EXPLAINED_MAX = 8  # reasons that others are asked for, at one look
-REASON_S = 3.0  # so long a reason counts
-ANSWER_S = 0.6  # reasons that take longer are left out
-LISTED_MAX = 100_000  # tasks looked at for those that pass a filter
+COUNTED_MAX = 10_000  # tasks counted per queue; counts for a longer queue are extrapolated from its two ends
+EXPLAINED_MAX = 8  # groups of tasks whose reason is looked up, per query
+REASON_TTL_S = 3.0  # how long a reason is cached
+ANSWER_S = 0.6  # reasons that take longer to find are omitted from the reply
+LISTED_MAX = 100_000  # tasks scanned for matches with a filter
 _WANTED = {
     "": (WAITING, QUEUED, LEASED),
     "WAITING": (WAITING,),
     "QUEUED": (QUEUED, LEASED),
     "RUNNING": (LEASED,),
 }
-STATES = {WAITING: "WAITING", QUEUED: "QUEUED", LEASED: "SENT"}  # a worker has those that are sent, and may run them
+STATES = {WAITING: "WAITING", QUEUED: "QUEUED", LEASED: "SENT"}  # SENT tasks are at a worker, and may be running
 
 
 class ClientReports:
-    """What one client answers.
+    """Builds one client's replies to monitoring queries.
 
     Args:
-        failures: what its tasks failed with that never ran.
-        process: answers what only the process itself knows.
-        running: the calls of actors that run in this process.
+        failures: the errors of the client's tasks that never ran.
+        process: provides the data that only the runtime has.
+        running: returns the actor calls that are running in this process.
     """
 
     def __init__(
@@ -75,50 +75,52 @@ class ClientReports:
         self._failures = failures
         self._process = process
         self._running = running
-        self._known: dict[Any, tuple[float, Reason]] = {}  # {what waits: (when it was told, why)}
+        self._cached_reasons: dict[Any, tuple[float, Reason]] = {}  # {group of waiting tasks: (time, reason)}
 
-    def looked(self, peer: PeerID, look: Look, now: float) -> None:
-        """Something watches: answer, at once or when the reasons are known."""
+    def looked(self, peer: PeerID, query: Look, now: float) -> None:
+        """Reply to a query, immediately or once the reasons for waiting tasks are known."""
         rows: list[Row] = []
         more = 0
-        asked = look.filters.get("object", b"")
-        if "why" in look.what and asked[:PEER_ID_BYTES] == self.me:
-            rows = self._next(asked)
+        oid = query.filters.get("object", b"")
+        if "why" in query.what and oid[:PEER_ID_BYTES] == self.me:
+            rows = self._dependents(oid)
             self._explain(
-                asked, lambda one, at: self.send(peer, Seen(look.request, [["why", one.text, one.how], *rows])), now
+                oid,
+                lambda reason, at: self.send(peer, Seen(query.request, [["why", reason.text, reason.how], *rows])),
+                now,
             )
             return
-        if "actor" in look.what:
+        if "actor" in query.what:
             rows += self._own_actors()
-        if "origin" in look.what:
-            rows += self._origins(look.filters.get("tasks", b""))
-        if "profile" in look.what:
-            self._process.profile(look.filters, lambda found: self.send(peer, Seen(look.request, found)))
+        if "origin" in query.what:
+            rows += self._origins(query.filters.get("tasks", b""))
+        if "profile" in query.what:
+            self._process.profile(query.filters, lambda samples: self.send(peer, Seen(query.request, samples)))
             return
-        if "debug" in look.what:
-            rows += self._process.debug(look.filters)
-        if "metric" in look.what:
+        if "debug" in query.what:
+            rows += self._process.debug(query.filters)
+        if "metric" in query.what:
             rows += self._process.metrics()
-        if "told" in look.what:
+        if "told" in query.what:
             rows += self._process.told()
-        if "failure" in look.what:
+        if "failure" in query.what:
             rows += self._failures.failures(self.me)
-        if "task" in look.what:
+        if "task" in query.what:
             others = [*self._failures.tasks(self.me), *map(self._running_row, self._running())]
-            rows += [row for row in others if _is_asked_for(row, look.filters)]
-            wanted = self._wanted(look.filters)
-            found = list(islice(wanted, look.limit))
-            rows += map(self._row, found)
-            if len(found) == look.limit:
-                more = sum(1 for _ in wanted) if look.filters else self._tasks.open - len(found)
-        waiting = self._waiting() if "open" in look.what else {}
+            rows += [row for row in others if _matches_filters(row, query.filters)]
+            matching = self._matching_tasks(query.filters)
+            listed = list(islice(matching, query.limit))
+            rows += map(self._row, listed)
+            if len(listed) == query.limit:
+                more = sum(1 for _ in matching) if query.filters else self._tasks.open - len(listed)
+        waiting = self._waiting() if "open" in query.what else {}
         if not waiting:
-            self._effects.append(Send(peer, Seen(look.request, rows, more)))
+            self._effects.append(Send(peer, Seen(query.request, rows, more)))
             return
-        _Answer(self, peer, look.request, rows, more, waiting, now)
+        _PendingReply(self, peer, query.request, rows, more, waiting, now)
 
     def _explain(self, oid: ObjectID, then: Callable[[Reason, float], None], now: float) -> None:
-        """Find out what an own object or actor waits for."""
+        """Determine what an object or actor that this client owns is waiting for."""
         _, seq, index = split_object_id(oid)
         task = next((task for task in self._open() if task.seq == seq), None) if not index else None
         if task is None:
@@ -126,41 +128,41 @@ class ClientReports:
         else:
             self._reasons.explain(task, then, now)
 
-    def _next(self, oid: ObjectID) -> list[Row]:
-        """Return a row for each function of own tasks that wait for a result of the task that makes an object."""
+    def _dependents(self, oid: ObjectID) -> list[Row]:
+        """Return the waiting tasks that depend on the task that produces `oid`, as one row per function."""
         seq = split_object_id(oid)[1]
         waiting = [
-            task for task in self._tasks.waiting() if task.inputs and any(one.seq == seq for one in task.inputs.deps)
+            task for task in self._tasks.waiting() if task.inputs and any(dep.seq == seq for dep in task.inputs.deps)
         ]
         return [["next", row[1], row[3], (row[8], row[9])] for row in self._grouped(waiting, "WAITING", "")]
 
-    # Groups of what waits.
+    # Groups of pending tasks.
 
     def _waiting(self) -> dict[Any, tuple[Task | None, list[Row]]]:
-        """Return {what they wait for: (one task to ask about, the rows that its reason is for)}."""
-        found: dict[Any, tuple[Task | None, list[Row]]] = {}
+        """Return {what the tasks wait for: (a representative task, the rows that its reason applies to)}."""
+        groups: dict[Any, tuple[Task | None, list[Row]]] = {}
         for queue in self._victim.queues.values():
             sent = [task for thief in queue.thieves.values() for task in thief.leased.values()]
             rows = self._grouped(sent, "SENT", Victim.describe(queue.shape))
             if queue.count:
                 first = self._first(queue)
                 name = first.spec.name if first is not None else ""
-                found["queue", queue.key, name] = (first, self._queued(queue))
+                groups["queue", queue.key, name] = (first, self._queued(queue))
             if rows:
-                found["sent", queue.key] = (None, rows)
+                groups["sent", queue.key] = (None, rows)
         for actor in self._actors.known.values():
             calls = [call for call in actor.queue if call.state == QUEUED]
             if calls or actor.sent:
                 needs, first = f"actor {actor.name}", next(iter([*actor.sent.values(), *calls]))
                 rows = self._grouped(actor.sent.values(), "SENT", needs) + self._grouped(calls, "QUEUED", needs)
-                found["actor", actor.oid] = (first, rows)
+                groups["actor", actor.oid] = (first, rows)
         waiting = self._tasks.waiting()
         for row in self._grouped(waiting, "WAITING", "its arguments"):
-            found["arguments", row[1]] = (next(task for task in waiting if task.seq == row[9]), [row])
+            groups["arguments", row[1]] = (next(task for task in waiting if task.seq == row[9]), [row])
         for call in self._running():
             row = ["open", call.spec.name, "RUNNING", 1, "", "", 0, call.started, call.victim, call.seq, 0.0]
-            found.setdefault(("running", call.spec.name), (None, []))[1].append(row)
-        return found
+            groups.setdefault(("running", call.spec.name), (None, []))[1].append(row)
+        return groups
 
     @staticmethod
     def _first(queue: TaskQueue) -> Task | None:
@@ -173,16 +175,16 @@ class ClientReports:
         half = COUNTED_MAX // 2
         rows: list[Row] = []
         for level in queue.levels.values():
-            looked_at = level if len(level) <= COUNTED_MAX else [*islice(level, half), *islice(reversed(level), half)]
-            some = self._grouped((task for task in looked_at if task.state == QUEUED), "QUEUED", needs)
+            sample = level if len(level) <= COUNTED_MAX else [*islice(level, half), *islice(reversed(level), half)]
+            level_rows = self._grouped((task for task in sample if task.state == QUEUED), "QUEUED", needs)
             if len(level) > COUNTED_MAX:
-                for row in some:
+                for row in level_rows:
                     row[3], row[10] = round(row[3] * len(level) / COUNTED_MAX), row[10] * len(level) / COUNTED_MAX
-            rows += some
+            rows += level_rows
         return rows
 
     def _grouped(self, tasks: Iterable[Task], state: str, needs: str) -> list[Row]:
-        """Return a row for each function that these tasks are of."""
+        """Group tasks by function, and return one row for each."""
         counts: dict[Any, int] = {}
         firsts: dict[Any, Task] = {}
         for task in tasks:
@@ -211,15 +213,15 @@ class ClientReports:
 
     # Single tasks.
 
-    def _wanted(self, filters: dict[str, Any]) -> Iterator[Task]:
-        """Yield the tasks without a result that pass the filters: of all if one is asked for, else of LISTED_MAX."""
-        wanted, function = filters.get("task"), filters.get("function", "")
+    def _matching_tasks(self, filters: dict[str, Any]) -> Iterator[Task]:
+        """Yield the pending tasks that match the filters. Scans at most LISTED_MAX, unless filtering by task ID."""
+        task_id, function = filters.get("task"), filters.get("function", "")
         states = _WANTED.get(str(filters.get("state", "")), ())
-        for task in self._open() if wanted else islice(self._open(), LISTED_MAX):
+        for task in self._open() if task_id else islice(self._open(), LISTED_MAX):
             if type(task) is Creation and task.actor.peer:
-                continue  # the actor lives, and is in the list of actors
-            this = wanted is None or self.me + task.seq.to_bytes(8, "big") == wanted
-            if this and is_of(task.spec.name, function) and task.state in states:
+                continue  # the actor is alive, and is listed with the actors
+            id_matches = task_id is None or self.me + task.seq.to_bytes(8, "big") == task_id
+            if id_matches and is_of(task.spec.name, function) and task.state in states:
                 yield task
 
     def _open(self) -> Iterator[Task]:
@@ -252,7 +254,7 @@ class ClientReports:
         ]
 
     def _running_row(self, call: Running) -> Row:
-        """Return a row for a call of the actor in this process; its caller has another."""
+        """Return a row for an actor call that is running in this process. The caller reports a row for it too."""
         return [
             "task",
             (call.victim, call.seq),
@@ -268,19 +270,19 @@ class ClientReports:
         ]
 
     def _origins(self, tasks: bytes) -> list[Row]:
-        """Return when own tasks were submitted, and where their functions were called first.
+        """Return the submission times of this client's tasks, and the first call site of each function.
 
         Args:
-            tasks: owner and seq of each, 24 bytes.
+            tasks: concatenated task IDs, each 24 bytes of owner and seq.
         """
-        found: list[Row] = []
-        for at in range(0, len(tasks), 24):
-            if tasks[at : at + 16] == self.me:
-                seq = int.from_bytes(tasks[at + 16 : at + 24], "big")
-                found.append(["origin", (self.me, seq), self._times.of(seq)])
-        if found:
-            found += [["call", self.me, spec.name, spec.made_at] for spec in self._specs.values() if spec.made_at]
-        return found
+        rows: list[Row] = []
+        for offset in range(0, len(tasks), 24):
+            if tasks[offset : offset + 16] == self.me:
+                seq = int.from_bytes(tasks[offset + 16 : offset + 24], "big")
+                rows.append(["origin", (self.me, seq), self._times.of(seq)])
+        if rows:
+            rows += [["call", self.me, spec.name, spec.made_at] for spec in self._specs.values() if spec.made_at]
+        return rows
 
     # Actors.
 
@@ -304,22 +306,22 @@ class ClientReports:
     # Reasons.
 
     def reason(self, key: Any, task: Task, then: Callable[[Reason], None], now: float) -> None:
-        """Find out what a task waits for, and call `then`, maybe at once."""
-        known = self._known.get(key)
-        if known is not None and now - known[0] < REASON_S:
+        """Pass the reason why a task is waiting to `then`, possibly before returning."""
+        known = self._cached_reasons.get(key)
+        if known is not None and now - known[0] < REASON_TTL_S:
             then(known[1])
             return
 
         def told(reason: Reason, at: float) -> None:
-            if len(self._known) > EXPLAINED_MAX * 8:
-                self._known.clear()
-            self._known[key] = at, reason
+            if len(self._cached_reasons) > EXPLAINED_MAX * 8:
+                self._cached_reasons.clear()
+            self._cached_reasons[key] = at, reason
             then(reason)
 
         self._reasons.explain(task, told, now)
 
     def send(self, peer: PeerID, answer: Seen) -> None:
-        """Answer."""
+        """Send a reply."""
         self._effects.append(Send(peer, answer))
 
     def later(self, when: float, then: Callable[[float], None]) -> int:
@@ -327,18 +329,18 @@ class ClientReports:
         return self._timers.set(when, then)
 
 
-def _is_asked_for(row: Row, filters: dict[str, Any]) -> bool:
-    """Return whether the row of one task is of the task and the function that are asked for."""
+def _matches_filters(row: Row, filters: dict[str, Any]) -> bool:
+    """Return whether a task's row matches the "task" and "function" filters."""
     (owner, seq), name = row[1], row[3]
     return filters.get("task") in (None, owner + seq.to_bytes(8, "big")) and is_of(name, filters.get("function", ""))
 
 
-class _Answer:
-    """One answer that waits for reasons."""
+class _PendingReply:
+    """A reply that is held back until its reasons are known, or ANSWER_S has passed."""
 
     def __init__(
         self,
-        answers: ClientReports,
+        reports: ClientReports,
         peer: PeerID,
         request: int,
         rows: list[Row],
@@ -346,20 +348,20 @@ class _Answer:
         waiting: dict[Any, tuple[Task | None, list[Row]]],
         now: float,
     ) -> None:
-        self._answers, self._peer, self._request, self._rows, self._more = answers, peer, request, rows, more
+        self._reports, self._peer, self._request, self._rows, self._more = reports, peer, request, rows, more
         self._sent = False
-        self._rows += [row for _, some in waiting.values() for row in some]
-        asked = [(key, task, some) for key, (task, some) in waiting.items() if task is not None]
-        asked.sort(key=lambda one: -sum(row[3] for row in one[2]))
-        asked = asked[:EXPLAINED_MAX]
-        self._open = len(asked) + 1
-        for key, task, some in asked:
-            answers.reason(key, task, lambda reason, some=some: self._take(some, reason), now)  # type: ignore[misc]
+        self._rows += [row for _, group_rows in waiting.values() for row in group_rows]
+        to_explain = [(key, task, group_rows) for key, (task, group_rows) in waiting.items() if task is not None]
+        to_explain.sort(key=lambda group: -sum(row[3] for row in group[2]))
+        to_explain = to_explain[:EXPLAINED_MAX]
+        self._open = len(to_explain) + 1
+        for key, task, group_rows in to_explain:
+            reports.reason(key, task, lambda reason, group_rows=group_rows: self._set_reason(group_rows, reason), now)  # type: ignore[misc]
         self._done()
         if not self._sent:
-            answers.later(now + ANSWER_S, lambda then: self._send())
+            reports.later(now + ANSWER_S, lambda then: self._send())
 
-    def _take(self, rows: list[Row], reason: Reason) -> None:
+    def _set_reason(self, rows: list[Row], reason: Reason) -> None:
         for row in rows:
             row[5], row[6] = reason.text, reason.how
         self._done()
@@ -372,4 +374,4 @@ class _Answer:
     def _send(self) -> None:
         if not self._sent:
             self._sent = True
-            self._answers.send(self._peer, Seen(self._request, self._rows, self._more))
+            self._reports.send(self._peer, Seen(self._request, self._rows, self._more))

@@ -1,4 +1,4 @@
-"""A client's part of a look. Most programs end unseen, so what answers is imported and made at the first look."""
+"""Receives a client's monitoring queries. Most programs get none, so the handler is imported on first use."""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, ClassVar
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class ClientMonitoring:
-    """Takes the looks that are for one client, and notes what it could not tell later."""
+    """Receives one client's monitoring queries, and records the failures that could not be reconstructed later."""
 
     def __init__(
         self,
@@ -40,11 +40,11 @@ class ClientMonitoring:
         self.me = me
         self.process = ProcessCalls()
         self._running: Callable[[], Iterable[Running]] = tuple
-        self._answers: ClientReports | None = None
+        self._reports: ClientReports | None = None
         failures = OwnFailures(timers, times)
         tasks.tell_failures(failures.note)
 
-        def begin() -> "ClientReports":
+        def create_reports() -> "ClientReports":
             from zmesh._core.monitoring.client_reports import ClientReports
 
             return ClientReports(
@@ -62,20 +62,20 @@ class ClientMonitoring:
                 running=self._running,
             )
 
-        self._begin = begin
+        self._create_reports = create_reports
 
     def offer(self, process: ProcessCalls) -> None:
-        """Answer also what only the process itself knows. Before the first look."""
+        """Set the source of the data that only the runtime has. Must be called before the first query."""
         self.process = process
 
     def add_calls(self, running: Callable[[], Iterable[Running]]) -> None:
-        """Answer also with the calls of actors that run in this process. Before the first look."""
+        """Include this process's running actor calls in replies. Must be called before the first query."""
         self._running = running
 
-    def looked(self, peer: PeerID, look: Look, now: float) -> None:
-        """Something watches: answer, at once or when the reasons are known."""
-        if self._answers is None:
-            self._answers = self._begin()
-        self._answers.looked(peer, look, now)
+    def looked(self, peer: PeerID, query: Look, now: float) -> None:
+        """Reply to a query, immediately or once the reasons for waiting tasks are known."""
+        if self._reports is None:
+            self._reports = self._create_reports()
+        self._reports.looked(peer, query, now)
 
     handles: ClassVar[Handles] = {Look: looked}

@@ -1,7 +1,7 @@
-"""A node's part of a look: it reads what its workers have recorded, asks its clients for what waits, and adds it up.
+"""Handles monitoring queries on a node, by merging its workers' records with its clients' pending tasks.
 
-Above FAN_OUT members a look is passed on: each node that is asked asks so many others, and adds up what they say. So a
-thousand hosts are two steps, and no process hears from more than FAN_OUT others.
+With more than FAN_OUT members, a query is forwarded along a tree: each node queries up to FAN_OUT others and merges
+their replies. Two levels reach a thousand hosts, and no process receives replies from more than FAN_OUT of them.
 """
 
 from collections.abc import Callable
@@ -16,15 +16,15 @@ from zmesh._wire.ids import NODE_ID_BYTES, PEER_ID_BYTES, NodeID, PeerID, node_p
 from zmesh._wire.messages.monitoring import Look, Seen
 
 FAN_OUT = 32
-ANSWER_S = 1.0  # a client that runs something else is waited for so long
-AGAIN_S = 10.0  # one that has not answered is not asked again until it does, or until this time is over
+ANSWER_S = 1.0  # the timeout for a client's reply; the client may be busy
+AGAIN_S = 10.0  # a client that timed out is skipped for this long, or until it replies
 PROFILE_S_MAX = 60.0
-WHY_S = 2.0  # and if it asks others in its turn
-STEP_S = 0.5  # and a node that asks others so much longer, for each step below it
-SKEW_S = 2.0  # clocks of hosts that differ by less are taken as they are
-LEAST_MAX = 50  # rows of a kind that a node may give, however many are asked
-LOOKS_MAX = 256  # under way at once; more are answered with nothing
-# {kind that clients answer: where its rows have times}
+EXPLAIN_TIMEOUT_S = 2.0  # the timeout if the client has to query other processes itself
+STEP_S = 0.5  # added to the timeout for each level of the tree below a node
+SKEW_S = 2.0  # smaller clock differences between hosts are not corrected
+FORWARDED_LIMIT_MIN = 50  # each node may return this many rows per kind, however many nodes are queried
+LOOKS_MAX = 256  # concurrent queries; further ones get an empty reply
+# {row kind that clients report: indexes of its timestamp fields}
 OF_CLIENTS: dict[str, tuple[int, ...]] = {
     "open": (7,),
     "task": (5,),
@@ -42,18 +42,18 @@ OF_CLIENTS: dict[str, tuple[int, ...]] = {
 }
 
 
-ORIGIN_BYTES = PEER_ID_BYTES + 8  # of a task: its owner and number
-_STACKS = bytes(1)  # stands for the node itself among those that have not answered
+ORIGIN_BYTES = PEER_ID_BYTES + 8  # the length of a task ID: owner and sequence number
+_STACKS = bytes(1)  # a placeholder peer in `waiting`, while the node itself collects stack traces
 
 
 @dataclass(slots=True)
-class _Asked:
-    """A look under way."""
+class _PendingQuery:
+    """A query that is waiting for replies."""
 
     asker: PeerID
     look: Look
-    clock: float  # what is to be added to the time here
-    waiting: dict[PeerID, str]  # {process that has not answered: what it is, for the user}
+    clock: float  # the offset from this host's monotonic time to the requester's clock
+    waiting: dict[PeerID, str]  # {process that has not replied: its description for the user}
     rows: list[Row]
     more: int
     silent: list[str]
@@ -61,15 +61,15 @@ class _Asked:
 
 
 def shares(members: list[NodeID]) -> list[list[NodeID]]:
-    """Divide members among those that are asked: no more than FAN_OUT lists, the first of each is asked for all."""
+    """Split members into at most FAN_OUT lists. The first node of each gets the query and forwards it to the rest."""
     return [members[at::FAN_OUT] for at in range(min(FAN_OUT, len(members)))]
 
 
 def patience_s(members: int, what: list[str], filters: dict[str, Any]) -> float:
-    """Return how long the answer for so many others may take. A profile takes as long as it was asked for."""
-    seconds = WHY_S if "why" in what else ANSWER_S
-    asked = filters.get("seconds", 0.0)
-    seconds += min(max(0.0, asked), PROFILE_S_MAX) if isinstance(asked, float | int) else 0.0
+    """Return the timeout for a query that is forwarded to `members` nodes, including any profiling time."""
+    seconds = EXPLAIN_TIMEOUT_S if "why" in what else ANSWER_S
+    duration = filters.get("seconds", 0.0)
+    seconds += min(max(0.0, duration), PROFILE_S_MAX) if isinstance(duration, float | int) else 0.0
     while members:
         seconds += STEP_S
         members = (members - 1) // FAN_OUT
@@ -77,10 +77,10 @@ def patience_s(members: int, what: list[str], filters: dict[str, Any]) -> float:
 
 
 class NodeMonitoring:
-    """The looks that one node answers.
+    """Handles the monitoring queries of one node.
 
     Args:
-        clients: the living clients that own tasks, with their pids.
+        clients: returns the live clients that own tasks, with their pids.
     """
 
     def __init__(
@@ -97,27 +97,27 @@ class NodeMonitoring:
         self._effects = effects
         self._timers = timers
         self._clients = clients
-        self._numbers = 0
-        self._asked: dict[int, _Asked] = {}
-        self._late: dict[PeerID, float] = {}  # {client that was late: until when it is not asked again}
+        self._last_request = 0
+        self._pending: dict[int, _PendingQuery] = {}
+        self._late: dict[PeerID, float] = {}  # {client that timed out: time until which it is skipped}
 
     def request(self, peer: PeerID, message: Look, now: float) -> None:
-        """Something watches."""
-        if len(self._asked) >= LOOKS_MAX:
+        """Start a query: read the local records, and forward it to clients and other nodes."""
+        if len(self._pending) >= LOOKS_MAX:
             self._effects.append(
                 Send(peer, Seen(message.request, [], 0, [f"node {self._node.hex()} has too many monitoring requests"]))
             )
             return
-        self._numbers += 1
-        number = self._numbers
+        self._last_request += 1
+        number = self._last_request
         clock = self._host.clock()
-        apart = message.clock - clock - now
-        if abs(apart) > SKEW_S:  # clocks an hour apart must not tear the picture
-            clock += round(apart)  # whole seconds, so that the next look gives the same times
+        skew = message.clock - clock - now
+        if abs(skew) > SKEW_S:  # use the requester's clock, so that the timelines of all hosts line up
+            clock += round(skew)  # rounded, so that repeated queries return the same timestamps
         rows, more = self._host.recorded(message, clock, now)
-        asked = self._asked[number] = _Asked(peer, message, clock, {}, rows, more, [])
-        here = [kind for kind in message.what if kind in OF_CLIENTS]
-        if here:
+        pending = self._pending[number] = _PendingQuery(peer, message, clock, {}, rows, more, [])
+        client_kinds = [kind for kind in message.what if kind in OF_CLIENTS]
+        if client_kinds:
             living = self._clients()
             self._late = {client: until for client, until in self._late.items() if client in living and until > now}
             tasks = message.filters.get("tasks", b"")  # only their owners know when they were submitted
@@ -127,63 +127,63 @@ class NodeMonitoring:
                     continue
                 what = f"process {pid} of node {self._node.hex()}"
                 if self._host.is_stopped(pid):
-                    asked.silent.append(f"{what} is suspended: `kill -CONT {pid}` resumes it")
+                    pending.silent.append(f"{what} is suspended: `kill -CONT {pid}` resumes it")
                     continue
                 if client in self._late:
-                    asked.silent.append(_late(what))
+                    pending.silent.append(_late(what))
                     continue
-                asked.waiting[client] = what
-                look = Look(number, here, message.filters, message.since, message.limit, message.clock, [])
-                self._effects.append(Send(client, look))
+                pending.waiting[client] = what
+                query = Look(number, client_kinds, message.filters, message.since, message.limit, message.clock, [])
+                self._effects.append(Send(client, query))
         for first, *others in [*shares(list(message.members)), *([guest] for guest in self._host.guests())]:
-            asked.waiting[node_peer(first)] = f"node {first.hex()}"
-            limit = max(LEAST_MAX, message.limit // FAN_OUT)  # else this node would sort what 32 others found
-            look = Look(number, list(message.what), message.filters, message.since, limit, clock + now, others)
-            self._effects.append(Send(node_peer(first), look))
+            pending.waiting[node_peer(first)] = f"node {first.hex()}"
+            limit = max(FORWARDED_LIMIT_MIN, message.limit // FAN_OUT)  # avoids sorting 32 full-size replies here
+            query = Look(number, list(message.what), message.filters, message.since, limit, clock + now, others)
+            self._effects.append(Send(node_peer(first), query))
         if "text" in message.what:
-            asked.waiting[_STACKS] = f"some process of node {self._node.hex()}"
+            pending.waiting[_STACKS] = f"some process of node {self._node.hex()}"
             pid = message.filters.get("pid", 0)
-            self._host.stacks(pid if type(pid) is int else 0, lambda rows: self._read(number, rows))
-        if asked.waiting:
-            asked.timer = self._timers.set(
+            self._host.stacks(pid if type(pid) is int else 0, lambda rows: self._stacks_read(number, rows))
+        if pending.waiting:
+            pending.timer = self._timers.set(
                 now + patience_s(len(message.members), message.what, message.filters),
-                lambda then: self._answer(number, then),
+                lambda then: self._reply(number, then),
             )
         else:
-            self._answer(number, now)
+            self._reply(number, now)
 
-    def _read(self, number: int, rows: list[Row]) -> None:
-        """The stacks of processes here were read."""
+    def _stacks_read(self, number: int, rows: list[Row]) -> None:
+        """Add the stack traces of this host's processes to a query."""
         self.answered(_STACKS, Seen(number, rows), 0.0)
 
     def answered(self, peer: PeerID, message: Seen, now: float) -> None:
-        """A client or another node says what it has seen."""
+        """Handle a reply from a client or another node."""
         del now
         self._late.pop(peer, None)
-        asked = self._asked.get(message.request)
-        if asked is None or asked.waiting.pop(peer, None) is None:
+        pending = self._pending.get(message.request)
+        if pending is None or pending.waiting.pop(peer, None) is None:
             return
         rows = [list(row) for row in message.rows]
         if peer[NODE_ID_BYTES:].strip(b"\0"):  # a client of this host, which has the same monotonic clock
-            here = f"{self._node.hex()} {self._clients().get(peer, 0)}"
+            location = f"{self._node.hex()} {self._clients().get(peer, 0)}"
             for row in rows:
                 if row[0] == "open" and row[2] == "RUNNING":
-                    row[4] = here
-                for at in OF_CLIENTS[row[0]]:
-                    row[at] += asked.clock
-        asked.rows += rows
-        asked.more += message.more
-        asked.silent += message.silent
-        if not asked.waiting:
-            self._answer(message.request, 0.0)
+                    row[4] = location
+                for index in OF_CLIENTS[row[0]]:
+                    row[index] += pending.clock
+        pending.rows += rows
+        pending.more += message.more
+        pending.silent += message.silent
+        if not pending.waiting:
+            self._reply(message.request, 0.0)
 
-    def _answer(self, number: int, now: float) -> None:
-        asked = self._asked.pop(number)
-        self._timers.cancel(asked.timer)
-        self._late |= dict.fromkeys(asked.waiting, now + AGAIN_S)  # only those of clients count
-        rows, more = merge(asked.rows, asked.look.limit)
-        silent = [*asked.silent, *map(_late, asked.waiting.values())]
-        self._effects.append(Send(asked.asker, Seen(asked.look.request, rows, asked.more + more, silent)))
+    def _reply(self, number: int, now: float) -> None:
+        pending = self._pending.pop(number)
+        self._timers.cancel(pending.timer)
+        self._late |= dict.fromkeys(pending.waiting, now + AGAIN_S)  # `request` discards peers that are not clients
+        rows, more = merge(pending.rows, pending.look.limit)
+        silent = [*pending.silent, *map(_late, pending.waiting.values())]
+        self._effects.append(Send(pending.asker, Seen(pending.look.request, rows, pending.more + more, silent)))
 
 
 def _late(what: str) -> str:

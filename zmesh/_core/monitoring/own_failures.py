@@ -1,4 +1,4 @@
-"""Tasks that failed without a run, as only their owner knows: no node could run them, or theirs is gone."""
+"""Records tasks that failed without running, which only their owner knows: they were unschedulable or lost a node."""
 
 from collections import deque
 from typing import Any
@@ -10,7 +10,7 @@ from zmesh._wire.ids import NODE_ID_BYTES, PeerID
 
 KEPT_MAX = 200
 TEXT_MAX = 1000  # characters
-# What a worker or its node has recorded is not said twice.
+# Errors that a worker or its node records are excluded, so that they are not reported twice.
 NOT_RUN = (
     "TaskUnschedulableError",
     "NodeDiedError",
@@ -23,29 +23,29 @@ NOT_RUN = (
 
 
 class OwnFailures:
-    """The last such tasks of one client."""
+    """One client's most recent tasks that failed without running."""
 
     def __init__(self, timers: Timers, times: SubmissionTimes) -> None:
         self._timers = timers
         self._times = times
         self._kept: deque[list[object]] = deque(maxlen=KEPT_MAX)  # [seq, attempt, function, class, text, line, when]
-        self._fresh: list[list[object]] = []  # without a time yet
+        self._unstamped: list[list[object]] = []  # rows that have no timestamp yet
 
     def note(self, task: Task) -> None:
-        """A task has an error that did not come from its own code."""
+        """Record a task's error that was not raised by its own code."""
         kind, text = task.value[0], str(task.value[1])[:TEXT_MAX]
-        if kind in NOT_RUN and len(self._fresh) < KEPT_MAX:
+        if kind in NOT_RUN and len(self._unstamped) < KEPT_MAX:
             row: list[object] = [task.seq, task.attempt, task.spec.name, kind, text, task.spec.made_at, 0.0]
-            if not self._fresh:
+            if not self._unstamped:
                 self._timers.set(0.0, self._stamp)
-            self._fresh.append(row)
+            self._unstamped.append(row)
             self._kept.append(row)
 
     def _stamp(self, now: float) -> None:
-        """Note the time: a task is resolved without one."""
-        for row in self._fresh:
+        """Timestamp the new rows. This runs from a timer, because `note` is not given the time."""
+        for row in self._unstamped:
             row[6] = now
-        self._fresh.clear()
+        self._unstamped.clear()
 
     def failures(self, me: PeerID) -> list[list[Any]]:
         """Return rows of the kind "failure"."""

@@ -1,4 +1,4 @@
-"""What the core of a client asks of its process for those that watch."""
+"""The interface through which a client's core gets monitoring data from its process."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,13 +10,13 @@ Rows = list[list[Any]]
 
 @dataclass(slots=True)
 class ProcessCalls:
-    """The functions that answer. Without arguments: of a process that shows nothing.
+    """Callbacks that provide monitoring rows. The defaults report nothing.
 
     Args:
-        metrics: rows of what the user of this process counts; of a worker its node knows them.
-        told: rows of what actors in this process have to say of themselves.
-        debug: takes what was typed for a task that waits in a debugger, and returns rows of all such tasks.
-        profile: looks at the stacks of this process for a while, then calls what it was given with rows.
+        metrics: returns this process's user-defined metrics. A worker's are read by its node instead.
+        told: returns the status that the actors in this process publish.
+        debug: passes input to a task that is paused in the debugger, and returns a row for each paused task.
+        profile: samples this process's stacks for a while, then passes the rows to the callback.
     """
 
     metrics: Callable[[], Rows] = list

@@ -1,16 +1,16 @@
-"""When a client has submitted which task: a time for every few, not one for each, as a million may wait."""
+"""Approximate submission times of a client's tasks. They are sampled, because a million tasks may be pending."""
 
 from bisect import bisect_right
 
-STEP_S = 0.05  # tasks that are submitted within this time have the same
-STEPS_MAX = 4096  # beyond that the older half is thinned out
+STEP_S = 0.05  # tasks submitted within this interval share a timestamp
+STEPS_MAX = 4096  # with more samples than this, every second one in the older half is dropped
 
 
 class SubmissionTimes:
-    """The submissions of one client. Its numbers only rise."""
+    """The submission times of one client. Sequence numbers must be recorded in increasing order."""
 
     def __init__(self) -> None:
-        self.due_s = 0.0  # the next task from this time on is to be noted
+        self.due_s = 0.0  # the first task submitted at or after this time should be recorded
         self._seqs: list[int] = []
         self._times: list[float] = []
 
