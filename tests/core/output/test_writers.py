@@ -1,4 +1,4 @@
-"""Who gets a result hears which workers wrote something by then."""
+"""The receiver of a result learns which workers have produced output before it."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from zmesh._core.output.writers import KNOWN_MAX, Writers
 ME, OTHER, A, B = b"me", b"other", b"a", b"b"
 
 
-def test_every_victim_hears_once_of_each_time_something_was_written() -> None:
+def test_each_victim_is_notified_once_per_write() -> None:
     writers = Writers(ME)
     assert writers.news_for(A) == {}
     writers.note()
@@ -22,7 +22,7 @@ def test_every_victim_hears_once_of_each_time_something_was_written() -> None:
 
 @pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("count", [2, 3, 10])
-def test_news_goes_around_a_cycle_of_actors_once(count, flushes):
+def test_notification_goes_around_a_cycle_of_actors_once(count, flushes):
     ring = [Writers(b"%d" % number) for number in range(count)]
     ring[0].note()
     messages = 0
@@ -46,7 +46,7 @@ def test_only_a_later_or_unknown_version_needs_another_flush():
     assert writers.take() == [B, OTHER]
 
 
-def test_what_was_taken_is_seen() -> None:
+def test_take_returns_the_writers_and_clears_the_unseen_flag() -> None:
     writers = Writers(ME)
     writers.add([A, B], [1, 1])
     assert writers.unseen
@@ -54,7 +54,7 @@ def test_what_was_taken_is_seen() -> None:
     assert not writers.unseen
 
 
-def test_only_what_can_matter_is_remembered() -> None:
+def test_tables_are_bounded() -> None:
     writers = Writers(ME)
     for number in range(KNOWN_MAX + 1):
         writers.add([number.to_bytes(2, "big")], [1])

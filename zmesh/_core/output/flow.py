@@ -1,7 +1,7 @@
-"""Passes what workers print to their program, as fast as the user reads it.
+"""Forwards worker output to the driver, with flow control.
 
-One Log of each stream is under way. The node reads on when the program has shown it. So a slow reader slows the writer,
-and memory holds no more than one Log. _runtime/output/pipes.py has the pipes.
+At most one Log per stream is in flight: the node resumes reading only when the driver has displayed it. A slow reader
+therefore slows the writer, and at most one Log is buffered. The pipes are in _runtime/output/pipes.py.
 """
 
 from collections.abc import Callable
@@ -18,8 +18,8 @@ class OutputFlow:
     """The output of one node's workers.
 
     Args:
-        alive: whether a client lives, here or elsewhere.
-        watchers: the members that have anything of a client of this node.
+        alive: returns whether a local or remote client is alive.
+        watchers: returns the members that hold any state for a client of this node.
     """
 
     def __init__(
@@ -40,9 +40,9 @@ class OutputFlow:
         }
 
     def wrote(self, peer: PeerID, stream: int, texts: list[Text]) -> bool:
-        """A worker wrote to stream 1 or 2; returns whether its program will say when that was shown.
+        """Forward a worker's stdout (1) or stderr (2). Returns whether the driver will acknowledge it.
 
-        Without a program the output is lost.
+        The output is discarded if the worker has no live driver.
         """
         worker = self._matchmaking.workers.get(peer)
         if worker is None or not worker.job or not self._alive(worker.job):
@@ -52,8 +52,10 @@ class OutputFlow:
 
     def _flush(self, peer: PeerID, message: Flush, now: float) -> None:
         del now
-        asked = dict.fromkeys(message.workers)
+        requested = dict.fromkeys(message.workers)
         workers = self._matchmaking.workers.values()
-        found = [one.peer for one in workers if one.job == peer and (not asked or one.peer in asked)]
-        nodes = [] if asked else [node_peer(node) for node in self._watchers(peer)]
-        self._effects.append(FlushOutput(found, Send(peer, Flushed(message.request, nodes))))
+        peers = [
+            worker.peer for worker in workers if worker.job == peer and (not requested or worker.peer in requested)
+        ]
+        nodes = [] if requested else [node_peer(node) for node in self._watchers(peer)]
+        self._effects.append(FlushOutput(peers, Send(peer, Flushed(message.request, nodes))))

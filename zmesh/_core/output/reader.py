@@ -1,6 +1,6 @@
 """The program's side of output: requests pending worker output from nodes, and acknowledges what it has shown.
 
-_core/output/flow.py is the half of nodes, _core/output/writers.py knows which workers wrote something.
+_core/output/flow.py is the node's side, and _core/output/writers.py tracks which workers have produced output.
 """
 
 from typing import ClassVar
@@ -23,9 +23,9 @@ class OutputReader:
         self._writers = writers
 
     def flush(self, node: PeerID, workers: list[PeerID]) -> Entry:
-        """Ask a node for what these workers, or all of this program's, have written by now.
+        """Request the pending output of these workers from a node, or of all the job's workers if the list is empty.
 
-        Returns a ticket: when it is there, all of that was handed on to be shown.
+        Returns a ticket that resolves once all of that output has been passed on for display.
         """
         ticket = self._tickets.ask()
         self._effects.append(Send(node, Flush(ticket.seq, workers)))
@@ -39,11 +39,11 @@ class OutputReader:
         return [self.flush(node, workers) for node, workers in nodes.items()]
 
     def shown(self, effect: Show) -> None:
-        """The user has this: its node may send more."""
+        """Acknowledge displayed output, so that its node may send more."""
         self._effects.append(Send(effect.node, Shown(effect.worker, effect.stream)))
 
     def log(self, peer: PeerID, message: Log, now: float) -> None:
-        """A node hands on what a worker wrote."""
+        """Display worker output that a node has forwarded."""
         del now
         texts = [(f"({n or 'worker'} pid={message.pid}) ", text.decode(errors="replace")) for n, text in message.texts]
         self._effects.append(Show(message.stream, texts, peer, message.worker))

@@ -1,7 +1,8 @@
 """Tracks the workers with output that may not be displayed yet, so that output can be shown before results.
 
-A worker says so before its Done, of itself and of the workers whose results it got. Nothing is sent if nothing was
-printed. Each worker numbers its writes, so that actors that call each other do not pass the same news around forever.
+Before a Done, a worker reports its own output and that of the workers whose results it received. Nothing is sent if
+nothing was printed. Each worker numbers its writes, so that actors that call each other do not forward the same
+notification forever.
 """
 
 from collections.abc import Sequence
@@ -9,11 +10,11 @@ from itertools import chain, repeat
 
 from zmesh._wire.ids import PeerID
 
-KNOWN_MAX = 1024  # workers that wrote, and victims that were told: what is forgotten is shown a little later, not lost
+KNOWN_MAX = 1024  # writers and notified victims that are tracked; eviction only delays output, and never loses it
 
 
 class Writers:
-    """Which workers wrote, as one client knows.
+    """One client's view of which workers have produced output.
 
     Args:
         me: this process.
@@ -21,16 +22,16 @@ class Writers:
 
     def __init__(self, me: PeerID) -> None:
         self.me = me
-        self.wrote = False  # this process did, since the last victim was told
-        self.unseen = False  # a worker did, since `take`
-        self._latest: dict[PeerID, int] = {}  # {worker: the number of its last news}, those with old ones first
-        self._told: dict[PeerID, int] = {}  # {victim: the number of the last news it heard}
+        self.wrote = False  # this process has written since the last call of `news_for`
+        self.unseen = False  # some worker has written since the last call of `take`
+        self._latest: dict[PeerID, int] = {}  # {worker: number of the latest update about it}, oldest first
+        self._told: dict[PeerID, int] = {}  # {victim: number of the latest update sent to it}
         self._versions: dict[PeerID, int] = {}  # {worker: its latest known write}, also after `take`; oldest first
         self._own_version = 0
-        self.number = 0  # of the last news
+        self.number = 0  # the number of the latest update
 
     def note(self) -> None:
-        """This process has written something. Any thread."""
+        """Record that this process has produced output. May be called from any thread."""
         self.wrote = True
 
     def add(self, workers: Sequence[PeerID], versions: Sequence[int]) -> None:
@@ -49,22 +50,22 @@ class Writers:
             self._latest.pop(oldest, None)
 
     def news_for(self, victim: PeerID) -> dict[PeerID, int]:
-        """Return {worker: version} of those that wrote since that victim was told last."""
+        """Return {worker: version} for the workers that have written since this victim was last notified."""
         if self.wrote:
             self.wrote = False
             self._own_version += 1
             self.add([self.me], [self._own_version])
-        told = self._told.get(victim, 0)
-        if told == self.number:
+        last_sent = self._told.get(victim, 0)
+        if last_sent == self.number:
             return {}
         if len(self._told) >= KNOWN_MAX:
             self._told.clear()
         self._told[victim] = self.number
-        return {worker: self._versions[worker] for worker, number in self._latest.items() if number > told}
+        return {worker: self._versions[worker] for worker, number in self._latest.items() if number > last_sent}
 
     def take(self) -> list[PeerID]:
-        """Return all there are, and forget them: the user is about to see what they wrote."""
+        """Return and clear the list of writers, whose output is about to be displayed."""
         self.unseen = False
-        found = list(self._latest)
+        workers = list(self._latest)
         self._latest.clear()
-        return found
+        return workers
