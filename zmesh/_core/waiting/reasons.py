@@ -1,8 +1,8 @@
 """Describes for the user why a result is not ready, and suggests a remedy.
 
-A process asks others for what it does not know: nodes for the holders of resources, an actor for what it runs, an owner
-for what its object waits for. They answer by the same rules, so an answer may tell of a chain of processes, or a
-circle.
+A process queries others for what it does not know: nodes for the holders of resources, an actor for its current call,
+and an owner for what its object is waiting for. They apply the same rules recursively, so a reply may describe a chain
+of waiting processes, or a cycle.
 """
 
 from collections.abc import Callable
@@ -27,22 +27,22 @@ from zmesh._wire.messages import PENDING, Shape
 from zmesh._wire.messages.groups import GAVE_UP, HELD_BY_GROUPS, NOT_FREE
 from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskBooked, AskWhy, Because, Booked
 
-ANSWER_S = 1.0  # so long an answer is waited for; user code that never lets other threads run gives none either
-INPUTS_MAX = 1000  # looked through for one that is being made
-NODES_MAX = 8  # asked at once
-CHAIN_MAX = 16  # processes asked one through the other
+ANSWER_S = 1.0  # the reply timeout; it also expires if user code in the peer never lets other threads run
+INPUTS_MAX = 1000  # dependencies searched for one whose task is running
+NODES_MAX = 8  # nodes queried at once
+CHAIN_MAX = 16  # the longest chain of forwarded queries
 
 
 @dataclass(slots=True)
 class Reason:
-    """Why there is no value. `how`: see _wire/messages/waiting.py; `cause` is equal for equal reasons."""
+    """Why a result is not ready. `how` is the kind of wait (_wire/messages/waiting.py); `cause` detects duplicates."""
 
     text: str
     how: int = RUNS
     cause: Any = None
 
     def behind(self, what: str) -> "Reason":
-        """Return why `what` waits, which waits for this."""
+        """Return this reason prefixed with `what`, which describes something that it blocks."""
         return Reason(f"{what}: {self.text}", self.how, self.cause)
 
 
@@ -50,10 +50,10 @@ Then = Callable[[Reason, float], None]
 
 
 class Reasons:
-    """What one client knows, or can find out, of what its objects wait for.
+    """Determines what one client's pending objects are waiting for.
 
     Args:
-        tasks, victim, unschedulable, actors, groups, references, places: of the client.
+        tasks, victim, unschedulable, actors, groups, references, places: the client's other components.
     """
 
     def __init__(
@@ -78,13 +78,13 @@ class Reasons:
         self._actors = actors
         self._groups = groups
         self._references = references
-        self._places = places
+        self._locations = places
         self._unschedulable = unschedulable
-        self._asked: dict[int, Callable[[Any, float], None]] = {}  # {request: what to do with its answer}
+        self._callbacks: dict[int, Callable[[Any, float], None]] = {}  # {request: callback for its reply}
         self._requests = 0
 
     def of(self, entry: Entry) -> str:
-        """Say at once why an entry has no value yet, as far as this process knows."""
+        """Return why an entry has no value yet, using only local state."""
         task = self._tasks.maker_of(entry)
         if task is None:
             return (
@@ -109,10 +109,10 @@ class Reasons:
         return text
 
     def explain(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
-        """Find out why an entry has no value yet, and call `then` with that, maybe at once.
+        """Determine why an entry has no value yet, and pass the reason to `then`, possibly before returning.
 
         Args:
-            path: the processes that wait for each other up to this one, the first of which wants to know.
+            path: the chain of waiting processes that leads to this one, beginning with the one that started the query.
         """
         task, root = self._tasks.maker_of(entry), self._root(entry)
         if task is not None and root is not entry:
@@ -131,9 +131,9 @@ class Reasons:
             self._ask_why(task.thief.peer, question, f"{sent}: it ", None, then, now)
 
     def runs(self, task: Task) -> bool:
-        """Whether a task, or what it waits for, is under way: calls of actors excepted, as only the actor knows."""
+        """Whether a task or one of its dependencies is running. Ignores actor calls, as only the actor can tell."""
         todo: list[Entry] = [task]
-        for entry in todo:  # which grows meanwhile
+        for entry in todo:  # the list grows during iteration
             maker = self._tasks.maker_of(entry)
             if maker is not None and maker.state == LEASED and type(maker) is not MethodCall:
                 return True
@@ -142,7 +142,7 @@ class Reasons:
         return False
 
     def _root(self, entry: Entry) -> Entry:
-        """Return the first thing in a chain of arguments that does not itself wait for an argument."""
+        """Follow pending arguments, and return the first entry that is not itself waiting for an argument."""
         first = entry
         while True:
             task = self._tasks.maker_of(entry)
@@ -161,11 +161,11 @@ class Reasons:
     def _explain_queued(self, task: Task, then: Then, now: float) -> None:
         spec = task.spec
         queue = self._victim.queues.get(spec.shape_key)
-        if queue is None:  # an actor that others know of, as its name is being taken
+        if queue is None:  # an actor whose name is being registered, so other processes may already know it
             then(Reason(f"{spec.name} is about to be created"), now)
             return
         impossible, group = self._unschedulable.shapes.get(queue.key), group_of(queue.shape)
-        running = [one.spec.name for thief in queue.thieves.values() for one in thief.leased.values()]
+        running = [leased.spec.name for thief in queue.thieves.values() for leased in thief.leased.values()]
         if impossible:
             then(Reason(f"{spec.name} cannot run: {impossible[1]}", STUCK, queue.key), now)
         elif group and not self._groups.is_there(group):
@@ -185,7 +185,7 @@ class Reasons:
         bundles = self._groups.bundles(group)
         if not bundles or text.endswith(GAVE_UP):
             then(Reason(text, STUCK, group), now)
-        else:  # what it lacks is most likely what its largest bundle needs
+        else:  # the largest bundle is the most likely one to lack resources
 
             def surveyed(reason: Reason, at: float) -> None:
                 is_known = text.endswith(HELD_BY_GROUPS) or (text.endswith(NOT_FREE) and not reason.cause)
@@ -208,7 +208,7 @@ class Reasons:
         elif not actor.peer:
             self._ask_owner(actor.oid, f"{name} waits for its actor", then, now, path)
         elif actor.ordered and actor.peer in (*path, self.me):
-            then(self._circle(name, actor.peer, (*path, self.me)), now)
+            then(self._deadlock(name, actor.peer, (*path, self.me)), now)
         elif len(path) >= CHAIN_MAX:
             then(Reason(f"{name} waits for a long chain of actors"), now)
         else:
@@ -216,10 +216,14 @@ class Reasons:
             self._ask_why(actor.peer, question, f"{name} ", actor.oid, then, now)
 
     @staticmethod
-    def _circle(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
-        """A call waits for an actor that waits for the caller, and runs one call at a time. One process says so."""
-        circle = path[path.index(target) :]
-        if len(circle) == 1:
+    def _deadlock(name: str, target: PeerID, path: tuple[PeerID, ...]) -> Reason:
+        """Describe a call to an actor that runs one call at a time and is itself waiting for the caller.
+
+        Every process in the cycle may detect the deadlock. So that the user sees it only once, the result is CIRCLE
+        only if the query started at the process with the lowest PeerID in the cycle, and TOLD otherwise.
+        """
+        cycle = path[path.index(target) :]
+        if len(cycle) == 1:
             text = (
                 f"{name} is a call to the same actor that waits for it, which runs one call at a time: it can never "
                 "start. Call the method directly, as self.method(), or create the actor with max_concurrency=2"
@@ -229,41 +233,41 @@ class Reasons:
                 f"{name} is a call to an actor that waits for this one: they are deadlocked. Return the ref "
                 "instead of waiting for it, or create the actors with max_concurrency=2"
             )
-        return Reason(text, CIRCLE if target == path[0] == min(circle) else TOLD, circle)
+        return Reason(text, CIRCLE if target == path[0] == min(cycle) else TOLD, cycle)
 
-    # Objects of others.
+    # Objects that other processes own.
 
     def _explain_foreign(self, entry: Entry, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         group = self._groups.awaited_by(entry)
         if group:
             self._explain_group(group, "", self.me, then, now)
-        elif entry in self._places.coming:
-            self._explain_bytes(self._places.coming[entry], then, now)
+        elif entry in self._locations.coming:
+            self._explain_transfer(self._locations.coming[entry], then, now)
         elif entry.share is not None and entry.share.oid is not None:
             self._ask_owner(entry.share.oid, "the object belongs to another process", then, now, path)
         else:
             then(Reason(self.of(entry)), now)
 
-    def _explain_bytes(self, entries: list[Entry], then: Then, now: float) -> None:
-        """The bytes of some entries are on their way from another host: its node answers, unless it is in trouble."""
-        far = next((entry for entry in entries if self._places.is_away(entry)), None)
-        if far is None:
+    def _explain_transfer(self, entries: list[Entry], then: Then, now: float) -> None:
+        """Explain a wait for a transfer from another host. It counts as stuck only if that node does not reply."""
+        remote = next((entry for entry in entries if self._locations.is_away(entry)), None)
+        if remote is None:
             then(Reason("the data has just arrived"), now)
             return
-        node = far.value[2][:NODE_ID_BYTES]
-        text = f"{far.value[1]:,} bytes of an object are stored on node {node.hex()}"
+        node = remote.value[2][:NODE_ID_BYTES]
+        text = f"{remote.value[1]:,} bytes of an object are stored on node {node.hex()}"
         silent = f"{text}, which has not responded for {ANSWER_S:g} s: its host is stopped, unreachable or very busy"
 
-        def told(answer: Booked | None, at: float) -> None:
-            then(Reason(silent, STUCK, node) if answer is None else Reason(f"{text}, and are being transferred"), at)
+        def replied(reply: Booked | None, at: float) -> None:
+            then(Reason(silent, STUCK, node) if reply is None else Reason(f"{text}, and are being transferred"), at)
 
-        self.ask(node_peer(node), AskBooked(0, {}), told, now)
+        self.ask(node_peer(node), AskBooked(0, {}), replied, now)
 
     def _ask_owner(self, oid: bytes, what: str, then: Then, now: float, path: tuple[PeerID, ...]) -> None:
         question = AskWhy(0, oid, 0, [*path, self.me])
         self._ask_why(oid[:PEER_ID_BYTES], question, f"{what}: ", oid, then, now)
 
-    # Questions and answers.
+    # Queries and replies.
 
     def _ask_why(self, peer: PeerID, question: AskWhy, what: str, cause: Any, then: Then, now: float) -> None:
         """Ask a process for a reason. If it does not reply, its node may know that it is suspended."""
@@ -284,25 +288,25 @@ class Reasons:
         self.ask(peer, question, replied, now)
 
     def ask(self, peer: PeerID, question: AskWhy | AskBooked, then: Callable[[Any, float], None], now: float) -> None:
-        """Send a question; `then` gets the answer, or None if there is none in time."""
+        """Send a query. `then` receives the reply, or None after a timeout."""
         self._requests += 1
         request = question.request = self._requests
-        self._asked[request] = then
+        self._callbacks[request] = then
         self._effects.append(Send(peer, question))
         self._timers.set(now + ANSWER_S, lambda at: self.answered(request, None, at))
 
     def answered(self, request: int, answer: Because | Booked | None, now: float) -> None:
-        """Take an answer; None if it is overdue."""
-        then = self._asked.pop(request, None)
+        """Handle a reply, or a timeout if `answer` is None."""
+        then = self._callbacks.pop(request, None)
         if then is not None:
             then(answer, now)
 
     def asked(self, peer: PeerID, m: AskWhy, now: float) -> None:
-        """Another process waits for an object or an actor of this one."""
+        """Handle another process's query about an object or actor that this process owns."""
         self.explain_own(m.object, lambda reason, at: self.reply(peer, m, reason), now, tuple(m.path))
 
     def explain_own(self, oid: ObjectID, then: Then, now: float, path: tuple[PeerID, ...] = ()) -> None:
-        """Find out why an object or an actor of this process is not there; see `explain`."""
+        """Determine why an object or actor that this process owns is not ready; see `explain`."""
         _, seq, index = split_object_id(oid)
         entry = self._references.own(seq, index)
         actor = self._actors.known.get(oid)
@@ -314,7 +318,7 @@ class Reasons:
             self.explain(entry, then, now, path)
 
     def reply(self, peer: PeerID, m: AskWhy, reason: Reason) -> None:
-        """Answer a question."""
+        """Reply to a query."""
         self._effects.append(Send(peer, Because(m.request, reason.text, reason.how)))
 
     handles: ClassVar[Handles] = {
@@ -325,7 +329,7 @@ class Reasons:
 
 
 class _Survey:
-    """Asks the nodes that could give a shape which tasks have what it needs. `busy` is said if none has."""
+    """Asks the nodes that could run a shape which tasks hold those resources. `busy` is the reason if no task does."""
 
     def __init__(
         self, reasons: Reasons, what: str, shape: Shape, job: PeerID, then: Then, now: float, *, busy: str = ""
@@ -345,18 +349,18 @@ class _Survey:
         self._totals = [victim.groups[group]] if group else fit
         self._rows: list[Row] = []
         self._why = ""
-        self._open = len(fit)
+        self._outstanding = len(fit)
         for total in fit:
-            reasons.ask(node_peer(host_of(total)), AskBooked(0, dict(shape)), self._take, now)
+            reasons.ask(node_peer(host_of(total)), AskBooked(0, dict(shape)), self._on_reply, now)
         if not fit:
             then(Reason(f"{what}, which no node has", STUCK, self._cause), now)
 
-    def _take(self, answer: Booked | None, now: float) -> None:
-        self._open -= 1
+    def _on_reply(self, answer: Booked | None, now: float) -> None:
+        self._outstanding -= 1
         if answer is not None:
             self._rows += [list(row) for row in answer.rows]
             self._why = self._why or answer.why
-        if self._open:
+        if self._outstanding:
             return
         users = describe(self._needs, self._totals, self._rows, self._job)
         text = self._why or (users and self._sample + users) or self._busy

@@ -13,7 +13,7 @@ from zmesh._wire.messages.waiting import CIRCLE, RUNS, STUCK, TOLD, AskWhy
 
 
 class RunningReasons:
-    """What one worker says of what it runs."""
+    """Explains the state of the tasks and calls in one worker."""
 
     def __init__(self, reasons: Reasons, tasks: OwnedTasks, thief: ThiefHalf, server: ActorServer) -> None:
         self._reasons = reasons
@@ -22,7 +22,7 @@ class RunningReasons:
         self._server = server
 
     def asked(self, peer: PeerID, m: AskWhy, now: float) -> None:
-        """Answer a process that waits for an object of ours, or for a task or call that is here."""
+        """Reply to a query about an object that this worker owns, or a task or call that was sent to it."""
         if m.object:
             self._reasons.asked(peer, m, now)
             return
@@ -40,7 +40,7 @@ class RunningReasons:
 
         def reply(reason: Reason, at: float) -> None:
             del at
-            # What holds up a call that runs is for this process to tell, but for a circle.
+            # This process itself reports what blocks its running call, so that counts as RUNS, unless it is a deadlock.
             how = reason.how if reason.how in (CIRCLE, TOLD) else RUNS if own is not None else STUCK
             self._reasons.reply(peer, m, Reason(f"{what}, and waits: {reason.text}", how))
 

@@ -1,7 +1,7 @@
 """Reports why a program has been waiting for a long time: one line per cause, and none while there is progress.
 
-Each waiting thread or future stands in a table. A timer notes those that are still there after LOOK_S. Only for a long
-wait does it look at what is waited for.
+Each waiting thread or future registers itself in a table. A timer timestamps those that are still there after LOOK_S.
+The awaited tasks are inspected only once a wait has become long.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,16 +15,16 @@ from zmesh._core.waiting.reasons import Reason, Reasons
 from zmesh._wire.messages.waiting import CIRCLE, STUCK, Notice
 
 LOOK_S = 2.0
-LOOKS = 3  # times LOOK_S: then a wait is long, and is looked at; again after twice as long, and so on
-ENTRIES_MAX = 1000  # of one wait that are looked at for one that runs
+LOOKS = 3  # a wait is first inspected after LOOKS * LOOK_S, and again each time its duration has doubled
+ENTRIES_MAX = 1000  # entries searched per wait for one that is running
 
 
 class Stalls:
     """The long waits of one process.
 
     Args:
-        unresolved: returns the tasks without an outcome, first those that run.
-        others: returns what else a thread may wait for.
+        unresolved: returns the pending tasks, with the running ones first.
+        others: returns the other entries that a thread may wait for.
     """
 
     def __init__(
@@ -40,10 +40,10 @@ class Stalls:
         self._reasons = reasons
         self._unresolved = unresolved
         self._others = others
-        # {thread or future that waits: [] at first, then [since when, when to look at it]}. Any thread adds and removes
-        # itself, without the lock.
+        # {waiting thread or future: [] at first, then [start time, time of the next inspection]}. Threads add and
+        # remove themselves without holding the lock.
         self.waits: dict[Any, list[float]] = {}
-        self.watching = False  # a timer will note new waits
+        self.watching = False  # whether a timer is set that will pick up new waits
         self._timer = 0
         self._told: dict[Any, bool] = {}  # {cause: True}
 
@@ -52,48 +52,48 @@ class Stalls:
         if not self.watching:
             self.watching = True
             self._timers.cancel(self._timer)
-            self._timer = self._timers.set(now + LOOK_S, self._look)
+            self._timer = self._timers.set(now + LOOK_S, self._check_waits)
 
-    def _look(self, now: float) -> None:
+    def _check_waits(self, now: float) -> None:
         self.watching = False
         next_s = inf
-        for waiter, seen in list(self.waits.items()):
-            if not seen:
-                seen += [now - LOOK_S, now + (LOOKS - 1) * LOOK_S]
-            elif now >= seen[1]:
-                seen[1] = now + (now - seen[0])
-                self._look_at(waiter, now)
-            next_s = min(next_s, seen[1])
-        if next_s < inf:  # a process that waits for one thing for hours hardly ever wakes for that
-            self._timer = self._timers.set(next_s, self._look)
+        for waiter, times in list(self.waits.items()):
+            if not times:
+                times += [now - LOOK_S, now + (LOOKS - 1) * LOOK_S]
+            elif now >= times[1]:
+                times[1] = now + (now - times[0])
+                self._inspect(waiter, now)
+            next_s = min(next_s, times[1])
+        if next_s < inf:  # the interval doubles, so a wait of several hours causes few wake-ups
+            self._timer = self._timers.set(next_s, self._check_waits)
 
-    def _look_at(self, waiter: Any, now: float) -> None:
+    def _inspect(self, waiter: Any, now: float) -> None:
         awaited = self._awaited(waiter)
         if awaited is not None:
-            self._reasons.explain(awaited, self._tell, now)
+            self._reasons.explain(awaited, self._warn_once, now)
 
     def _awaited(self, waiter: Any) -> Entry | None:
-        """Return something that this one waits for; None if any of it runs."""
-        found: list[Entry] = []
+        """Return one of the entries that the waiter is blocked on, or None if any of them is making progress."""
+        awaited: list[Entry] = []
         for task in self._unresolved():
             if any(_waits(waiter, entry) for entry in (task, *(task.outputs or ()))):
                 if self._reasons.runs(task):
                     return None
-                found.append(task)
-                if len(found) >= ENTRIES_MAX:
+                awaited.append(task)
+                if len(awaited) >= ENTRIES_MAX:
                     break
-        found += [entry for entry in self._others() if _waits(waiter, entry)]
-        return found[0] if found else None
+        awaited += [entry for entry in self._others() if _waits(waiter, entry)]
+        return awaited[0] if awaited else None
 
-    def _tell(self, reason: Reason, now: float) -> None:
+    def _warn_once(self, reason: Reason, now: float) -> None:
         del now
         if reason.how in (STUCK, CIRCLE) and reason.cause not in self._told:
             self._told[reason.cause] = True
             self._effects.append(Warn(f"still waiting: {reason.text}"))
 
-    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._tell(Reason(m.text, STUCK, m.text), now)}
+    handles: ClassVar[Handles] = {Notice: lambda self, _, m, now: self._warn_once(Reason(m.text, STUCK, m.text), now)}
 
 
 def _waits(waiter: Any, entry: Entry) -> bool:
-    found = entry.waiter
-    return found is waiter or (isinstance(found, list) and waiter in found)
+    registered = entry.waiter
+    return registered is waiter or (isinstance(registered, list) and waiter in registered)
