@@ -1,7 +1,7 @@
 """Placement groups, as a client sees them: their state, and the tasks and threads that wait for them.
 
-A client watches each group that one of its functions is for, or that a thread waits for. Tasks for a group wait while
-it may still be placed, and fail when it is removed. A client does not know on which nodes the bundles are.
+A client subscribes to each group that one of its functions targets, or that a thread waits for. A group's tasks wait as
+long as it may still be placed, and fail when it is removed. A client does not know which nodes hold the bundles.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,17 +19,17 @@ from zmesh._wire.messages import ERROR, INLINE, PENDING, Shape
 from zmesh._wire.messages.actors import SUPERSEDED
 from zmesh._wire.messages.groups import CreateGroup, GroupReply, GroupState, RemoveGroup, WatchGroup
 
-GRACE_S = 1.0  # a wait for a group that is infeasible already fails after this time
+GRACE_S = 1.0  # a wait for a group that is already infeasible fails after this delay
 FAILURES = {"REMOVED": "TaskPlacementGroupRemovedError", "INFEASIBLE": "TaskUnschedulableError"}
 
 
 @dataclass(slots=True)
 class Watched:
-    """What this client knows of one group. `keys` are those of the queues of its tasks."""
+    """This client's view of one group. `keys` identifies the queues of the group's tasks."""
 
     state: str = "PENDING"
     text: str = ""
-    waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (entry, its value once the group is there)
+    waiters: list[tuple[Entry, bytes]] = field(default_factory=list)  # (entry, its value once the group is ready)
     keys: dict[ShapeKey, bool] = field(default_factory=dict)
     bundles: list[Shape] = field(default_factory=list)
 
@@ -38,10 +38,10 @@ class ClientGroups:
     """The groups of one client.
 
     Args:
-        tickets: for what the client asks of nodes.
-        totals: filled with what the bundles of each group have, {group: {name: amount}}.
+        tickets: tracks the client's requests to nodes.
+        totals: filled with the total resources of each group's bundles, {group: {name: amount}}.
         resolve: gives an entry its value or error: (entry, status, value, now).
-        fail: tasks of a shape fail from now on, (key, (class, text), now); with None they do not any longer.
+        fail: sets the error with which tasks of a shape fail, (key, (class, message), now). None clears the error.
     """
 
     def __init__(
@@ -61,10 +61,10 @@ class ClientGroups:
         self._resolve = resolve
         self._fail = fail
         self._groups: dict[bytes, Watched] = {}
-        self._asked: dict[int, bytes] = {}  # {request: group to be made or removed}
-        self._moved: dict[bytes, NodeID] = {}  # {detached group: its coordinator, if its ID names another}
+        self._requests: dict[int, bytes] = {}  # {request: group being created or removed}
+        self._moved: dict[bytes, NodeID] = {}  # {detached group: its coordinator, if not the node in its ID}
         self.relocate: Callable[[bytes], None] | None = None  # starts a search that ends in `relocated` or REMOVED
-        self._lost: Any = None  # the failure of everything, once our own node is gone
+        self._lost: Any = None  # the error for all waits, once the client's own node is gone
         self.stays_pending: Callable[[], bool] = lambda: False  # whether an infeasible group waits for more nodes
 
     def coordinator(self, group: bytes) -> NodeID:
@@ -72,15 +72,15 @@ class ClientGroups:
         return self._moved.get(group, group[:NODE_ID_BYTES])
 
     def relocated(self, group: bytes, node: NodeID) -> None:
-        """This node coordinates a detached group now."""
+        """Record that `node` is the new coordinator of a detached group."""
         self._moved[group] = node
         if group in self._groups:
-            if self._groups[group].state == "REMOVED":  # it was only out of reach
+            if self._groups[group].state == "REMOVED":  # it was only unreachable
                 self._groups[group].state = "RESCHEDULING"
             self._effects.append(Send(node_peer(node), WatchGroup(group)))
 
-    def _seek(self, group: bytes) -> bool:
-        """Have the next coordinator of a watched group looked for; returns False if it cannot have one."""
+    def _find_new_coordinator(self, group: bytes) -> bool:
+        """Start searching for a watched group's next coordinator. Returns False if it cannot have one."""
         watched = self._groups[group]
         if self.relocate is None or not is_durable(group) or watched.state == "REMOVED":
             return False
@@ -98,26 +98,26 @@ class ClientGroups:
         description: bytes = b"",
         nodes: Sequence[NodeID] = (),
     ) -> Entry:
-        """Have the node that the ID names make a group; the entry resolves when it has taken that on, or is gone.
+        """Request a new group. The entry resolves when the coordinator has accepted the request, or has died.
 
-        An error has the attribute `holder` if another group has its name.
+        If another group has the name, the error identifies it in the attribute `holder`.
         """
         ticket = self._tickets.ask()
-        self._asked[ticket.seq] = group
+        self._requests[ticket.seq] = group
         message = CreateGroup(ticket.seq, group, job, name, strategy, bundles, description, list(nodes))
         self._effects.append(Send(node_peer(self.coordinator(group)), message))
         return ticket
 
     def remove(self, group: bytes, *, superseded: bool = False) -> Entry:
-        """Have a group removed; the entry resolves when its coordinator has done so, or is gone."""
+        """Request a group's removal. The entry resolves when the coordinator has removed it, or has died."""
         ticket = self._tickets.ask()
-        self._asked[ticket.seq] = group
+        self._requests[ticket.seq] = group
         self._effects.append(Send(node_peer(self.coordinator(group)), RemoveGroup(ticket.seq, group, superseded)))
         return ticket
 
     def replied(self, m: GroupReply) -> None:
-        """The coordinator has done what was asked, or says why not."""
-        self._asked.pop(m.request, None)
+        """Resolve a request with the coordinator's reply, which may be an error."""
+        self._requests.pop(m.request, None)
         failure: Any = ("ConfigError", m.error, {"holder": m.holder} if m.holder else {}) if m.error else None
         self._tickets.answered(m.request, INLINE if failure is None else ERROR, failure)
 
@@ -129,7 +129,7 @@ class ClientGroups:
         return watched
 
     def need(self, shape: Shape, key: ShapeKey) -> tuple[str, str] | None:
-        """A function has this shape: if that is for a group, watch it. Returns (class, text) if its tasks fail."""
+        """Subscribe to the group that a shape targets, if any. Returns (class, message) if its tasks must fail."""
         group = group_of(shape)
         if not group:
             return None
@@ -142,19 +142,19 @@ class ClientGroups:
         return None if name is None else (name, self._why(group, watched))
 
     def await_ready(self, group: bytes, entry: Entry, value: bytes, now: float) -> None:
-        """Give the entry that value once the group has all its bundles, or an error when it cannot."""
+        """Resolve the entry with `value` once the group has all its bundles, or with an error if it never will."""
         if self._lost is not None:
             self._resolve(entry, ERROR, self._lost, now)
             return
         watched = self._watch(group)
-        watched.waiters = [waiter for waiter in watched.waiters if waiter[0].refs]  # the others are not needed
+        watched.waiters = [waiter for waiter in watched.waiters if waiter[0].refs]  # drop unreferenced entries
         watched.waiters.append((entry, value))
         if watched.state in ("CREATED", "REMOVED"):
-            self._answer(group, watched, now)
+            self._resolve_waiters(group, watched, now)
         elif watched.state == "INFEASIBLE":
-            self._timers.set(now + GRACE_S, lambda then: self._answer(group, watched, then))
+            self._timers.set(now + GRACE_S, lambda then: self._resolve_waiters(group, watched, then))
 
-    def _answer(self, group: bytes, watched: Watched, now: float) -> None:
+    def _resolve_waiters(self, group: bytes, watched: Watched, now: float) -> None:
         if watched.state not in ("CREATED", *FAILURES):
             return
         waiters, watched.waiters = watched.waiters, []
@@ -171,9 +171,13 @@ class ClientGroups:
         return f"placement group {group.hex()} {what}: {watched.text}"
 
     def state_changed(self, m: GroupState, now: float) -> None:
-        """The coordinator says how a group is."""
+        """Apply a state update from the group's coordinator."""
         watched = self._groups.get(m.group)
-        if watched is None or watched.state == "REMOVED" or (m.text == SUPERSEDED and self._seek(m.group)):
+        if (
+            watched is None
+            or watched.state == "REMOVED"
+            or (m.text == SUPERSEDED and self._find_new_coordinator(m.group))
+        ):
             return
         is_pending = m.state == "INFEASIBLE" and self.stays_pending()
         if is_pending and m.text != watched.text:
@@ -183,23 +187,23 @@ class ClientGroups:
         self._totals[m.group] = _totals(m.group, m.bundles)
         for key in watched.keys:
             self._fail(key, self._failure(m.group, watched), now)
-        self._answer(m.group, watched, now)
+        self._resolve_waiters(m.group, watched, now)
         if m.state == "REMOVED":
             self._totals.pop(m.group)
             if not watched.keys:
-                del self._groups[m.group]  # a later request is answered anew
+                del self._groups[m.group]  # a later request subscribes again
 
     def node_gone(self, node: NodeID, why: str, now: float) -> None:
-        """A member is gone, and the groups it coordinated."""
+        """Handle the loss of a member: the groups that it coordinated are removed, unless they can fail over."""
         for group in [group for group in self._groups if self.coordinator(group) == node]:
             text = f"node {node.hex()}, which coordinated it, is gone: {why}"
-            if not self._seek(group):
+            if not self._find_new_coordinator(group):
                 self.state_changed(GroupState(group, "REMOVED", text, []), now)
-        for request in [request for request, group in self._asked.items() if self.coordinator(group) == node]:
+        for request in [request for request, group in self._requests.items() if self.coordinator(group) == node]:
             self.replied(GroupReply(request))
 
     def lose(self, error: Any, now: float) -> None:
-        """The client's own node is gone: no news of groups will come."""
+        """Fail all current and future waits, because the client's own node is gone and no updates will arrive."""
         self._lost = error
         for watched in self._groups.values():
             waiters, watched.waiters = watched.waiters, []
@@ -207,7 +211,7 @@ class ClientGroups:
                 self._resolve(entry, ERROR, error, now)
 
     def waits_for(self, entry: Entry) -> str:
-        """Say why an entry that waits for a group has no value yet; "" if it waits for none."""
+        """Describe the group that an entry is waiting for, or return "" if there is none."""
         group = self.awaited_by(entry)
         return self.describe(group) if group else ""
 
@@ -227,11 +231,11 @@ class ClientGroups:
         return b""
 
     def bundles(self, group: bytes) -> list[Shape]:
-        """Return what the bundles of a watched group need, as its coordinator said."""
+        """Return the bundles of a watched group, as reported by its coordinator."""
         return self._groups[group].bundles
 
     def describe(self, group: bytes) -> str:
-        """Say how a watched group is, in words."""
+        """Describe the state of a watched group for the user."""
         watched = self._groups[group]
         return f"placement group {group.hex()} is {watched.state}{watched.text and ': '}{watched.text}"
 
@@ -242,12 +246,12 @@ class ClientGroups:
 
 
 def _totals(group: bytes, bundles: list[Any]) -> Shape:
-    """Return what the bundles of a group have, by the names that tasks use."""
+    """Return the total resources of a group's bundles, under the resource names that tasks request."""
     totals: Shape = {}
     for index, shape in enumerate(bundles):
         amounts = dict(shape) if is_bundle(shape) else {}
         for base, amount in (amounts | {BUNDLE: BUNDLE_TASKS_MAX}).items():
-            one, every = bundle_names(group, index, base)
-            totals[one] = amount
-            totals[every] = totals.get(every, 0) + amount
+            indexed, wildcard = bundle_names(group, index, base)
+            totals[indexed] = amount
+            totals[wildcard] = totals.get(wildcard, 0) + amount
     return totals

@@ -1,7 +1,7 @@
 """Connects a node's placement group coordinator and participant to each other, its resources and its workers.
 
-A message of this node to itself takes the same way as any other, a moment later. When a bundle is removed, the node
-kills workers that run a task in it, and detaches the others.
+Messages from this node to itself are deferred with a timer, and then handled like any other. When a bundle is removed,
+the node kills the workers that are running a task in it, and detaches the others.
 """
 
 import random
@@ -33,23 +33,23 @@ from zmesh._wire.messages.groups import (
     WatchGroup,
 )
 
-FRESH_S = 0.02  # a worker attached just now has work on its way
-LEAVE_S = 2.0  # one that does not leave its bundle by then, whatever it does, is killed
-EVICT_S = 0.05  # a worker that was only attached may have started something since
+FRESH_S = 0.02  # a worker attached this recently is not considered idle, because its work is still in flight
+LEAVE_S = 2.0  # a worker that is still in a removed bundle after this time is killed, even if it is idle
+EVICT_S = 0.05  # the polling interval during eviction: an idle worker may have started a task in the meantime
 
 
 class NodeGroups:
     """The groups of one node, as coordinator and as participant.
 
     Args:
-        resources, matchmaking, remote_nodes: the node's.
+        resources, matchmaking, remote_nodes: the node's other components.
         alive: see GroupCoordinator.
-        draining: whether the node takes on nothing more.
-        take, free: take a name, and give it free; see Names.take and Names.actor_gone.
+        draining: returns whether the node has stopped accepting work.
+        take, free: register and release a name; see Names.take and Names.actor_gone.
         pool_for: see GroupCoordinator.
 
     Attributes:
-        of_clients, of_nodes: {message: what takes it}.
+        of_clients, of_nodes: {message class: handler} for messages from clients and from nodes.
     """
 
     def __init__(
@@ -72,11 +72,13 @@ class NodeGroups:
         self._timers = timers
         self._matchmaking = matchmaking
         self._timer = 0
-        self._leaving: dict[PeerID, float] = {}  # {worker in a removed bundle: since when; -1: was killed}
+        self._leaving: dict[PeerID, float] = {}  # {worker in a removed bundle: start of eviction, or -1 once killed}
 
         def totals() -> dict[NodeID, Shape]:
-            """What each member has in all on which our tasks can run, this node first."""
-            others = {one: total for one, total in remote_nodes.totals.items() if one not in remote_nodes.foreign}
+            """Return the total resources of each member that can run our tasks, this node first."""
+            others = {
+                member: total for member, total in remote_nodes.totals.items() if member not in remote_nodes.foreign
+            }
             return {node: resources.total, **others}
 
         def take_name(m: CreateGroup, then: Callable[[bytes], None]) -> None:
@@ -89,7 +91,7 @@ class NodeGroups:
             timers,
             resources,
             totals=totals,
-            tell=self._tell,
+            tell=self._send,
             alive=alive,
             take=take_name,
             free=lambda group: free(self.coordinator.name_holder(group)),
@@ -98,7 +100,7 @@ class NodeGroups:
         self.participant = GroupParticipant(
             timers,
             resources,
-            tell=self._tell,
+            tell=self._send,
             want=matchmaking.reserve,
             unwant=matchmaking.client_gone,
             evict=lambda bundles, now: self._evict(now),
@@ -122,7 +124,7 @@ class NodeGroups:
             BundlesReleased: coordinator.released,
         }
 
-    def _tell(self, node: NodeID, message: Any, now: float) -> None:
+    def _send(self, node: NodeID, message: Any, now: float) -> None:
         if node == self._node:
             self._timers.set(now, lambda then: self.of_nodes[type(message)](node, message, then))
         else:
@@ -144,7 +146,7 @@ class NodeGroups:
         self._matchmaking.match(now)
 
     def client_gone(self, peer: PeerID, now: float) -> None:
-        """A client has ended, here or on another host."""
+        """Handle the exit of a local or remote client."""
         self.coordinator.client_gone(peer, now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
@@ -153,17 +155,17 @@ class NodeGroups:
         self.coordinator.node_gone(node, now)
 
     def load_changed(self, node: NodeID, load: dict[str, Any], now: float) -> None:
-        """Gossip says how busy a member is. Loads that are too large come without amounts."""
+        """Handle a member's gossiped load report. Oversized reports omit the resource amounts."""
         self.coordinator.waiting_elsewhere[node] = load.get("groups", ())
         if "available" in load:
             self.coordinator.load_changed(node, _units(load["available"]), _units(load.get("held", {})), now)
         for shape, _, _ in load.get("backlog", ()):
             group = group_of(shape)
             if group:
-                self._make_way(group, now)
+                self._recall_idle_workers(group, now)
 
-    def _make_way(self, group: bytes, now: float) -> None:
-        """A member has tasks for a group: idle workers in its bundles here leave, as no others may enter."""
+    def _recall_idle_workers(self, group: bytes, now: float) -> None:
+        """Recall the idle workers in a group's local bundles, which would keep out another member's queued tasks."""
         for worker in list(self._matchmaking.workers.values()):
             bundle = worker.booking.bundle if worker.booking is not None else None
             parked = now - worker.attached_s >= FRESH_S and not self._matchmaking.executes(worker)
@@ -171,7 +173,7 @@ class NodeGroups:
                 self._matchmaking.recall(worker)
 
     def _evict(self, now: float) -> None:
-        """End what runs in removed bundles, until nothing does."""
+        """Recall or kill the workers in removed bundles, and repeat until none is left."""
         self._timers.cancel(self._timer)
         self._timer = 0
         before, self._leaving = self._leaving, {}
@@ -196,5 +198,5 @@ class NodeGroups:
 
 
 def _units(amounts: dict[str, float]) -> Shape:
-    """Return amounts in units of 1/10,000, without what is used up."""
+    """Convert amounts to units of 1/10,000, omitting exhausted resources."""
     return {name: round(amount * UNIT) for name, amount in amounts.items() if amount > 0}

@@ -1,12 +1,12 @@
-"""The participant's half of placement groups: what this node has reserved for groups, and until when.
+"""The participant's side of placement groups: this node's reservations and their deadlines.
 
-    WAITING --room--> HELD --Commit--> COMMITTED
+    WAITING --fits--> HELD --Commit--> COMMITTED
        |                |                  |
-       '--no room, too long, ReleaseBundles, death of the coordinator--> gone
+       '--no capacity, timeout, ReleaseBundles, death of the coordinator--> released
 
-A node commits its own resources only. If another group has the room, the node refuses at once: so no group keeps one
-reservation while it waits for another group's. If tasks have the room, the node waits until they end or make way.
-_core/groups/coordinator.py decides which node reserves what.
+A node commits only its own resources. If another group holds them, the node refuses at once. A group therefore never
+keeps one reservation while it waits for another group's, which could deadlock. If tasks hold the resources, the node
+waits until they finish or release them. _core/groups/coordinator.py decides which node reserves which bundles.
 
 The committed bundles of a detached group outlive its coordinator by ORPHAN_S, so that the next one can take them over.
 """
@@ -24,33 +24,33 @@ from zmesh._wire.messages import Shape
 from zmesh._wire.messages.groups import AskGroup, BundlesReleased, Refused, ReleaseBundles, Reserve, Reserved
 
 ORPHAN_S = 60.0
-ASK_S = 5.0  # a reservation that is not committed by then makes its node ask
+ASK_S = 5.0  # the interval at which the coordinator is asked about an uncommitted reservation
 
 WAITING, HELD, COMMITTED = "waiting", "held", "committed"
 
 
 @dataclass(slots=True)
 class Reservation:
-    """Bundles of one group that were asked of this node together."""
+    """The bundles of one group that a single Reserve message requested from this node."""
 
     group: bytes
     epoch: int
     shapes: dict[int, Shape]
-    coordinator: NodeID  # b"" once that is gone
+    coordinator: NodeID  # b"" after the coordinator has died
     state: str = WAITING
-    timer: int = 0  # patience while WAITING, then until the coordinator is asked
+    timer: int = 0  # the timeout while WAITING, the next AskGroup while HELD, or the expiry of an orphan
 
 
 class GroupParticipant:
-    """Parts of groups on one node.
+    """The placement group reservations of one node.
 
     Args:
         resources: the node's; see _core/scheduling/resources.py.
-        tell: says something to a node, this one too: (node, message, now).
-        want: has a function called when a shape is free: (group, shape, grant, now).
-        unwant: forgets that: (group).
-        evict: ends what runs in bundles that were dropped: (bundles, now).
-        refuse: whether this node takes on nothing more.
+        tell: sends a message to a node, which may be this one: (node, message, now).
+        want: registers a callback for when a shape's resources are free: (group, shape, grant, now).
+        unwant: cancels that callback: (group).
+        evict: stops the work in bundles that were dropped: (bundles, now).
+        refuse: returns whether this node has stopped accepting work.
         expired: called when bundles without a coordinator were released.
     """
 
@@ -68,36 +68,36 @@ class GroupParticipant:
     ) -> None:
         self._timers = timers
         self._resources = resources
-        self._tell = tell
+        self._send = tell
         self._want = want
         self._unwant = unwant
         self._evict = evict
         self._refuse = refuse
         self._expired = expired
-        self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: part}}
-        self._waiting: dict[tuple[bytes, int], Reservation] = {}  # {(group, epoch): part} of those that are WAITING
+        self._reservations: dict[bytes, dict[int, Reservation]] = {}  # {group: {epoch: reservation}}
+        self._waiting: dict[tuple[bytes, int], Reservation] = {}  # the WAITING reservations, by (group, epoch)
 
     # From coordinators.
 
     def reserve(self, node: NodeID, m: Reserve, now: float) -> None:
-        """Set these bundles aside, now or when tasks have made way; answered by Reserved or Refused."""
-        shapes = _sane(m.bundles)
-        whole = _sum(shapes)
+        """Reserve bundles, now or once tasks have released the resources. Replies with Reserved or Refused."""
+        shapes = _parse_bundles(m.bundles)
+        total = _sum(shapes)
         if m.group[:NODE_ID_BYTES] != node and not is_durable(m.group):
             return
         if self._take_over(node, m, shapes, now) or m.epoch in self._reservations.get(m.group, ()):
             return
         taken = any((m.group, index) in self._resources.bundles for index in shapes)
-        if not shapes or taken or self._refuse() or not self._resources.room(whole):
-            self._tell(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
+        if not shapes or taken or self._refuse() or not self._resources.room(total):
+            self._send(node, Refused(m.group, m.epoch, {} if self._refuse() else self._free()), now)
             return
         part = self._waiting[m.group, m.epoch] = Reservation(m.group, m.epoch, shapes, node)
         self._reservations.setdefault(m.group, {})[m.epoch] = part
         part.timer = self._timers.set(now + m.patience_s, lambda then: self._give_up(part, then))
-        self._want(m.group, whole, lambda then: self._granted(part, then), now)
+        self._want(m.group, total, lambda then: self._granted(part, then), now)
 
     def _take_over(self, node: NodeID, m: Reserve, shapes: dict[int, Shape], now: float) -> bool:
-        """Give a new coordinator what is reserved for its group if it asks for just that; otherwise release it."""
+        """Transfer a group's committed bundles to a new coordinator that requests exactly those, or release them."""
         former = [part for part in self._reservations.get(m.group, {}).values() if part.coordinator != node]
         held = {index: shape for part in former for index, shape in part.shapes.items()}
         if not former or held != shapes or any(part.state != COMMITTED for part in former):
@@ -106,7 +106,7 @@ class GroupParticipant:
         for part in former:
             self._forget(part)
         self._reservations.setdefault(m.group, {})[m.epoch] = Reservation(m.group, m.epoch, shapes, node, COMMITTED)
-        self._tell(node, Reserved(m.group, m.epoch), now)
+        self._send(node, Reserved(m.group, m.epoch), now)
         return True
 
     def _granted(self, part: Reservation, now: float) -> None:
@@ -117,16 +117,16 @@ class GroupParticipant:
         part.state = HELD
         del self._waiting[part.group, part.epoch]
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._tell(part.coordinator, Reserved(part.group, part.epoch), now)
+        self._send(part.coordinator, Reserved(part.group, part.epoch), now)
         for other in list(self._waiting.values()):
             if not self._resources.room(_sum(other.shapes)):
                 self._give_up(other, now)
 
     def _give_up(self, part: Reservation, now: float) -> None:
-        """Wait no longer for tasks to make way."""
+        """Stop waiting for resources, and refuse the reservation."""
         self._unwant(part.group)
         self._forget(part)
-        self._tell(part.coordinator, Refused(part.group, part.epoch, self._free()), now)
+        self._send(part.coordinator, Refused(part.group, part.epoch, self._free()), now)
 
     def _forget(self, part: Reservation) -> None:
         self._timers.cancel(part.timer)
@@ -140,10 +140,10 @@ class GroupParticipant:
 
     def _ask(self, part: Reservation, now: float) -> None:
         part.timer = self._timers.set(now + ASK_S, lambda then: self._ask(part, then))
-        self._tell(part.coordinator, AskGroup(part.group, part.epoch), now)
+        self._send(part.coordinator, AskGroup(part.group, part.epoch), now)
 
     def commit(self, node: NodeID, group: bytes, epoch: int) -> None:
-        """Let tasks run in what was reserved under that epoch. A second time it changes nothing."""
+        """Allow tasks to run in the bundles reserved under this epoch. Idempotent."""
         part = self._reservations.get(group, {}).get(epoch)
         if part is not None and part.state == HELD and part.coordinator == node:
             self._timers.cancel(part.timer)
@@ -152,7 +152,7 @@ class GroupParticipant:
                 self._resources.open(group, index)
 
     def release(self, node: NodeID, m: ReleaseBundles, now: float) -> None:
-        """Give back what was reserved under an epoch, or, for epoch 0, all of a group. Again it changes nothing."""
+        """Release the reservation of one epoch, or all of the group's if the epoch is 0. Idempotent."""
         parts = self._reservations.get(m.group, {}).values()
         self._drop([part for part in parts if m.epoch in (0, part.epoch) and part.coordinator in (node, b"")], now)
 
@@ -161,10 +161,10 @@ class GroupParticipant:
         for part in list(self._reservations.get(group, {}).values()):
             if (part.coordinator, part.state) == (node, COMMITTED) and not any(index in part.shapes for index in used):
                 self._drop([part], now)
-                self._tell(node, BundlesReleased(group, part.epoch), now)
+                self._send(node, BundlesReleased(group, part.epoch), now)
 
     def node_gone(self, node: NodeID, now: float) -> None:
-        """A coordinator is gone, and its groups with it, unless they may get another."""
+        """Release a dead coordinator's reservations, except those that a new coordinator may take over."""
         for part in self._all():
             if part.coordinator == node and part.state == COMMITTED and is_durable(part.group):
                 self._orphan(part, now)
@@ -205,8 +205,8 @@ class GroupParticipant:
         assert len(held) == len(self._resources.bundles)
 
 
-def _sane(bundles: list[Any]) -> dict[int, Shape]:
-    """Return {index: shape} of what came over the wire; {} if it makes no sense."""
+def _parse_bundles(bundles: list[Any]) -> dict[int, Shape]:
+    """Return {index: shape} for the bundles of a Reserve message, or {} if any is invalid."""
     shapes: dict[int, Shape] = {}
     for bundle in bundles:
         if not (
@@ -218,8 +218,8 @@ def _sane(bundles: list[Any]) -> dict[int, Shape]:
 
 
 def _sum(shapes: dict[int, Shape]) -> Shape:
-    whole: Shape = {}
+    total: Shape = {}
     for shape in shapes.values():
         for name, amount in shape.items():
-            whole[name] = whole.get(name, 0) + amount
-    return whole
+            total[name] = total.get(name, 0) + amount
+    return total
